@@ -1,4 +1,4 @@
-//! Discovers EC2 instances by polling. All queries share one client, and thus its rate limits and call counts.
+//! Discovers EC2 instances by polling. All queries share one client, which applies rate limits and counts API calls.
 //!
 //! Instance tags are interpreted in [`crate::mapping`], because backends that share a query may use different tags.
 
@@ -25,7 +25,6 @@ pub struct Ec2Source {
 }
 
 impl Ec2Source {
-    /// Creates a source that runs `query`. All sources should share the same `client`.
     pub fn new(client: Arc<dyn Ec2Api>, query: InstanceQuery, settings: SourceSettings) -> Self {
         Self {
             client,

@@ -1,8 +1,9 @@
 //! Runs the discovery sources of a spec on the leader and computes the fleet's endpoints from their responses.
 //!
-//! A *source* is a task that runs one [`Query`], such as a DNS lookup, and keeps sending its results. Docker is the exception:
-//! each node queries its own Docker engine and *publishes* the result to the leader. The caller waits for [`Engine::changed`],
-//! and then calls [`Engine::evaluate`] to get the new endpoints.
+//! A *source* is a task that runs one [`Query`], such as a DNS lookup, and keeps sending its results. The leader runs
+//! no Docker source: each node queries its own Docker daemon and *publishes* the result to the leader.
+//!
+//! The caller waits for [`Engine::changed`], and then calls [`Engine::evaluate`] to get the new endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,12 +79,12 @@ impl Engine {
         self.wakeup.notify_one();
     }
 
-    /// Sets the agents' listening addresses. Servers at these addresses are rejected.
+    /// Sets the agents' listening addresses. A discovered server that points at one of these addresses is rejected.
     pub fn set_agents(&mut self, agents: AgentPorts) {
         self.evaluator.agents = agents;
     }
 
-    /// Records the result that `node` got from its local Docker engine.
+    /// Records the result that `node` got from its local Docker daemon.
     pub fn publish(&mut self, node: NodeId, result: Result<SourceResponse, SourceError>) {
         let state = self.states.containers.entry(node).or_default();
         state.record(SourceUpdate {
@@ -99,8 +100,10 @@ impl Engine {
         self.publish(node.clone(), Ok(SourceResponse::default()));
     }
 
-    /// Approves the removals that the [guard](crate::guard) has deferred because a source may be faulty. `name` is a
-    /// backend, or [`crate::evaluator::SERVICES`] for the etcd services. Returns whether any removals were deferred.
+    /// Approves the removals that the [guard](crate::guard) has deferred, and returns whether there were any.
+    ///
+    /// The guard defers a mass removal of servers, because the source may be faulty. `name` is a backend's name, or
+    /// [`crate::evaluator::SERVICES`] for the services that are defined in etcd.
     pub fn approve(&mut self, name: &str) -> bool {
         let state = self.evaluation.backends.get(name);
         let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));
@@ -136,7 +139,6 @@ impl Engine {
         status(&self.spec, &self.fleet, &self.states, &self.evaluation)
     }
 
-    /// Copies each running source's latest update into `states`, unless that update has already been recorded.
     fn record_updates(&mut self) {
         for (query, running) in &mut self.running {
             let update = running.updates.borrow_and_update().clone();
@@ -152,7 +154,7 @@ impl Engine {
         }
     }
 
-    /// Starts missing sources, stops unneeded ones, and restarts those whose poll interval has changed.
+    /// Starts missing sources and stops unneeded sources. A change of the poll interval restarts every source.
     fn reconcile_sources(&mut self, endpoints: &Endpoints) {
         let queries = bindings::queries(&self.spec, &endpoints.services, &self.fleet);
         let interval = self.spec.discovery.poll_interval.duration();

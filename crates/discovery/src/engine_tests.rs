@@ -39,7 +39,7 @@ impl Drop for FakeSource {
     }
 }
 
-/// Creates a [`FakeSource`] for every query, except that it fails for etcd queries.
+/// A factory that fails for etcd queries, and creates a [`FakeSource`] for any other query.
 struct FakeFactory(Arc<Registry>);
 
 impl SourceFactory for FakeFactory {
@@ -62,7 +62,7 @@ impl SourceFactory for FakeFactory {
     }
 }
 
-/// Returns a spec with one backend per source, named `b0`, `b1` and so on.
+/// Returns a spec with one backend per source. The backends are named `b0`, `b1` and so on.
 fn spec(sources: &[&str]) -> Spec {
     let mut text =
         "version: 1\ndiscovery: {etcd: {endpoints: ['http://192.0.2.1:2379']}}\nbackends:\n"

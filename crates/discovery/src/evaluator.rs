@@ -1,13 +1,16 @@
 //! Computes the fleet's endpoints from the responses of all *sources*, such as EC2 or DNS. A [`Query`] identifies a
-//! source, and a [`SourceBinding`] assigns it to a backend. This module does no I/O and reads no clock.
+//! source, and a [`SourceBinding`] assigns a source to a backend. This module does no I/O and reads no clock.
 //!
 //! The rules apply in this order:
 //!
 //! 1. A failed source is treated as if it had repeated its last response.
-//! 2. A backend keeps its *stored* servers (those in the current endpoints) until each of its sources has responded.
-//!    Exception: if a source is added alongside the existing sources and fails, it does not block their updates.
+//! 2. A backend keeps its *stored* servers (the servers in the current endpoints) until each of its sources has
+//!    responded. However, the backend does not wait for a failing source that was added beside its existing sources.
 //! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
 //! 4. The [guard](crate::guard) defers suspicious removals until several polls agree or an operator approves them.
+//!
+//! Backends are defined in the spec or in etcd. A backend that is defined in etcd is a [*service*](crate::services).
+//! The server addresses that a service lists in etcd are its *upstreams*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,28 +29,26 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// The reserved name for the list of all [etcd services](crate::services), which are backends defined in etcd.
-///
-/// The guard protects this list against removals as if it were one backend with this name. It is also the source name
-/// of *upstreams*: the server addresses that a service lists directly in etcd.
+/// A reserved name with two uses. As a backend name, it stands for the list of all services, which has its own removal
+/// guard. As a source name, it marks the servers that are upstreams.
 pub const SERVICES: &str = "services";
 
-/// A container's source name is this prefix followed by the ID of its node.
+/// The start of a Docker source's name. The ID of the node that runs the containers follows.
 const DOCKER_SOURCE_PREFIX: &str = "docker ";
 
 /// The result of an evaluation: the new endpoints, and everything that was deferred or skipped.
 #[derive(Debug, Clone, Default)]
 pub struct Evaluation {
     pub endpoints: Endpoints,
-    /// The certificates that etcd services include.
+    /// The TLS certificates that the services define in etcd.
     pub certificates: BTreeMap<CertificateName, Confidential>,
     /// The state of every backend that has sources, and of [`SERVICES`].
     pub backends: BTreeMap<String, BackendState>,
-    /// Unusable items, by source name.
+    /// The servers and services that cannot be used, by source name.
     pub skipped: BTreeMap<String, BTreeSet<SkippedItem>>,
     /// The skipped servers that were rejected because of their address.
     pub rejected: BTreeSet<SkippedItem>,
-    /// Existing loopback servers that are kept although their source does not allow loopback addresses.
+    /// Stored servers on loopback addresses that the spec does not allow. They are kept, but reported.
     pub on_loopback: BTreeSet<SkippedItem>,
 }
 
@@ -62,7 +63,7 @@ pub enum BackendState {
     Deferred(DeferredRemoval<String>),
 }
 
-/// The state that persists between evaluations, which is mainly the removal guard of each backend.
+/// Computes endpoints, and keeps each backend's removal guard from one evaluation to the next.
 #[derive(Debug)]
 pub(crate) struct Evaluator {
     fleet_name: String,
@@ -75,7 +76,7 @@ pub(crate) struct Evaluator {
 #[derive(Debug)]
 struct BackendGuard {
     removals: RemovalGuard<String>,
-    /// The number of responses and errors of each source at the last poll. A higher number shows a new update.
+    /// Each source's [`SourceProgress::count`] at the last poll, which is used to detect new updates.
     update_counts: BTreeMap<Query, u64>,
 }
 
@@ -84,13 +85,13 @@ struct BackendGuard {
 struct FleetInputs<'a> {
     spec: &'a Spec,
     states: &'a SourceStates,
-    /// The fleet's current endpoints, without those at forbidden addresses.
+    /// The fleet's current endpoints, without the servers at forbidden addresses.
     previous: &'a Endpoints,
     agents: &'a AgentPorts,
     now: Instant,
 }
 
-/// The inputs that are specific to one backend, which is defined in the spec or by an etcd service.
+/// The inputs that are specific to one backend.
 struct BackendInputs<'a> {
     name: &'a str,
     bindings: &'a [SourceBinding],
@@ -106,9 +107,7 @@ struct BackendInputs<'a> {
 /// The servers that a backend's sources report, before the guard is consulted.
 struct DesiredServers {
     servers: Vec<Endpoint>,
-    /// The names of the sources that have not responded yet.
     pending_sources: Vec<String>,
-    /// Whether every source in `pending_sources` has reported an error.
     all_pending_have_failed: bool,
 }
 
@@ -128,7 +127,6 @@ impl Evaluator {
         }
     }
 
-    /// Computes the endpoints that should replace `previous`, the fleet's current endpoints.
     pub(crate) fn evaluate(
         &mut self,
         spec: &Spec,
@@ -157,7 +155,7 @@ impl Evaluator {
             self.evaluate_backend(inputs, &backend, &mut evaluation);
         }
 
-        // A backend without sources may be about to switch to discovery; see `static_server_copies`.
+        // A backend without sources may be about to switch to discovery, so keep the copies of its static servers.
         let spec_backends = spec.backends.iter();
         for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
             let copies = static_server_copies(previous, backend);
@@ -174,7 +172,6 @@ impl Evaluator {
         evaluation
     }
 
-    /// Returns the sources of each backend whose servers are discovered.
     fn bindings_by_backend(
         &self,
         spec: &Spec,
@@ -194,7 +191,6 @@ impl Evaluator {
         by_backend
     }
 
-    /// Applies the module's rules to `backend`, and records its servers and state in `evaluation`.
     fn evaluate_backend(
         &mut self,
         inputs: FleetInputs<'_>,
@@ -209,7 +205,7 @@ impl Evaluator {
             self.guard_removals(inputs, backend, discovered, evaluation)
         };
 
-        // A deferred removal may need an operator, so it is reported in preference to pending sources.
+        // `Deferred` takes precedence over `Waiting`, because a deferred removal may need an operator's approval.
         let is_deferred = matches!(
             evaluation.backends.get(backend.name),
             Some(BackendState::Deferred(_))
@@ -234,7 +230,8 @@ impl Evaluator {
     ) -> Vec<Endpoint> {
         let guarded = backend.servers_to_guard(&discovered);
 
-        // A service's upstreams have no binding, so the etcd query that lists them must confirm their removal.
+        // Upstreams come from the etcd query for services, which has no `SourceBinding`. Add that query, so that only
+        // responses from etcd can confirm the removal of an upstream.
         let uses_upstreams = backend.bindings.is_empty()
             || guarded.iter().any(|endpoint| endpoint.source == SERVICES);
         let services_query = Query::for_services(inputs.spec).filter(|_| uses_upstreams);
@@ -255,7 +252,6 @@ impl Evaluator {
         merge(discovered.into_iter().chain(kept))
     }
 
-    /// Computes the etcd services and their certificates, and passes removals of services through the guard.
     fn evaluate_services(&mut self, inputs: FleetInputs<'_>, evaluation: &mut Evaluation) {
         let FleetInputs {
             spec,
@@ -303,7 +299,7 @@ impl Evaluator {
         evaluation.endpoints.services = services;
     }
 
-    /// Returns the guard of `name`, creating it if necessary, with the limits that `spec` currently sets.
+    /// Returns or creates the guard of `name`, and updates the guard's limits from `spec`.
     fn guard_for(&mut self, name: &str, spec: &Spec) -> &mut BackendGuard {
         let limits = GuardLimits {
             max_shrink: spec.discovery.max_shrink,
@@ -347,7 +343,8 @@ impl<'a> BackendInputs<'a> {
         }
     }
 
-    /// Implements rule 2. For example, adding an unreachable cluster must not freeze the servers of a working cluster.
+    /// Implements rule 2 and its exception. Without the exception, adding an unreachable Kubernetes cluster would block
+    /// the updates from a working cluster.
     fn must_wait_for_sources(&self, desired: &DesiredServers) -> bool {
         if desired.pending_sources.is_empty() {
             return false;
@@ -359,7 +356,8 @@ impl<'a> BackendInputs<'a> {
         !may_ignore_pending
     }
 
-    /// Returns the stored servers that the guard protects. Removing a source normally removes its servers unchecked.
+    /// Returns the stored servers that the guard protects. If the spec no longer has a server's source, the server is
+    /// normally not protected.
     fn servers_to_guard(&self, discovered: &[Endpoint]) -> Vec<Endpoint> {
         let all_sources_replaced = self.stored_with_source.is_empty();
         let mut guarded = if all_sources_replaced && discovered.is_empty() {
@@ -375,8 +373,8 @@ impl<'a> BackendInputs<'a> {
 }
 
 impl BackendGuard {
-    /// Decides which names in `current` to keep although `desired` lacks them. The guard confirms removals by counting
-    /// polls. This call counts as a poll only if every source has responded since the last poll.
+    /// Compares `current` with `desired`, and decides which missing names to keep. A removal is confirmed after several
+    /// *polls*. A call counts as a poll only if every source in `queries` has responded since the last poll.
     fn check(
         &mut self,
         states: &SourceStates,
@@ -416,8 +414,7 @@ struct SourceProgress {
     has_failed: bool,
 }
 
-/// Returns a source's update count and whether its latest update was an error. For Docker, the count is the sum over
-/// all nodes, and an error on any node counts.
+/// Returns the progress of a source. The Docker sources of all nodes are combined into one.
 fn source_progress(states: &SourceStates, query: &Query) -> SourceProgress {
     let progress = |state: &SourceState| SourceProgress {
         count: state.count,
@@ -447,7 +444,7 @@ impl Evaluation {
         decision.kept
     }
 
-    /// Returns the servers in `mapped` that `policy` allows, and records the others as skipped by `source_name`.
+    /// Returns the servers in `mapped` that `policy` allows. Records the other servers as skipped, under `source_name`.
     fn filter_allowed(
         &mut self,
         source_name: &str,
@@ -461,7 +458,8 @@ impl Evaluation {
         mapped.endpoints
     }
 
-    /// Records the loopback `servers` whose source lacks `loopback: true`. Older releases accepted such servers.
+    /// Records each server that has a loopback address although its source lacks `loopback: true`. Such a server can be
+    /// in the endpoints because older releases accepted it.
     fn record_loopback(
         &mut self,
         spec: &Spec,
@@ -519,8 +517,8 @@ fn servers_with_configured_source(
         .collect()
 }
 
-/// Returns the stored copies of the static servers of `backend`. When a spec replaces static servers with sources, the
-/// servers are copied into the endpoints, so that they stay in service until the sources have responded.
+/// Returns the stored copies of the backend's static servers. Before a spec replaces static servers with sources, the
+/// leader copies those servers into the endpoints. The copies stay in service until the sources have responded.
 fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
     let is_copy = |endpoint: &&Endpoint| {
         let mut static_servers = backend.servers.iter();
@@ -657,7 +655,7 @@ fn merge_sources(
     merge(servers)
 }
 
-/// Returns the containers of all nodes. A node that has not reported to this leader keeps its stored containers.
+/// Returns the containers of all nodes. If a node has not reported to this leader yet, its stored containers are used.
 fn docker_servers(
     states: &SourceStates,
     stored: &[Endpoint],

@@ -1,4 +1,7 @@
-//! Tests of the evaluator's rules, driven through a simulated leader. `SPEC` has one backend with two file sources.
+//! Tests of the evaluator's rules, driven through a simulated leader.
+//!
+//! A *source*, such as a file or a DNS name, reports the servers of a backend. `SPEC` has one backend with two file
+//! sources. The *guard* defers a large removal of servers until `shrink_confirm` polls agree.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -41,7 +44,7 @@ fn discovered_server(id: &str, last_octet: u8) -> DiscoveredServer {
     }
 }
 
-/// Returns a response with a server `sN` at `192.0.2.N` for each ID.
+/// Returns a response with one server per ID. The ID `N` becomes the server `sN` at `192.0.2.N`.
 fn ok_response(ids: &[u8]) -> Result<SourceResponse, SourceError> {
     let servers = ids
         .iter()
@@ -56,7 +59,6 @@ fn failure() -> Result<SourceResponse, SourceError> {
     Err(SourceError::unreachable("the source", "timed out"))
 }
 
-/// A simulated leader with its recorded source states, endpoints document and clock.
 struct Leader {
     spec: Spec,
     evaluator: Evaluator,
@@ -126,7 +128,7 @@ impl Leader {
         servers
     }
 
-    /// Advances by one interval, receives these server IDs from `/one` and `/two`, and evaluates them.
+    /// Advances the clock by one interval and evaluates. `/one` reports `first_ids`, and `/two` reports `second_ids`.
     fn poll(&mut self, first_ids: &[u8], second_ids: &[u8]) -> (String, BackendState) {
         self.now += POLL_INTERVAL;
         self.receive_file("/one", ok_response(first_ids));
@@ -172,8 +174,8 @@ backends:
 ";
 
 impl Leader {
-    /// Receives the pods of the clusters `blue` and `green`, and returns the servers as `name=weight`. Each pod is a number and a
-    /// readiness. The number is both the end of the pod's name and the last octet of its address.
+    /// Receives the pods of the clusters `blue` and `green`, and returns the backend's servers as `name=weight`.
+    /// Pod number `N` of the cluster `blue` is named `blue.N` and has the address `192.0.2.N`.
     fn receive_pods(&mut self, clusters: [&[(u8, Readiness)]; 2]) -> String {
         self.now += POLL_INTERVAL;
         let bindings = bindings::source_bindings(&self.spec, &[], "shop");
@@ -203,19 +205,19 @@ fn terminating_pods_drain_unless_the_backend_has_no_other_server() {
     let mut leader = Leader::new(CLUSTERS_SPEC);
     let blue = [(1, Readiness::Terminating), (2, Readiness::Draining)];
     let green = [(3, Readiness::InService)];
-    // Without any other server, the terminating pod keeps its weight. A weight of 0 drains a pod.
+    // A weight of 0 drains a pod. The terminating pod `blue.1` keeps its weight while no other pod is in service.
     assert_eq!(leader.receive_pods([&blue, &[]]), "blue.1=10 blue.2=0");
     assert_eq!(
         leader.receive_pods([&blue, &green]),
         "blue.1=0 blue.2=0 green.3=100"
     );
-    // The guard does not defer the removal of drained pods, but still protects the others.
+    // The drained blue pods are removed immediately. The guard defers the removal of `green.3`, which is in service.
     assert_eq!(leader.receive_pods([&[], &green]), "green.3=100");
     assert_eq!(leader.receive_pods([&[], &[]]), "green.3=100");
 }
 
 #[test]
-fn pod_with_the_address_of_a_pod_in_another_cluster_is_reported() {
+fn duplicate_pod_address_across_clusters_is_reported() {
     let mut leader = Leader::new(CLUSTERS_SPEC);
     let pods = [(1, Readiness::InService)];
     assert_eq!(leader.receive_pods([&pods, &pods]), "blue.1=10");
@@ -229,7 +231,7 @@ fn old_servers_are_kept_until_new_sources_respond() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
 
-    // Replace the source of s2. The server stays while the new source has not responded, and also while that source fails.
+    // Replace the source that reported `s2`. The server stays until the new source responds successfully.
     leader.spec = spec::load(&SPEC.replace("/two", "/three")).unwrap().spec;
     leader.receive_file("/one", ok_response(&[1]));
     assert_eq!(leader.evaluate_servers(), "s1 s2");
@@ -259,10 +261,10 @@ fn empty_first_response_of_new_sources_is_deferred() {
 }
 
 #[test]
-fn static_servers_are_kept_until_replacing_sources_respond() {
+fn static_servers_are_kept_until_the_new_sources_respond() {
     let static_spec = "version: 1\nbackends:\n  - {name: app, servers: [{name: s9, address: 192.0.2.9, port: 80}]}\n";
     let mut leader = Leader::new(static_spec);
-    // The endpoints hold copies of static servers, which stay in service until the replacing sources respond.
+    // Before a spec replaces static servers with sources, the leader copies those servers into the endpoints.
     let static_copy = |name: &str| Endpoint {
         name: name.into(),
         address: Ipv4Addr::new(192, 0, 2, 9).into(),
@@ -306,7 +308,7 @@ fn errors_never_remove_servers() {
 }
 
 #[test]
-fn empty_response_applies_after_shrink_confirm_polls() {
+fn empty_response_applies_after_the_configured_number_of_polls() {
     let two_poll_spec = SPEC.replace("frontends:", "discovery: {shrink_confirm: 2}\nfrontends:");
     for (spec, required_polls) in [(SPEC, 3), (two_poll_spec.as_str(), 2)] {
         let mut leader = Leader::new(spec);
@@ -395,7 +397,7 @@ fn containers_are_kept_until_their_node_publishes_again() {
     assert_eq!(leader.evaluate_servers(), "s1 s2 s3");
 
     let mut leader = leader.successor();
-    // Node `a` has not reported to the new leader, so its container s2 stays until it does.
+    // The container `s2` stays until its node, `a`, reports to the new leader.
     leader.receive_file("/one", ok_response(&[1]));
     publish(&mut leader, "b", ok_response(&[3, 4]).unwrap());
     assert_eq!(leader.evaluate_servers(), "s1 s2 s3 s4");
@@ -404,7 +406,7 @@ fn containers_are_kept_until_their_node_publishes_again() {
 }
 
 #[test]
-fn services_become_backends_and_their_removal_is_guarded() {
+fn etcd_services_become_backends_and_their_removal_is_guarded() {
     let text = SPEC.replace("frontends:", "discovery:\n  etcd: {endpoints: ['http://192.0.2.1:2379']}\n  services: {prefix: /haproxy-a, frontend: web}\nfrontends:");
     let mut leader = Leader::new(&text);
     let query = Query::for_services(&leader.spec).unwrap();
@@ -429,7 +431,8 @@ fn services_become_backends_and_their_removal_is_guarded() {
         })
     };
 
-    // `db` has no upstreams and is resolved through DNS. `app` clashes with a backend in the spec.
+    // `db` lists no server addresses (upstreams), so its name is resolved through DNS.
+    // `app` has the same name as a backend in the spec.
     let initial = vec![
         service("db", None),
         service("shop", Some("192.0.2.7:80")),
@@ -514,7 +517,6 @@ fn server_at(id: &str, socket_addr: &str) -> DiscoveredServer {
     }
 }
 
-/// Returns a response with one server for each pair of ID and socket address.
 fn response_at(addresses: &[(&str, &str)]) -> Result<SourceResponse, SourceError> {
     let servers = addresses
         .iter()
@@ -525,7 +527,7 @@ fn response_at(addresses: &[(&str, &str)]) -> Result<SourceResponse, SourceError
     })
 }
 
-/// Returns a leader whose fleet has an agent at 192.0.2.11:6666 and a backend with `source`.
+/// Returns a leader that knows of an agent at 192.0.2.11:6666. The spec has one backend, which uses `source`.
 fn leader_with_agent(source: &str) -> Leader {
     let text = format!(
         "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends:\n- name: app\n  sources: [{source}]\n"
@@ -536,7 +538,7 @@ fn leader_with_agent(source: &str) -> Leader {
     leader
 }
 
-/// Advances by one interval, receives `result` from the spec's first source, and evaluates it.
+/// Advances the clock by one interval, receives `result` from the spec's first source, and evaluates.
 fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceError>) -> Evaluation {
     leader.now += POLL_INTERVAL;
     let binding = bindings::source_bindings(&leader.spec, &[], "shop").remove(0);
@@ -603,7 +605,7 @@ fn loopback_requires_opt_in_but_existing_servers_are_kept() {
     assert_eq!(server_names(&evaluation), ["external", "loopback"]);
     assert!(evaluation.rejected.is_empty() && evaluation.on_loopback.is_empty());
 
-    // Without it, the server is rejected.
+    // Without `loopback: true`, the server is rejected.
     let mut leader = leader_with_agent("{file: {path: /x}}");
     let evaluation = evaluate_result(&mut leader, response_at(&addresses));
     assert_eq!(server_names(&evaluation), ["external"]);
@@ -614,7 +616,7 @@ fn loopback_requires_opt_in_but_existing_servers_are_kept() {
     );
     assert!(rejected.reason.contains("`loopback: true`"), "{rejected:?}");
 
-    // The fleet stored a loopback server before `loopback: true` was required.
+    // An older release stored a loopback server. That server is kept, but a new loopback server is rejected.
     let mut leader = leader_with_agent("{file: {path: /x}}");
     leader.document = legacy_endpoints(&addresses);
     let extended = [addresses.as_slice(), &[("new", "127.0.0.6:80")]].concat();
@@ -680,14 +682,14 @@ fn servers_that_share_a_name_are_never_renamed() {
     assert_eq!(poll(&[2]), "s9 web");
     // A new server does not take over the name `web`, even though its address sorts first.
     assert_eq!(poll(&[1, 2]), "s9 web web-192.0.2.1:80");
-    // Nor does it inherit the name `web` later, which would give it the removed server's drain state.
+    // When `web` is removed, the new server keeps its own name. Otherwise it would inherit the drain state of `web`.
     assert_eq!(poll(&[1]), "s9 web-192.0.2.1:80");
     assert_eq!(poll(&[1, 3]), "s9 web-192.0.2.1:80 web-192.0.2.3:80");
 }
 
 #[test]
-fn servers_outside_a_teams_networks_are_rejected_and_not_guarded() {
-    // Returns a spec with a team that may use `network`, merged with a part whose backend has a DNS source.
+fn servers_outside_team_networks_are_removed_immediately() {
+    // Returns a spec in which the team `shop` may use `network`. The team's part has one backend with a DNS source.
     let spec_granting = |network: &str| {
         let text = format!(
             "{SPEC}teams: [{{name: shop, frontend: web, hosts: [shop.example.com], networks: [{network}]}}]"

@@ -1,19 +1,20 @@
-//! Protection against sources that drop servers by mistake. This module does no I/O and reads no clock.
+//! Protection against discovery sources that omit servers by mistake. This module does no I/O and reads no clock.
 //!
-//! A guard tracks a set of *items*: the servers of a backend, or the etcd services. Additions take effect immediately.
-//! Removals do too, except in two cases:
+//! A guard tracks a set of *items*: either the servers of a backend, or the services that are defined in etcd.
+//! Additions take effect immediately. A removal is *deferred* in two cases:
 //!
 //! - So many items disappear in one polling interval that a faulty source is the likelier cause.
 //! - The item is *flapping*: it keeps disappearing and reappearing.
 //!
-//! Such removals are deferred until enough consecutive polls agree, or an operator approves them.
+//! The item is then *kept* until an operator approves the removal, or until the item has been missing from enough
+//! consecutive polls. A *poll* is a round in which every source responds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How often an item may reappear within [`GuardLimits::flap_window`] before it counts as flapping.
+/// An item is flapping if it reappears more often than this within [`GuardLimits::flap_window`].
 const MAX_REAPPEARANCES: usize = 2;
 /// The length of [`GuardLimits::flap_window`], in polling intervals.
 const FLAP_WINDOW_INTERVALS: u32 = 30;
@@ -34,8 +35,8 @@ impl GuardLimits {
         self.interval.saturating_mul(FLAP_WINDOW_INTERVALS)
     }
 
-    /// Returns the minimum time between counted polls, so that a burst of responses counts as one poll. It is shorter
-    /// than an interval to allow for jitter.
+    /// Returns the minimum time between two polls that count toward a removal. A burst of responses thus counts only
+    /// once. The time is shorter than an interval, to allow for jitter.
     fn min_poll_spacing(&self) -> Duration {
         self.interval.mul_f32(0.8)
     }
@@ -43,7 +44,6 @@ impl GuardLimits {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuardDecision<K: Ord> {
-    /// The items that are missing from the response but are kept for now.
     pub kept: BTreeSet<K>,
     /// Details of the deferral, or `None` if `kept` is empty.
     pub deferred: Option<DeferredRemoval<K>>,
@@ -74,7 +74,8 @@ pub enum DeferralReason {
     Flapping,
 }
 
-/// The set against which the percentage of removed items is measured, so that removals within an interval add up.
+/// The set of items that `max_shrink` is a percentage of. Removed items stay in this set until the interval ends, so
+/// several small removals within one interval add up.
 #[derive(Debug, Clone)]
 struct Baseline<K> {
     interval_start: Instant,
@@ -82,7 +83,6 @@ struct Baseline<K> {
     items: BTreeSet<K>,
 }
 
-/// A guard that tracks the removals from one set of items.
 #[derive(Debug, Clone)]
 pub struct RemovalGuard<K: Ord> {
     limits: GuardLimits,
@@ -91,9 +91,9 @@ pub struct RemovalGuard<K: Ord> {
     /// For each kept item, the number of consecutive polls from which it was missing.
     absent_polls: BTreeMap<K, u32>,
     last_counted_poll: Option<Instant>,
-    /// For each item, the times within the flap window at which it reappeared after being kept or removed.
+    /// The times at which each missing item reappeared. Only times within the flap window are stored.
     reappearances: BTreeMap<K, VecDeque<Instant>>,
-    /// When each recently removed item was removed, so that its return counts as a reappearance.
+    /// The removal time of each recently removed item. If such an item returns, that counts as a reappearance.
     removed_at: BTreeMap<K, Instant>,
     /// Whether an operator has approved the deferred removals since the last check.
     is_approved: bool,
@@ -121,13 +121,13 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         self.is_approved = true;
     }
 
-    /// Restarts the counts of consecutive polls, because a source has failed.
+    /// Resets the counts of consecutive polls to zero. Call this when a source fails.
     pub fn reset_polls(&mut self) {
         self.absent_polls.values_mut().for_each(|polls| *polls = 0);
     }
 
-    /// Decides which items of `current` to keep although they are missing from `desired`, which the sources now report.
-    /// `is_poll` is set if this check ends a *poll*, in which all sources respond. Only polls confirm removals.
+    /// Compares `current` with `desired`, the items that the sources now report, and decides which missing items stay.
+    /// Set `is_poll` if every source has responded since the last poll. Other checks do not count toward a removal.
     pub fn check(
         &mut self,
         current: &BTreeSet<K>,
@@ -139,7 +139,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         let missing: BTreeSet<K> = current.difference(desired).cloned().collect();
         self.count_poll(&missing, is_poll, now);
 
-        // An approval applies to this check only, even if nothing is missing any more.
+        // Consume the approval even if nothing is missing any more, so that it cannot apply to a later removal.
         let is_approved = std::mem::take(&mut self.is_approved);
         if missing.is_empty() || is_approved {
             self.record_removals(&missing, desired, now);
@@ -149,7 +149,6 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             };
         }
 
-        // Keep each suspect item until it has been missing from enough consecutive polls.
         let shrink_reason = self.excessive_shrink_reason(desired);
         let is_deferred = |key: &K| {
             let is_suspect = shrink_reason.is_some() || self.is_flapping(key);
@@ -217,8 +216,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         });
     }
 
-    /// Updates `absent_polls` to cover exactly the `missing` items. Existing counts increase only if this check ends a
-    /// poll, and the last counted poll is not too recent.
+    /// Updates the poll count of each `missing` item, and forgets the counts of all other items.
     fn count_poll(&mut self, missing: &BTreeSet<K>, is_poll: bool, now: Instant) {
         let is_spacing_elapsed = self
             .last_counted_poll
@@ -240,7 +238,6 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         }
     }
 
-    /// Returns a reason to defer removals if `desired` is empty or lacks too many items of the baseline.
     fn excessive_shrink_reason(&self, desired: &BTreeSet<K>) -> Option<DeferralReason> {
         let baseline = &self.baseline.as_ref()?.items;
         let removed = baseline.difference(desired).count();
@@ -258,7 +255,6 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             .is_some_and(|times| times.len() > MAX_REAPPEARANCES)
     }
 
-    /// Records that the `removed` items are gone, so that their return counts as a reappearance.
     fn record_removals(&mut self, removed: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
         for key in removed {
             self.absent_polls.remove(key);
@@ -266,7 +262,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         }
         let is_nothing_deferred = self.absent_polls.is_empty();
         if is_nothing_deferred && self.excessive_shrink_reason(desired).is_some() {
-            // A large removal has been confirmed or approved, so it must not count against later removals.
+            // A large removal has just been confirmed or approved. Reset the baseline, or else that removal would count
+            // toward `max_shrink` for the rest of the interval.
             self.start_interval(desired, now);
         }
     }

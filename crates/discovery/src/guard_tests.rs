@@ -1,4 +1,5 @@
-//! Tests of the removal guard. With [`limits`], removing more than half of the items in one interval needs three polls.
+//! Tests of the removal guard, which defers suspicious removals of discovered servers (*items*). In these tests, three
+//! consecutive polls must confirm any removal of more than half of the items within one interval.
 
 use proptest::prelude::*;
 
@@ -19,7 +20,6 @@ fn set(keys: &str) -> BTreeSet<char> {
     keys.chars().collect()
 }
 
-/// A guard with the items that are in effect, and a manual clock.
 struct Fixture {
     guard: RemovalGuard<char>,
     current: BTreeSet<char>,
@@ -92,7 +92,7 @@ fn large_removal_is_deferred_while_additions_apply() {
         );
     }
     assert_eq!(fixture.poll("ax"), ("ax".into(), None));
-    // The confirmed removal does not count against the next one, which removes only half of the items.
+    // Removing `x` is within the 50% limit, because the confirmed removal no longer counts toward that limit.
     assert_eq!(fixture.poll("a"), ("a".into(), None));
 }
 
@@ -188,13 +188,13 @@ fn approval_is_discarded_if_the_items_reappear() {
 #[test]
 fn removal_of_a_flapping_item_is_deferred() {
     let mut fixture = Fixture::new("abcd");
-    // `d` is removed and reappears three times, which makes it flapping.
+    // `d` disappears and reappears three times, so the guard considers it to be flapping.
     for _ in 0..3 {
         let (_, reason) = fixture.poll("abc");
         assert_eq!(reason, None);
         fixture.poll("abcd");
     }
-    // Its next removal needs three polls.
+    // The next removal of `d` needs three polls.
     assert_eq!(
         fixture.poll("abc"),
         ("abcd".into(), Some(DeferralReason::Flapping))
@@ -204,7 +204,7 @@ fn removal_of_a_flapping_item_is_deferred() {
         ("abcd".into(), Some(DeferralReason::Flapping))
     );
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
-    // An item flaps if it reappears more than twice within 30 intervals, so wait longer than that.
+    // The guard remembers reappearances for 30 intervals. Wait until they are forgotten.
     fixture.now += INTERVAL * 40;
     fixture.poll("abcd");
     assert_eq!(
@@ -215,7 +215,7 @@ fn removal_of_a_flapping_item_is_deferred() {
 }
 
 proptest! {
-    /// Every item of a response is kept, and a response that is repeated eventually takes effect.
+    /// The guard never withholds a reported item. If a response is repeated, all other items are eventually removed.
     #[test]
     fn converges_to_a_stable_response(responses in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
         let mut fixture = Fixture::new("abcdef");
@@ -230,9 +230,8 @@ proptest! {
         prop_assert_eq!(&fixture.current, &set(&last));
     }
 
-    /// A single response never removes more than `max_shrink` percent of the items.
     #[test]
-    fn one_response_never_exceeds_max_shrink(initial in "[a-j]{1,10}", response in "[a-j]{0,10}") {
+    fn one_response_removes_at_most_max_shrink_percent(initial in "[a-j]{1,10}", response in "[a-j]{0,10}") {
         let mut fixture = Fixture::new(&initial);
         let total = fixture.current.len();
         let (served, _) = fixture.poll(&response);

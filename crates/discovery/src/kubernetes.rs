@@ -1,5 +1,5 @@
-//! The interface to Kubernetes clusters. `hafleet-kubernetes` implements it, and the binary injects that implementation,
-//! so that a build without the `kubernetes` feature compiles no Kubernetes client.
+//! The interface to Kubernetes clusters. `hafleet-kubernetes` implements the interface, and the binary injects that
+//! implementation. A build without the `kubernetes` feature therefore compiles no Kubernetes client.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,14 +13,13 @@ use serde::Deserialize;
 use crate::response::SourceError;
 use crate::source::{Source, SourceSettings};
 
-/// The name of this kind of source, with which the names of its queries start.
+/// The name of this kind of discovery source. The display name of every Kubernetes query starts with it.
 pub const KIND: &str = "kubernetes";
 
-/// The cause and the remedy, for every error about the missing feature.
 pub const KUBERNETES_DISABLED: &str = "this hafleet binary was built without the `kubernetes` feature; \
     get the full binary with `make build`, `cargo install` or a package";
 
-/// The constructor of the client for the clusters in the agent configuration, by name. It does no I/O.
+/// A function that creates the client without doing I/O. The argument maps each cluster's name to its settings.
 pub type KubernetesFactory = fn(BTreeMap<String, ClusterSettings>) -> Arc<dyn KubernetesApi>;
 
 /// A `[kubernetes.NAME]` section of the agent configuration.

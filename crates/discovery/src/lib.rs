@@ -1,6 +1,6 @@
 //! Service discovery: queries the sources in a spec and decides which servers each backend gets.
 //!
-//! 1. The spec's sources are reduced to [`Query`] values. Backends with equal queries share one source.
+//! 1. Each source in the spec is converted to a [`Query`]. Backends with equal queries share one running query.
 //! 2. Each query runs as a [`Source`] task (EC2, Kubernetes, DNS, etcd or a file) that sends a [`SourceResponse`] or
 //!    an error. Each node runs the Docker source for its own host and publishes the result to the leader.
 //! 3. [`mapping`] converts the responses to the servers of a backend.

@@ -1,4 +1,5 @@
-//! Converts discovered servers to the endpoints of a backend: selects each server's name, address, port and weight.
+//! Converts discovered servers to a backend's endpoints, by selecting each server's name, address, port and weight.
+//! A [`Source`] is an entry under a backend's `sources` in the spec, such as an EC2 query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +12,7 @@ use crate::response::{AddressKind, DiscoveredServer, Readiness, SkippedItem};
 /// The container label that names the container's backend.
 pub const BACKEND_LABEL: &str = "hafleet.backend";
 
-/// The container label that selects the network whose address is used.
+/// The container label that selects a Docker network. HAProxy connects to the container's address in that network.
 pub const NETWORK_LABEL: &str = "hafleet.network";
 
 /// The servers that one source provides for one backend.
@@ -22,7 +23,7 @@ pub struct MappedServers {
     pub skipped: Vec<SkippedItem>,
 }
 
-/// Converts `servers`, in any order, to endpoints of `backend` according to the settings of `source`.
+/// Converts `servers` to endpoints of `backend`, using the settings of `source`. The order of `servers` is irrelevant.
 pub fn to_endpoints(
     source: &Source,
     backend: &str,
@@ -45,8 +46,8 @@ pub fn to_endpoints(
     mapped
 }
 
-/// Merges the servers of all of a backend's sources, dropping duplicates of an address and port. If two servers have
-/// the same name, the later one gets its address and port appended.
+/// Merges the servers of all of a backend's sources. If two servers have the same address and port, the later server is
+/// dropped. If they have the same name, the later server's address and port are appended to its name.
 pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     let mut socket_addrs = BTreeSet::new();
     let mut by_name = BTreeMap::new();
@@ -63,17 +64,16 @@ pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     by_name.into_values().collect()
 }
 
-/// Assigns names to the servers in `discovered` so that no server in `stored` is renamed, because drains and weights
-/// refer to servers by name.
+/// Resolves name clashes in `discovered` without renaming any server that is already in `stored`, the current
+/// endpoints. Names must be stable, because drains and weight overrides refer to servers by name.
 ///
-/// A new server keeps the name that its source gave it, unless another server has the same name. In that case it gets a
-/// *qualified* name, which has its address and port appended.
+/// If a new server has the same name as another server, the new server gets a [`qualified_name`].
 pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
     let stored_names: BTreeMap<SocketAddr, &str> = stored
         .iter()
         .map(|endpoint| (endpoint.socket_addr(), endpoint.name.as_str()))
         .collect();
-    // A name is shared only if it has several distinct addresses, because two sources may find the same server.
+    // Two sources may report the same server. That is not a clash, so count the distinct addresses of each name.
     let mut addresses_by_name: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
     for endpoint in &*discovered {
         let socket_addrs = addresses_by_name.entry(endpoint.name.clone()).or_default();
@@ -96,6 +96,7 @@ pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
     }
 }
 
+/// Returns the server's name with its address and port appended, such as `web-192.0.2.1:80`.
 fn qualified_name(endpoint: &Endpoint) -> String {
     sanitize_name(&format!("{}-{}", endpoint.name, endpoint.socket_addr()))
 }
@@ -167,7 +168,8 @@ fn address(source: &Source, server: &DiscoveredServer) -> Result<IpAddr, String>
     address.ok_or_else(|| format!("no {description}"))
 }
 
-/// Selects the address in the network that the source or the container's label names, or else in its only network.
+/// Selects a container's address. The source's `network` setting takes precedence over [`NETWORK_LABEL`]. If neither
+/// is set, the container must be attached to only one network.
 fn container_address(docker: &DockerSource, server: &DiscoveredServer) -> Result<IpAddr, String> {
     let label = server.labels.get(NETWORK_LABEL);
     if let Some(network) = docker.network.as_ref().or(label) {
@@ -181,7 +183,6 @@ fn container_address(docker: &DockerSource, server: &DiscoveredServer) -> Result
     match server.addresses.as_slice() {
         [] => Err("no address".to_owned()),
         [only] => Ok(only.ip),
-        // All addresses are in the same network.
         [first, rest @ ..] if rest.iter().all(|other| other.kind == first.kind) => Ok(first.ip),
         _ => Err(format!(
             "attached to several networks: select one with `network` or the label {NETWORK_LABEL}"
@@ -189,7 +190,7 @@ fn container_address(docker: &DockerSource, server: &DiscoveredServer) -> Result
     }
 }
 
-/// Selects the port. A discovered port overrides the source's `port`, except for DNS, where the source's wins.
+/// Selects the port. A discovered port overrides the `port` in the spec. For DNS sources, the precedence is reversed.
 fn port(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     let port = match source {
         Source::Ec2(ec2) => match tag_value(server, ec2.port_tag.as_deref()) {
@@ -236,7 +237,7 @@ fn weight(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     Ok(weight)
 }
 
-/// Returns the trimmed value of the EC2 tag `name`, or `None` if no tag is configured or its value is missing or blank.
+/// Returns the trimmed value of the EC2 tag `name`. A blank value is treated as a missing tag.
 fn tag_value<'f>(server: &'f DiscoveredServer, name: Option<&str>) -> Option<&'f str> {
     let value = server.labels.get(name?)?;
     Some(value.trim()).filter(|value| !value.is_empty())

@@ -49,7 +49,7 @@ fn skip_reasons(mapped: &MappedServers) -> Vec<&str> {
 }
 
 #[test]
-fn tags_override_name_port_and_weight() {
+fn ec2_tags_override_name_port_and_weight() {
     let tagged = labelled(
         "i-2",
         2,
@@ -158,7 +158,7 @@ fn result_is_independent_of_server_order() {
 }
 
 #[test]
-fn merge_drops_duplicate_addresses_and_qualifies_duplicate_names() {
+fn merge_drops_duplicate_addresses_and_renames_duplicate_names() {
     let source = Source::File(FileSource {
         path: "/x".into(),
         port: Some(80),

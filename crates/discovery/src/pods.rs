@@ -1,7 +1,7 @@
-//! The rules for Kubernetes servers that depend on the other servers of their backend. The [evaluator](crate::evaluator) applies
-//! these rules after it has collected the servers of all the backend's sources.
+//! Special handling of Kubernetes servers. Some of these rules need to see all servers of a backend, so the
+//! [evaluator](crate::evaluator) applies them after it has collected the servers from every discovery source.
 //!
-//! A pod that is shutting down normally has weight 0, which *drains* it: HAProxy completes its requests, but sends it no new ones.
+//! A terminating pod is usually *drained*: it has weight 0, so it completes its requests but gets no new requests.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,14 @@ fn is_from_kubernetes(endpoint: &Endpoint) -> bool {
     endpoint.source.starts_with(kubernetes::KIND)
 }
 
-/// Returns whether `endpoint` is a drained Kubernetes server. Every deployment removes such servers, and they get no new
-/// traffic, so the removal guard does not protect them.
+/// Returns whether `endpoint` is a drained Kubernetes server. Such a server is removed without confirmation by the
+/// [guard](crate::guard), because it gets no new traffic and its removal is a normal part of every deployment.
 pub(crate) fn is_drained(endpoint: &Endpoint) -> bool {
     endpoint.weight == 0 && is_from_kubernetes(endpoint)
 }
 
-/// Restores the weight of terminating servers if `backend` has no other server. kube-proxy does the same within a
-/// Service (KEP-1669), but a backend may also have servers in other clusters or on VMs.
+/// Restores the weight of terminating servers if `backend` has no other active server. kube-proxy has the same fallback
+/// (KEP-1669), but considers only one Service. This function also considers servers in other clusters and on VMs.
 pub(crate) fn fall_back_to_terminating(
     discovered: &mut [Endpoint],
     backend: &Backend,
@@ -52,7 +52,6 @@ pub(crate) fn fall_back_to_terminating(
             restored_weights.extend(terminating.map(|server| (server.id.as_str(), weight)));
         }
     }
-    // All other servers keep their weight of 0.
     for endpoint in discovered {
         endpoint.weight = restored_weights
             .get(endpoint.name.as_str())
@@ -61,18 +60,17 @@ pub(crate) fn fall_back_to_terminating(
     }
 }
 
-/// Returns the source name and the reason for each Kubernetes server whose address and port belong to another
-/// Kubernetes server. This happens if the pod networks of two clusters overlap. The backend uses only the first server.
+/// Finds Kubernetes servers that have the same address and port, which happens if two clusters' pod networks overlap.
+/// The backend uses only the first of them. Each later server is returned, together with the name of its source.
 pub(crate) fn address_conflicts(discovered: &[Endpoint]) -> Vec<(&str, SkippedItem)> {
-    // The name of the first server at each address.
-    let mut owners = BTreeMap::new();
+    let mut first_name_by_address = BTreeMap::new();
     let servers = discovered
         .iter()
         .filter(|server| is_from_kubernetes(server));
     let mut conflicts = Vec::new();
     for server in servers {
         let address = server.socket_addr();
-        let owner = *owners.entry(address).or_insert(&server.name);
+        let owner = *first_name_by_address.entry(address).or_insert(&server.name);
         if *owner != server.name {
             let reason = format!(
                 "{address} is also the address of {owner}: use `via: nodes` if the clusters' pod networks overlap"

@@ -1,5 +1,5 @@
-//! A *query* is the part of a source's settings that determines what is fetched. Backends with equal queries share one
-//! running source, even if they use different ports or weights.
+//! A *query* consists of the settings of a discovery source that determine what is fetched. Equal queries run only
+//! once, even if the backends that use them set different ports or weights.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,7 +20,7 @@ pub enum Query {
     Etcd(EtcdQuery),
     /// All *services* under an etcd prefix. A service defines a whole backend, with its route or port.
     Services(EtcdQuery),
-    /// The containers of all nodes. The nodes publish the results; the leader does not run this query.
+    /// The containers of all nodes. Each node queries its own Docker daemon and sends the result to the leader.
     Docker,
     File(String),
     Kubernetes(KubernetesQuery),
@@ -42,7 +42,7 @@ pub struct EtcdQuery {
 }
 
 impl Query {
-    /// Returns the query for `source`. The names of the backend and the fleet determine the default etcd prefix.
+    /// Returns the query for `source`. `backend` and `fleet` are names, which are used in the default etcd prefix.
     pub fn from_source(source: &Source, backend: &str, spec: &Spec, fleet: &str) -> Self {
         match source {
             Source::Ec2(ec2) => Self::Ec2(InstanceQuery {

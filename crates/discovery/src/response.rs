@@ -1,4 +1,4 @@
-//! The response of a source: a snapshot of its servers and services.
+//! The response of a discovery source, such as EC2 or DNS. A response is a snapshot of everything the source found.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,16 +7,16 @@ pub use hafleet_aws::SourceError;
 use hafleet_model::endpoints::Service;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
-/// A complete response. A server that is missing from it does not exist, because sources never send partial results.
+/// A complete response. Sources never send partial results, so any server that is not listed does not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SourceResponse {
     /// The discovered servers, in no particular order.
     pub servers: Vec<DiscoveredServer>,
-    /// The services that are defined in etcd, in no particular order.
+    /// The backends that are defined in etcd ([services](crate::services)), in no particular order.
     pub services: Vec<Service>,
-    /// The certificates that `services` include.
+    /// The TLS certificates that the `services` define in etcd.
     pub certificates: BTreeMap<CertificateName, Confidential>,
-    /// Unusable items. They do not affect the rest of the response.
+    /// Skipped items do not invalidate the rest of the response.
     pub skipped: Vec<SkippedItem>,
     /// Problems that do not make the response invalid.
     pub warnings: BTreeSet<String>,
@@ -43,7 +43,7 @@ pub struct Address {
     pub ip: IpAddr,
 }
 
-/// The role of an address, by which a backend chooses among a server's addresses.
+/// The type of an address. If a server has several addresses, the backend's settings select one of them by type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressKind {
     /// The private address of an EC2 instance, or the only address of another server.
@@ -65,11 +65,11 @@ pub enum Readiness {
     Terminating,
     /// The server is shutting down and only completes its requests. It has weight 0.
     Draining,
-    /// The server is on standby, not ready, or terminating.
+    /// The server must not get traffic, for example an EC2 instance that is on standby or is being terminated.
     OutOfService,
 }
 
-/// An item in a source that cannot be used.
+/// A server, service or etcd key that a source found but that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SkippedItem {
     pub name: String,

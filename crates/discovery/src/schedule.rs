@@ -1,10 +1,11 @@
-//! Delays between polls: regular after a response, and growing after errors. Jitter spreads the agents' polls.
+//! The delays between the polls of a discovery source. After a response, the source waits for its poll interval. After
+//! an error, it backs off exponentially. Jitter keeps the agents from polling at the same time.
 
 use std::time::Duration;
 
 use hafleet_kit::backoff::{Backoff, with_jitter};
 
-/// The first delay after an error is the interval divided by this value. It then doubles, up to the interval.
+/// The first delay after an error is the poll interval divided by this value.
 const INITIAL_BACKOFF_DIVISOR: u32 = 16;
 
 /// The longest delay after throttling, in intervals.
@@ -26,19 +27,19 @@ impl PollSchedule {
         }
     }
 
-    /// Resets the backoff and returns 90% to 100% of the interval. The delay excludes the duration of the query.
+    /// Resets the backoff and returns 90% to 100% of the interval. The duration of the poll is not subtracted.
     pub(crate) fn after_response(&mut self) -> Duration {
         self.backoff.reset();
         self.throttling.reset();
         self.interval.mul_f64(rand::random_range(0.9..=1.0))
     }
 
-    /// Returns the delay after a throttled poll. It is at least the interval, and doubles each time, with jitter.
+    /// Returns the delay after a throttled poll. The delay is at least the interval, and grows exponentially.
     pub(crate) fn after_throttling(&mut self) -> Duration {
         with_jitter(self.throttling.next_delay(), rand::random())
     }
 
-    /// Returns the delay after an error: 50% to 100% of a backoff that doubles with each error, up to the interval.
+    /// Returns 50% to 100% of the current backoff. The backoff doubles with each error, up to the interval.
     pub(crate) fn after_error(&mut self) -> Duration {
         with_jitter(self.backoff.next_delay(), rand::random())
     }

@@ -1,4 +1,4 @@
-//! The interface of all sources. `tests/contract` verifies that each implementation meets its contract.
+//! The interface that every discovery source implements. `tests/contract` tests each implementation against it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::response::{SourceError, SourceResponse};
 
-/// A provider of servers that is either polled or watched.
+/// A task that discovers servers by polling or watching an external system.
 ///
 /// Every implementation meets this contract:
 ///
 /// - It sends complete responses or errors, never a partial response. An error does not invalidate the previous
 ///   response.
-/// - It sends an update at startup, after every change, and once per [`SourceSettings::interval`] (up to 10% late) even
-///   if nothing changed. A throttled source may take longer.
+/// - It sends an update at startup and after every change. If nothing changes, it still sends an update once per
+///   [`SourceSettings::interval`], at most 10% late. A throttled source may take longer.
 /// - It retries after an error, with exponential backoff and jitter.
 /// - It runs until it is stopped, and then exits promptly without leaking tasks or connections.
 #[async_trait]
@@ -37,7 +37,7 @@ pub trait Source: Send + Sync + 'static {
 /// Timing settings that apply to every kind of source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceSettings {
-    /// The time between polls, or between repeated responses of a watched source.
+    /// The time between polls. A source that watches instead of polling repeats its response at this interval.
     pub interval: Duration,
     /// The time limit of one query.
     pub timeout: Duration,
@@ -55,7 +55,7 @@ impl Default for SourceSettings {
 /// The latest response or error of a source.
 #[derive(Debug, Clone)]
 pub struct SourceUpdate {
-    /// The number of updates so far, including this one. It distinguishes consecutive equal responses.
+    /// The sequence number of this update, starting at 1. It lets a receiver notice a repeat of the previous response.
     pub count: u64,
     pub at: Instant,
     pub result: Result<SourceResponse, SourceError>,
@@ -66,7 +66,7 @@ pub struct SourceUpdate {
 pub struct ResponseSender {
     latest: watch::Sender<Option<SourceUpdate>>,
     stop: CancellationToken,
-    /// Notified after each update, so that the engine can wait for all sources together.
+    /// Notified after each update. All sources share this `Notify`, so that one task can wait for all of them.
     notify: Option<Arc<Notify>>,
 }
 

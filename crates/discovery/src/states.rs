@@ -12,9 +12,9 @@ use crate::source::SourceUpdate;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SourceStates {
-    /// The sources that the leader runs, which are all kinds except Docker.
+    /// The sources that the leader runs. These are all sources except the Docker sources.
     pub(crate) by_query: BTreeMap<Query, SourceState>,
-    /// The Docker source of each node. Every node queries its local Docker engine and publishes the result.
+    /// The Docker source of each node. Every node queries its local Docker daemon and sends the result to the leader.
     pub(crate) containers: BTreeMap<NodeId, SourceState>,
 }
 
@@ -58,7 +58,6 @@ impl SourceState {
         }
     }
 
-    /// Returns the latest response, or `None` if the source has never responded.
     pub(crate) fn response(&self) -> Option<&SourceResponse> {
         self.response.as_ref().map(|(_, response)| response)
     }

@@ -12,7 +12,6 @@ use crate::query::Query;
 use crate::response::{SkippedItem, SourceError};
 use crate::states::{Change, SourceState, SourceStates};
 
-/// The status of all sources and of the backends that use them.
 #[derive(Debug, Clone, Default)]
 pub struct Status {
     /// The sources, ordered by query.
@@ -21,7 +20,7 @@ pub struct Status {
     pub backends: Vec<BackendStatus>,
     /// Servers that were rejected because of their address.
     pub rejected: BTreeSet<SkippedItem>,
-    /// Loopback servers that were already in use and are kept, although their source does not allow loopback addresses.
+    /// Servers on loopback addresses that the spec does not allow. They are kept because they were already in use.
     pub on_loopback: BTreeSet<SkippedItem>,
 }
 
@@ -47,7 +46,7 @@ pub struct SourceStatus {
 #[derive(Debug, Clone)]
 pub struct BackendStatus {
     pub name: String,
-    /// The number of discovered servers, or of services for [`SERVICES`].
+    /// The number of discovered servers. For [`SERVICES`], this is the number of services.
     pub servers: usize,
     pub state: BackendState,
 }

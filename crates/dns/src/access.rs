@@ -1,4 +1,4 @@
-//! Tests whether this node may publish a name, without changing the zone.
+//! Checks that this node's DNS provider credentials are sufficient to publish a name. The check never changes the zone.
 
 use std::collections::BTreeSet;
 
@@ -12,17 +12,17 @@ const ARBITRARY_TTL: u32 = 60;
 
 /// Checks that this node can read the zone of `published` and may write to it.
 ///
-/// No provider has a dry run, so this function tries to delete an ownership record (see `fence`) with a value that
-/// never exists. Providers check permissions before content, so a `Rejected` error proves that this node may write.
+/// No DNS provider offers a dry run, so this function tries to delete a TXT record that does not exist. Providers check
+/// permissions before they look for the record. A `Rejected` error therefore shows that this node has write access.
 ///
 /// # Errors
-/// Fails if the zone cannot be read, or if the write fails for any reason other than its content.
+/// Fails if the zone cannot be read, or if the deletion fails with any error other than `Rejected`.
 pub async fn check_access(
     zones: &dyn ZoneLookup,
     published: &PublishedName,
 ) -> Result<(), ProviderError> {
     let provider = zones.open(&published.provider, &published.zone).await?;
-    // A read of no names is the cheapest test of read access.
+    // Requesting an empty set of names is the cheapest test of read access.
     provider.records_at(&BTreeSet::new()).await?;
     let name = Ownership::record_name(&published.name);
     let value = "\"hafleet permission check\"".to_owned();

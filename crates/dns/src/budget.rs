@@ -1,7 +1,7 @@
-//! A client-side rate limit for provider requests.
+//! A client-side rate limit for requests to a DNS provider's API.
 //!
-//! Route 53 allows ten requests per second with a burst of 50, shared by all clients of an account, and fewer for some
-//! actions (Amazon Route 53 Developer Guide, "API request throttling").
+//! Route 53 allows ten requests per second with a burst of 50, and fewer for some actions. All clients of an account
+//! share that limit (Amazon Route 53 Developer Guide, "API request throttling").
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +10,19 @@ use hafleet_kit::RateQuota;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The minimum time between requests after the first throttling error. Each further error doubles it.
+/// The spacing between requests after the first throttling error. Each further error doubles the spacing.
 const INITIAL_SPACING: Duration = Duration::from_millis(250);
 
 const MAX_SPACING: Duration = Duration::from_secs(2);
 
-/// How long the minimum time between requests stays in force after the last throttling error.
+/// How long requests are still spaced out after the last throttling error.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 /// A token bucket for requests. Clones share the bucket.
 ///
-/// Other clients share the account, so the provider may throttle even within this budget. The budget then enforces a
-/// minimum time between requests; otherwise a write that directly follows its read would be throttled on every retry.
+/// Other clients share the account, so the provider may throttle requests that are within this budget. After a
+/// throttling error, the budget enforces a minimum time between requests, the *spacing*. Without the spacing, each
+/// retry would send a read and then immediately a write, and the provider would throttle the write every time.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Mutex<State>>);
 
@@ -67,7 +68,7 @@ impl Budget {
         tokio::time::sleep_until(self.reserve_request_time()).await;
     }
 
-    /// Spends a token if one is available. Unlike [`Self::acquire`], it ignores the spacing after a throttling error.
+    /// Spends a token if one is available. Unlike [`Self::acquire`], this method ignores the spacing.
     ///
     /// # Errors
     /// Returns the time until the next token is available.
@@ -81,7 +82,6 @@ impl Budget {
         Ok(())
     }
 
-    /// Increases the spacing between requests temporarily, after a throttling error.
     pub fn record_throttling(&self) {
         let mut state = self.0.lock();
         let now = Instant::now();
@@ -107,7 +107,6 @@ impl Budget {
 }
 
 impl State {
-    /// Returns the minimum time between requests, or `None` if there was no recent throttling.
     fn spacing_at(&self, now: Instant) -> Option<Duration> {
         let (spacing, since) = self.spacing?;
         (now.saturating_duration_since(since) < RECOVERY_TIME).then_some(spacing)
@@ -133,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unused_tokens_do_not_exceed_the_burst() {
+    async fn idle_time_does_not_increase_the_burst() {
         let budget = Budget::new(2);
         tokio::time::advance(Duration::from_secs(60)).await;
         let started = Instant::now();

@@ -1,7 +1,7 @@
-//! Limits the published nodes to the number that the provider supports per name. Performs no I/O.
+//! Limits how many nodes are published under one DNS name, to stay within the DNS provider's limits. Performs no I/O.
 //!
-//! With multivalue or weighted routing, each node has its own record set, so the number of sets is the limit. With
-//! simple or failover routing, nodes share a set, so the number of addresses in that set is the limit.
+//! With multivalue or weighted routing, each node has its own record set, and the provider limits the number of sets.
+//! With simple or failover routing, nodes share a set, and the provider limits the number of addresses in that set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ pub struct NameCapacity {
     pub max_values: usize,
 }
 
-/// The scope of one limit. Each address family is counted separately, and so is each record set that nodes share.
+/// A group of records that count toward the same limit.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Bucket {
     is_ipv4: bool,
@@ -29,8 +29,8 @@ struct Bucket {
 
 /// Removes the nodes that exceed `capacity` from `selection` and returns them.
 ///
-/// The nodes in `previous`, which are already in DNS, have priority over new nodes. Draining nodes have the lowest
-/// priority. They use capacity only with weighted routing, because only there do they keep their record sets.
+/// The nodes in `previous` are already in DNS and have the highest priority. New nodes come next, and draining nodes
+/// come last. Draining nodes are counted only with weighted routing, because other policies remove their records.
 pub fn enforce_capacity(
     published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -48,7 +48,6 @@ pub fn enforce_capacity(
         _ => Vec::new(),
     };
 
-    // Admit the nodes in order of priority, as long as they fit.
     let mut used: BTreeMap<Bucket, usize> = BTreeMap::new();
     let mut excluded = Vec::new();
     for id in already_published.into_iter().chain(new).chain(draining) {
@@ -73,7 +72,7 @@ pub fn enforce_capacity(
     excluded
 }
 
-/// Returns how much of each bucket a node uses: one unit per address in a shared set, or one unit for its own set.
+/// Returns how much of each bucket a node uses. In a shared set, each address counts. Otherwise, each set counts.
 fn required_capacity(
     published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -147,7 +146,8 @@ mod tests {
         NodeId::new(text).unwrap()
     }
 
-    /// Returns which of the nodes n1 to n6 exceed `CAPACITY`, given the previously published and the draining nodes.
+    /// Applies `CAPACITY` to the nodes n1 to n6, and returns the nodes that do not fit. `extra_fields` is YAML that is
+    /// added to the name's entry in the spec. `previous` lists the nodes that are already in DNS.
     fn excluded_nodes(extra_fields: &str, previous: &[&str], draining: &[&str]) -> Vec<String> {
         let nodes = nodes();
         let draining: BTreeSet<_> = draining.iter().map(|node| id(node)).collect();

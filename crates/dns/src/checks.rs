@@ -1,5 +1,5 @@
-//! Computes the health checks that the DNS provider should run against the nodes, so that DNS fails over even if all
-//! agents are down. Performs no I/O.
+//! Computes the health checks that the DNS provider should run against the nodes. With these checks, DNS fails over
+//! even if all agents are down. This module performs no I/O.
 //!
 //! Each check belongs to a *published name*: a DNS name in the spec whose records point to the nodes.
 
@@ -38,7 +38,6 @@ pub struct DesiredCheck {
     pub target: CheckTarget,
 }
 
-/// The endpoint or child checks that determine the result of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckTarget {
     /// Probes a port on one node.
@@ -58,7 +57,7 @@ pub enum CheckTarget {
 /// The request of an HTTP health check, which passes on a status from 200 to 399.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HttpCheck {
-    /// The host name, which selects HAProxy's route and certificate.
+    /// The host name in the request. HAProxy uses it to select a route and a certificate.
     pub host: String,
     pub path: String,
     pub tls: bool,
@@ -70,7 +69,7 @@ impl HttpCheck {
     pub fn for_name(spec_name: &PublishedName, tls_ports: &BTreeSet<u16>) -> Option<Self> {
         let check = spec_name.health_check.as_ref()?;
         Some(Self {
-            // Replace the wildcard with an arbitrary label that it matches.
+            // A host name cannot contain `*`, so substitute an arbitrary label.
             host: normalize_name(&spec_name.name).replacen('*', "health-check", 1),
             path: check.path.clone()?,
             tls: tls_ports.contains(&check.port),
@@ -78,14 +77,14 @@ impl HttpCheck {
     }
 }
 
-/// The result of creating and updating a zone's health checks once.
+/// The result of one attempt to create and update a zone's health checks.
 #[derive(Debug, Clone, Default)]
 pub struct CheckSyncResult {
     /// The IDs of the desired checks that exist.
     pub ids: BTreeMap<CheckKey, String>,
     /// The error that prevented the creation of the remaining desired checks.
     pub error: Option<ProviderError>,
-    /// The delay until the rate limit allows more checks to be created, or `None` if no check is waiting for it.
+    /// The time until the rate limit allows the next creation. It is set only if the rate limit has postponed a check.
     pub retry_after: Option<Duration>,
 }
 
@@ -109,7 +108,7 @@ pub fn is_checkable(address: IpAddr) -> bool {
     }
 }
 
-/// Returns the first address of `node` that the name publishes and that a health check can reach.
+/// Returns the first published address of `node` that is reachable from the internet.
 fn checkable_address(spec_name: &PublishedName, node: &NodeObservation) -> Option<IpAddr> {
     let mut address_kinds = spec_name.addresses.iter();
     address_kinds.find_map(|kind| {
@@ -118,7 +117,7 @@ fn checkable_address(spec_name: &PublishedName, node: &NodeObservation) -> Optio
     })
 }
 
-/// Returns the published nodes that need a health check but have no address that it could reach.
+/// Returns the published nodes that should have a health check, but have no [checkable](is_checkable) address.
 pub fn uncheckable_nodes<'a>(
     spec_name: &PublishedName,
     nodes: &'a BTreeMap<NodeId, NodeObservation>,

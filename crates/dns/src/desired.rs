@@ -21,13 +21,12 @@ pub struct HealthCheckIds {
 /// `SetIdentifier`).
 const MAX_IDENTIFIER_LEN: usize = 128;
 
-/// The number of digest characters at the end of a truncated identifier.
 const DIGEST_LEN: usize = 16;
 
-/// Returns the set identifier, which distinguishes record sets with the same name and type. It starts with the fleet's
-/// prefix, and hafleet never modifies sets whose identifiers lack that prefix.
+/// Returns a set identifier, which distinguishes record sets with the same name and type. The identifier starts with
+/// [`identifier_prefix`]. hafleet never modifies a set whose identifier lacks that prefix.
 ///
-/// An identifier that would be too long is truncated and ends with a digest of `suffix`.
+/// An identifier that would be too long is truncated. A digest of `suffix` is then appended to keep it unique.
 pub fn record_set_identifier(fleet: &FleetName, suffix: &str) -> String {
     let full = format!("{}{suffix}", identifier_prefix(fleet));
     if full.len() <= MAX_IDENTIFIER_LEN {
@@ -47,8 +46,8 @@ pub fn identifier_prefix(fleet: &FleetName) -> String {
     format!("hafleet-{fleet}-")
 }
 
-/// Returns the desired record sets of a name and its aliases, keyed by name. A name maps to no sets if there is no
-/// address to publish.
+/// Returns the desired record sets of a name and its aliases, keyed by name. If there is no address to publish, every
+/// name maps to an empty list.
 pub fn desired_records(
     spec_name: &PublishedName,
     fleet: &FleetName,
@@ -123,7 +122,6 @@ impl RecordSetBuilder<'_> {
         sets
     }
 
-    /// Builds one set with the addresses of all published nodes.
     fn simple_set(&self, record_type: &RecordType) -> Option<RecordSet> {
         let (identifier_suffix, health_check) = (None, None);
         let nodes = self.selection.published.iter();
@@ -160,7 +158,6 @@ impl RecordSetBuilder<'_> {
         primary_set.into_iter().chain(secondary_set).collect()
     }
 
-    /// Builds one set for each of `nodes`, with the node's ID in its identifier and with the node's health check.
     fn sets_per_node(
         &self,
         record_type: &RecordType,
@@ -226,7 +223,7 @@ impl RecordSetBuilder<'_> {
         self.nodes.get(id).map_or(0, |node| node.weight)
     }
 
-    /// Builds the record sets that point `name` at the published name: one CNAME, or one alias per address type.
+    /// Builds the sets that point `name` at `spec_name`: either one CNAME, or one Route 53 alias per address type.
     fn alias_sets(
         &self,
         name: &str,

@@ -53,8 +53,8 @@ fn published_name(routing: Routing) -> PublishedName {
     }
 }
 
-/// Returns the record sets for published nodes a and b and draining node c, with weights 1 to 3 and two addresses each.
-/// Node a has the health check `hc-a`, and the primary nodes share `hc-p`.
+/// Returns the record sets for three nodes: `a` (weight 1) and `b` (weight 2) are published, and `c` is draining. Each
+/// node has an IPv4 and an IPv6 address. `hc-a` is the health check of `a`, and `hc-p` covers all primary nodes.
 fn desired_sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
     let nodes = [(id("a"), node(1)), (id("b"), node(2)), (id("c"), node(3))].into();
     let selection = NodeSelection {
@@ -157,7 +157,7 @@ fn weighted_routing_uses_node_weights_and_zero_when_drained() {
 
 #[test]
 fn multivalue_has_a_set_for_each_node_in_service() {
-    // Nodes a and b each have an A set and an AAAA set.
+    // The nodes `a` and `b` each have an A set and an AAAA set.
     assert_eq!(
         desired_sets(Routing::Multivalue)["www.example.com"].len(),
         4

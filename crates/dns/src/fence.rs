@@ -1,9 +1,9 @@
-//! Fencing stops a replaced leader from overwriting its successor's records. Each published name has a TXT *ownership
-//! record* that identifies the last writer, and every write replaces that record.
+//! Fencing stops a replaced leader from overwriting the new leader's DNS records. Each DNS name that the fleet
+//! publishes has a TXT *ownership record*, which identifies the last writer. Every write replaces that record.
 //!
-//! A batch deletes the ownership record exactly as it was last read and creates its successor. Batches are atomic, so
-//! only one of two writers that read the same record can succeed. A random nonce ensures that a successor never equals
-//! an earlier record.
+//! A write is an atomic batch of changes. The batch deletes the old ownership record and creates a new one. The
+//! deletion fails unless the record still has the value that the writer read. If two writers read the same record, only
+//! one of them can therefore succeed. A random nonce ensures that a new record never equals an earlier record.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,7 +19,7 @@ const TTL: u32 = 60;
 
 const MAX_CHARS_IN_ERROR: usize = 200;
 
-/// The content of an ownership record, which identifies the last writer of a name.
+/// The content of an ownership record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
     pub fleet: FleetName,
@@ -29,8 +29,7 @@ pub struct Ownership {
     pub sequence: u64,
     /// A random number that is unique to this write.
     pub nonce: u64,
-    /// The fingerprint of the fleet's root CA, which distinguishes fleets with the same name. Older agents do not write
-    /// it.
+    /// The fingerprint of the fleet's root CA, which distinguishes fleets with the same name. Older agents omit it.
     pub ca_fingerprint: Option<String>,
 }
 
@@ -43,7 +42,7 @@ pub struct OwnershipError {
 impl Ownership {
     /// Returns the DNS name of the ownership record for the published name `name`.
     pub fn record_name(name: &str) -> String {
-        // A wildcard is only valid as the first label.
+        // `*` is valid only as the first label, so it cannot follow `_hafleet.`.
         format!(
             "_hafleet.{}",
             crate::record::normalize_name(name).replace('*', "wildcard")
@@ -56,10 +55,10 @@ impl Ownership {
         RecordSet::simple(&Self::record_name(name), RecordType::Txt, TTL, [value])
     }
 
-    /// Parses the record set found at the name of an ownership record.
+    /// Parses the TXT record set that was found at [`Self::record_name`].
     ///
     /// # Errors
-    /// Fails if the set is not an ownership record. The name then has an unknown owner and must not be modified.
+    /// Fails if the set is not an ownership record. The caller must then not modify the name, whose owner is unknown.
     pub fn from_record(record: &RecordSet) -> Result<Self, OwnershipError> {
         let invalid = || OwnershipError {
             found: format!("{:?}", record.data)
@@ -104,7 +103,7 @@ impl fmt::Display for Ownership {
             "{VALUE_PREFIX},fleet={fleet},term={},leader={leader},sequence={sequence},nonce={nonce:016x}",
             term.0
         )?;
-        // The CA fingerprint, whose key is `authority`, comes last because older agents ignore trailing fields.
+        // The fingerprint must come last, because older agents tolerate unknown fields only at the end.
         match ca_fingerprint {
             Some(fingerprint) => write!(f, ",authority={fingerprint}"),
             None => Ok(()),

@@ -1,5 +1,7 @@
-//! Decides which leader may write a DNS name. Each name has an *ownership record* in DNS that identifies its last
-//! writer. That leader holds a *lease*, which expires when the record has not changed for `lease_ttl`. Performs no I/O.
+//! Decides which leader may write a DNS name. Performs no I/O.
+//!
+//! Each name has an *ownership record* in DNS, which identifies the leader that wrote the name last. That leader holds
+//! the name's *lease*. The lease expires when the ownership record has not changed for `lease_ttl`.
 
 use std::time::Duration;
 
@@ -11,8 +13,8 @@ use crate::fence::Ownership;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claimant {
     pub fleet: FleetName,
-    /// The fingerprints of the fleet's trusted root CAs. New ownership records contain the first. If the list is empty,
-    /// fleets with the same name are not distinguished.
+    /// The fingerprints of the fleet's trusted root CAs, which distinguish fleets with the same name. New ownership
+    /// records contain the first fingerprint. If the list is empty, only fleet names are compared.
     pub ca_fingerprints: Vec<String>,
     pub node: NodeId,
     pub term: Term,
@@ -37,9 +39,9 @@ pub enum Lease {
     Held,
     /// The name has no owner.
     Free,
-    /// The claimant may take over: its term is higher than the last writer's, and it has a quorum or the lease expired.
+    /// The claimant may take over. It has a higher term than the holder, and it has a quorum or the lease has expired.
     Acquirable,
-    /// The claimant has no quorum, and may take over only if the holder writes nothing for this much longer.
+    /// The claimant has a higher term but no quorum. It must wait this long for the holder's lease to expire.
     Wait(Duration),
     /// Another leader made the last write in the same term. Only a higher term breaks the tie.
     Tied { leader: NodeId },
@@ -55,13 +57,11 @@ impl Lease {
     }
 }
 
-/// Returns how often the holder rewrites an ownership record, so that other leaders see that it is alive.
+/// Returns how often the holder renews its lease by rewriting the ownership record.
 pub fn renewal_interval(lease_ttl: Duration) -> Duration {
     lease_ttl * 2 / 3
 }
 
-/// Evaluates whether `claimant` may write a name with the given `ownership`.
-///
 /// `unchanged_for` is how long the claimant has observed the same ownership record, on its own monotonic clock.
 pub fn evaluate_lease(
     claimant: &Claimant,
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn own_lease_is_held_and_unowned_name_is_free() {
+    fn last_writer_holds_the_lease_and_unowned_name_is_free() {
         assert_eq!(
             lease_after(
                 &claimant(Term(3), WITHOUT_QUORUM),

@@ -6,28 +6,29 @@
 //!
 //! - [`service`] selects the nodes to publish, and [`capacity`] limits them to what a name can hold.
 //! - [`desired`] converts the selected nodes into record sets.
-//! - [`plan`] compares those with the zone's current records and builds batches of changes. Removals go first, and are
-//!   sent separately if the provider rejects the other changes.
-//! - [`fence`] makes each batch a compare-and-swap on the name's ownership record, so that only one of two competing
-//!   leaders can write. [`lease`] decides which leader may try.
+//! - [`plan`] compares the desired record sets with the zone's current records, and builds batches of changes. Removals
+//!   go first. If the provider rejects the other changes, the removals are sent separately.
+//! - [`fence`] gives each name an *ownership record*, a TXT record that identifies the last writer. Each batch is a
+//!   compare-and-swap on that record, so only one of two competing leaders can write.
+//! - [`lease`] decides whether a leader may attempt a write.
 //!
 //! # Publishing
 //!
-//! A [`Publisher`] performs the I/O, through one [`Provider`] per zone. The caller creates it with `zones::Providers`
-//! when the node becomes leader, and drops it when the node loses leadership. In between, the caller repeats these
-//! steps:
+//! A [`Publisher`] performs the I/O, through one [`Provider`] per zone (see `zones::Providers`). The caller creates the
+//! publisher when the node becomes leader, and drops it when the node loses leadership. In between, the caller runs
+//! *rounds*:
 //!
 //! 1. Build a [`PublicationInput`] from the [`Claimant`](lease::Claimant), a [`service::NodeObservation`] for each
 //!    node, and the spec's `dns` section.
-//! 2. Call [`Publisher::run_round`] and inspect the [`RoundReport`](publisher::RoundReport). If it has a
-//!    [`rival`](publisher::RoundReport::rival), this node must step down or claim a higher term.
+//! 2. Call [`Publisher::run_round`] and inspect the [`RoundReport`](publisher::RoundReport). If the report names a
+//!    [`rival`](publisher::RoundReport::rival) leader, this node must step down or claim a higher term.
 //!    [`zone_errors`](publisher::RoundReport::zone_errors) shows whether this node can publish at all, and
 //!    [`names`](publisher::RoundReport::names) has the status of each name.
 //! 3. Wait until the input changes or [`next_round_in`](publisher::RoundReport::next_round_in) has elapsed.
 //!
 //! Operator requests ([`Publisher::plan`], [`Publisher::adopt`] and [`Publisher::release`]) run between rounds. Every
-//! call is cancel-safe, but cancelling a write forces a read of the zone, so prefer to let a round finish and pass the
-//! new input to the next round.
+//! call is cancel-safe. However, after a cancelled write the publisher must reread the zone. If the input changes
+//! during a round, it is therefore better to let the round finish.
 //!
 //! [`challenge`] manages the TXT records of ACME DNS-01 challenges through the same providers.
 //!

@@ -1,7 +1,8 @@
 //! Computes batches of changes from a zone's current and desired records. Performs no I/O.
 //!
-//! Each published name has a TXT *ownership record* at `_hafleet.<name>`, with `*` spelled `wildcard`. The *fence* is
-//! the pair of changes that deletes that record and creates its successor (see [`crate::fence`]).
+//! Each DNS name that the fleet publishes has a TXT *ownership record* at `_hafleet.<name>`, which identifies the last
+//! writer. A `*` in the name is written as `wildcard`. Every write includes the *fence*: two changes that delete the
+//! old ownership record and create a new one. The fence makes the write a compare-and-swap (see [`crate::fence`]).
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy,
 /// The records that a zone has for one published name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CurrentRecords {
-    /// The TXT record set at the name of the ownership record, whatever its content.
+    /// The TXT record set at `_hafleet.<name>`, even if it is not a valid ownership record.
     pub ownership_record: Option<RecordSet>,
     /// The parsed `ownership_record`, or `None` if it is missing or was not written by hafleet.
     pub ownership: Option<Ownership>,
@@ -44,7 +45,7 @@ pub enum PlanError {
     Unowned { name: String, found: String },
     #[error("{name} has a TXT record that is not a valid ownership record ({found}); delete it")]
     InvalidOwnership { name: String, found: String },
-    /// The name has sets whose identifier lacks the fleet's prefix, or whose routing policy is unsupported.
+    /// The name has a record set whose set identifier is not the fleet's, or whose routing policy is unsupported.
     #[error(
         "{name} has record sets that hafleet does not own ({found}) and will not modify; delete \
          them, or use another name"
@@ -73,7 +74,6 @@ pub struct NameChanges {
 /// DNSSEC record types (RFC 4034), which can coexist with a CNAME.
 const DNSSEC_TYPES: [&str; 4] = ["RRSIG", "NSEC", "NSEC3", "DNSKEY"];
 
-/// Selects the records of `name` from a zone's `records`.
 pub fn current_records(name: &str, records: &[RecordSet]) -> CurrentRecords {
     let name = normalize_name(name);
     let ownership_name = Ownership::record_name(&name);
@@ -100,7 +100,7 @@ pub fn current_records(name: &str, records: &[RecordSet]) -> CurrentRecords {
     }
 }
 
-/// Returns the delegated subzone that contains `name`, if the zone's `records` have one.
+/// If `name` is in a subzone that is delegated by NS records, returns the name of that subzone.
 pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
     let ns_sets = records
         .iter()
@@ -198,8 +198,7 @@ pub fn diff_records(
     Ok(deletions.into_iter().chain(additions).collect())
 }
 
-/// Checks that the name's ownership record is valid, and that the fleet may modify all of the name's sets. A name that
-/// has neither an ownership record nor sets passes.
+/// Checks that the fleet may modify the name's record sets. A name that is not in use yet needs no ownership record.
 fn check_owned(name: &str, current: &CurrentRecords, fleet: &FleetName) -> Result<(), PlanError> {
     if let (Some(record), None) = (&current.ownership_record, &current.ownership) {
         return Err(PlanError::InvalidOwnership {
@@ -222,7 +221,6 @@ fn check_owned(name: &str, current: &CurrentRecords, fleet: &FleetName) -> Resul
     Ok(())
 }
 
-/// Returns whether `set` has the fleet's identifier prefix (or no identifier) and a supported routing policy.
 fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
     let prefix = identifier_prefix(fleet);
     let identifier = set.key.identifier.as_ref();
@@ -230,11 +228,11 @@ fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
         && set.policy != RoutingPolicy::Other
 }
 
-/// Returns only the changes that remove addresses that are not `allowed`. These can be applied even if the name's other
-/// changes fail.
+/// Returns changes that remove every address that is not `allowed`, and that do nothing else. The caller can still
+/// apply these removals if the provider rejects the name's other changes.
 ///
-/// Returns no changes for a name without an ownership record. A record type that would lose its last address is left
-/// unchanged (invariant I8).
+/// A name without an ownership record is left unchanged. The A or AAAA records are also left unchanged if none of their
+/// addresses would remain in service (invariant I8).
 pub fn removal_changes(
     current: &CurrentRecords,
     allowed: &AllowedAddresses,
@@ -248,7 +246,6 @@ pub fn removal_changes(
         let sets = current.sets.iter();
         let sets =
             sets.filter(|set| set.key.record_type == record_type && is_managed_by(set, fleet));
-        // Pair each set with the addresses that would remain in it.
         let sets_with_remaining: Vec<_> = sets
             .filter_map(|set| Some((set, remaining_addresses(set, allowed)?)))
             .collect();
@@ -306,8 +303,8 @@ pub fn apply_changes(records: Vec<RecordSet>, changes: &[Change]) -> Vec<RecordS
     sets.into_values().collect()
 }
 
-/// Adds the fence to `changes`: they apply only if the ownership record is unchanged since it was read, and they
-/// replace it with `next`.
+/// Adds the fence to `changes`. The resulting write replaces the ownership record with `next`, and fails if that record
+/// has changed since `current` was read.
 pub fn with_fence(
     name: &str,
     current: &CurrentRecords,
@@ -340,8 +337,8 @@ pub fn release_changes(
     })
 }
 
-/// Packs names into batches in order, filling each to the limits and never splitting a name. Returns the batches,
-/// and the names that are too large for any batch.
+/// Packs the changes of `names` into batches, in order. The changes of one name always stay in the same batch.
+/// Returns `(batches, too_large)`, where `too_large` has the names that exceed the limits on their own.
 pub fn pack_batches<T: Borrow<NameChanges>>(
     names: Vec<T>,
     max_records: usize,
@@ -371,8 +368,8 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
     (batches, too_large)
 }
 
-/// Truncates `changes` to fit in one batch with the fence, keeping at least one change. The changes must be independent
-/// of each other.
+/// Truncates `changes` so that they and the fence fit in one batch. At least one change is always kept. The changes
+/// must be independent of each other.
 pub fn truncate_to_batch(changes: &mut Vec<Change>, max_records: usize, max_characters: usize) {
     // The records and characters reserved for replacing the ownership record.
     const FENCE_RECORDS: usize = 2;
@@ -387,7 +384,7 @@ pub fn truncate_to_batch(changes: &mut Vec<Change>, max_records: usize, max_char
     }
 }
 
-/// Returns the number of records and of value characters that `changes` count against the batch limits.
+/// Returns the size of `changes` as `(records, characters)`, counted as the provider does for its batch limits.
 /// [`Change::Upsert`] counts double (Amazon Route 53 Developer Guide, "Quotas").
 fn batch_cost(changes: &[Change]) -> (usize, usize) {
     let mut records = 0;

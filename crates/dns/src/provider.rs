@@ -20,7 +20,7 @@ pub enum Change {
     Delete(RecordSet),
     /// Creates the set. No set with the same key may exist.
     Create(RecordSet),
-    /// Creates the set or replaces the one with the same key.
+    /// Creates the set, or replaces the existing set with the same key.
     Upsert(RecordSet),
 }
 
@@ -66,8 +66,8 @@ pub enum ProviderError {
     /// No valid response arrived. Only a read can show whether the change was applied.
     #[error("{what} is unreachable: {reason}")]
     Unreachable { what: String, reason: String },
-    /// The provider reported an internal error, which any other leader would get too. Only a read can show whether the
-    /// change was applied.
+    /// The provider reported an internal error. This node is not at fault, so another leader would fail too.
+    /// Only a read can show whether the change was applied.
     #[error("{what} failed: {reason}")]
     ServerError { what: String, reason: String },
     /// The credentials are missing or invalid, or they lack a permission.
@@ -95,12 +95,12 @@ impl ProviderError {
 /// set matches exactly.
 #[async_trait]
 pub trait Provider: Send + Sync + 'static {
-    /// Returns the provider's canonical ID of the zone, whether the spec gives the zone's name or its ID. Alias records
-    /// use this ID for their target's zone.
+    /// Returns the provider's canonical ID of the zone, even if the spec refers to the zone by name. An alias record
+    /// contains this ID to identify the zone of its target.
     fn zone(&self) -> &str;
 
-    /// Returns the identity that authorises changes, such as a TSIG key name, or an empty string if all clients of the
-    /// zone share one identity.
+    /// Returns the name of the credential that this client uses for changes, such as a TSIG key name. The result is
+    /// empty if all clients of the zone use the same credential.
     fn identity(&self) -> &str {
         ""
     }
@@ -111,8 +111,9 @@ pub trait Provider: Send + Sync + 'static {
     /// Fails if the zone cannot be read completely.
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError>;
 
-    /// Reads the record sets at `names` and at the zone apex. For each name that has subdomains, the result also
-    /// includes at least one set of a subdomain. It may contain other sets too, and by default it is the whole zone.
+    /// Reads the record sets at `names` and at the zone apex. If a name has subdomains, the result includes at least
+    /// one set of a subdomain, so that the caller can tell that the name exists. An implementation may return more
+    /// sets. The default implementation returns the whole zone.
     ///
     /// # Errors
     /// See [`records`](Self::records).
@@ -165,8 +166,8 @@ pub trait Provider: Send + Sync + 'static {
         }
     }
 
-    /// Creates or updates the desired health checks, as far as the provider's rate limit allows without waiting.
-    /// Deletes no checks. The default does nothing, for providers without health checks.
+    /// Creates or updates the desired health checks, and never deletes any. If it reaches the rate limit, it returns
+    /// early instead of waiting. The default implementation does nothing, for providers without health checks.
     ///
     /// # Errors
     /// Fails if the existing checks cannot be listed.
@@ -191,7 +192,6 @@ pub trait Provider: Send + Sync + 'static {
     }
 }
 
-/// Resolves a zone in the spec to its [`Provider`].
 #[async_trait]
 pub trait ZoneLookup: Send + Sync + 'static {
     /// Returns the provider for `zone`, which is a zone name or ID from the spec.

@@ -32,7 +32,7 @@ const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the event stream must be idle before the containers are listed.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 
-/// The longest wait for the event stream to become idle.
+/// The limit on the total debounce time, so that continuous events cannot postpone a listing forever.
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 
 const MAX_CONCURRENT_INSPECTIONS: usize = 8;
@@ -70,8 +70,7 @@ impl DockerSource {
 
     /// Connects to the engine and sends each listing to `sender`, until a request fails.
     ///
-    /// Returns `Ok` if the event stream ends. That is not an error, because the next connection will show whether the
-    /// engine is still reachable.
+    /// Returns `Ok` if only the event stream ends. The next connection will show whether the engine is still reachable.
     async fn run_session(
         &self,
         sender: &ResponseSender,
@@ -120,7 +119,7 @@ impl Source for DockerSource {
         let mut schedule = PollSchedule::new(self.settings.interval);
         loop {
             let result = self.run_session(sender, &mut schedule).await;
-            // Back off even if only the event stream ended, although that is not reported as an error.
+            // Back off after every session, including a session that returned `Ok`.
             let delay = schedule.after_error();
             if let Err(error) = result {
                 sender.send(Err(error));
@@ -147,13 +146,12 @@ fn subscribe_to_events(docker: &Docker) -> impl Stream<Item = Result<EventMessag
     docker.events(Some(options))
 }
 
-/// The reason why the event stream ended.
 enum StreamEnd {
     Closed,
     Failed(Error),
 }
 
-/// Waits for an event, and then for the stream to become idle. Fails when the stream ends.
+/// Waits for an event, and then debounces the events that follow it.
 async fn next_change<S>(events: &mut S) -> Result<(), StreamEnd>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,

@@ -1,5 +1,6 @@
-//! The connection to an etcd cluster, which all sources that use the cluster share. A *member* is one etcd server. If
-//! the connected member fails, the connection moves to the next member.
+//! The connection to an etcd cluster. All discovery sources that read from the same cluster share one connection.
+//!
+//! A *member* is one etcd server. If the connected member fails, the connection moves to the next member.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -25,7 +26,7 @@ pub(super) struct Cluster {
 
 #[derive(Debug)]
 struct ConnectionState {
-    /// The index of the connected member, or of the next member to try, modulo the cluster size.
+    /// Selects the member that is connected or will be tried next. The value is used modulo the cluster size.
     index: usize,
     /// The open connection, if any. The sources that use it hold the strong references.
     member: Weak<Member>,
@@ -58,8 +59,8 @@ impl Cluster {
         self.endpoints.len()
     }
 
-    /// Returns the existing connection, or tries to connect to the next member. The member gets an equal part of
-    /// `query_timeout`, so that the caller has time to try the other members.
+    /// Returns the existing connection, or tries to connect to the next member. `query_timeout` is divided equally
+    /// among the members, so that the caller has time to try them all.
     pub(super) async fn connected_member(
         &self,
         query_timeout: Duration,
@@ -76,7 +77,7 @@ impl Cluster {
             return Err(SourceError::unconfigured("etcd", reason.to_owned()));
         };
         let timeout_per_member = query_timeout / u32::try_from(self.size()).unwrap_or(u32::MAX);
-        // Allow each member at least one second, unless the whole query has less.
+        // Allow each member at least one second, but never more than `query_timeout`.
         let request_timeout = timeout_per_member.max(query_timeout.min(Duration::from_secs(1)));
         let connected = self.connect(endpoint, request_timeout).await;
         match connected {
@@ -129,7 +130,6 @@ impl Cluster {
 }
 
 impl Member {
-    /// Awaits `call` with the member's request timeout.
     pub(super) async fn with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, SourceError>>,
@@ -157,7 +157,6 @@ mod code {
     pub(super) const UNAUTHENTICATED: i32 = 16;
 }
 
-/// Classifies an error from the member at `url`.
 pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
     let what = format!("etcd at {url}");
     let status = match error {

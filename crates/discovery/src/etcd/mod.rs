@@ -1,13 +1,13 @@
 //! Discovers servers and services by watching etcd.
 //!
-//! A source reads all keys under its prefix at one revision, sends a response, and watches from the next revision
-//! ([`prefix_source`]). [`servers`] and [`crate::services`] parse the keys. Sources of the same cluster
-//! share one connection and fail over together ([`cluster`]).
+//! A source ([`prefix_source`]) reads all keys under its prefix at one etcd revision and sends a response. It then
+//! watches for later revisions. [`servers`] and [`crate::services`] parse the keys. Sources that read from the same
+//! etcd cluster share one connection and fail over together ([`cluster`]).
 //!
 //! When a watch closes, the source rereads all keys instead of resuming at its old revision. That revision may have
 //! been compacted, and a cluster that was restored from a backup reuses revision numbers.
 //!
-//! If a prefix has no keys in etcd's v3 store, the keys in its legacy v2 store are used, if available ([`version2`]).
+//! If a prefix has no keys in etcd's v3 store, the source falls back to the legacy v2 store ([`version2`]).
 
 mod cluster;
 mod keys;
@@ -31,7 +31,7 @@ use prefix_source::PrefixSource;
 pub use keys::Keys;
 pub use settings::EtcdSettings;
 
-/// A factory for etcd sources that holds the agent's credentials and the shared cluster connections.
+/// A factory for etcd sources. It holds the agent's credentials and the shared cluster connections.
 #[derive(Debug)]
 pub struct Etcd {
     settings: EtcdSettings,
@@ -81,7 +81,6 @@ impl Etcd {
         ))
     }
 
-    /// Returns the cluster with these endpoints, reusing it if another source holds it.
     fn cluster(&self, endpoints: &BTreeSet<String>) -> Arc<Cluster> {
         let mut clusters = self.clusters.lock();
         clusters.retain(|_, cluster| cluster.strong_count() > 0);

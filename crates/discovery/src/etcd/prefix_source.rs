@@ -1,6 +1,7 @@
 //! The etcd source, which reads the keys under a prefix and then watches them.
 //!
-//! etcd stores the keys of its v3 API and of its legacy v2 API separately. The v2 keys are used until a v3 key appears.
+//! etcd stores the keys of its v3 API and of its legacy v2 API separately. The source uses the v2 keys until a v3 key
+//! appears under the prefix.
 //!
 //! Here, a *cluster*, *member* or *revision* is etcd's, not the fleet's. To *publish* is to parse the keys and send
 //! the result as the source's response.
@@ -32,9 +33,9 @@ pub(super) struct PrefixSource {
     prefix: String,
     settings: SourceSettings,
     parser: KeyParser,
-    /// Whether v3 keys have ever been seen. If so, leftover v2 keys are ignored.
+    /// Once this is set, leftover v2 keys are ignored.
     has_seen_v3_keys: AtomicBool,
-    /// Whether v2 keys have ever been seen. If so, a disabled v2 API is an error instead of an empty response.
+    /// Once this is set, a disabled v2 API causes an error instead of an empty response.
     has_seen_v2_keys: AtomicBool,
 }
 
@@ -44,11 +45,11 @@ enum Event {
     WatchMessage(Result<Option<WatchResponse>, etcd_client::Error>),
     /// The batched changes may now be parsed and sent.
     BatchDue,
-    /// The *idle check* finished. It periodically reads etcd's key count and revision, to detect a broken watch.
+    /// The *idle check* returned etcd's key count and revision. This periodic check detects a broken watch.
     IdleCheck(Result<(usize, i64), SourceError>),
 }
 
-/// Whether to send a response that equals the previous one. Periodic repeats show that the source still works.
+/// Whether to send a response that equals the previous response. Periodic repeats show that the source still works.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Repeat {
     Send,
@@ -62,8 +63,7 @@ struct Publisher<'a> {
     sent_at: Instant,
     /// When the keys were last parsed, whether or not a response was sent.
     parsed_at: Instant,
-    /// How long that parse took.
-    parse_duration: Duration,
+    last_parse_duration: Duration,
 }
 
 impl PrefixSource {
@@ -107,7 +107,7 @@ impl PrefixSource {
         }
     }
 
-    /// Reads all keys and watches them. Returns `Ok` if the caller must reread them, such as after a compaction.
+    /// Reads all keys and watches them. Returns `Ok` if the caller must reread them, for example after a compaction.
     async fn read_and_watch(
         &self,
         member: &Member,
@@ -208,8 +208,8 @@ impl PrefixSource {
         Ok(keys)
     }
 
-    /// Watches the v2 keys, and rereads all of them after each change. Returns `Ok` if the caller must start over,
-    /// such as when a v3 key appears after `v3_revision`.
+    /// Watches the v2 keys, and rereads all of them after each change. Also watches for v3 keys that are written after
+    /// `v3_revision`. Returns `Ok` if the caller must start over, for example because a v3 key has appeared.
     async fn watch_v2_keys(
         &self,
         member: &Member,
@@ -257,7 +257,6 @@ impl PrefixSource {
         }
     }
 
-    /// Starts a v3 watch for the changes after `revision`.
     async fn open_v3_watch(
         &self,
         member: &Member,
@@ -274,9 +273,8 @@ impl PrefixSource {
             .map_err(|error| member.error(&error))
     }
 
-    /// Waits for one poll interval after `sent_at`, minus jitter, and then returns the key count
-    /// and revision from a quorum read of etcd. A broken watch looks like an idle one, so the caller compares the
-    /// result with its own keys.
+    /// Waits until about one poll interval after `sent_at`. Then returns `(key_count, revision)` from a quorum read.
+    /// A broken watch is as silent as an idle watch. The caller detects it by comparing the result with its own keys.
     async fn run_idle_check(
         &self,
         member: &Member,
@@ -287,12 +285,12 @@ impl PrefixSource {
         member.with_timeout(read::count(member, &self.prefix)).await
     }
 
-    /// Parses `keys` and sends the response, unless `repeat` suppresses an unchanged one. Returns whether it was sent.
+    /// Parses `keys` and sends the response. Returns `false` if the response was skipped as a repeat.
     fn publish(&self, publisher: &mut Publisher<'_>, keys: &Keys, repeat: Repeat) -> bool {
         let start = Instant::now();
         let response = (self.parser)(&self.prefix, keys);
         publisher.parsed_at = Instant::now();
-        publisher.parse_duration = publisher.parsed_at - start;
+        publisher.last_parse_duration = publisher.parsed_at - start;
         if repeat == Repeat::Skip && publisher.last_response.as_ref() == Some(&response) {
             return false;
         }
@@ -305,7 +303,6 @@ impl PrefixSource {
 
 #[async_trait]
 impl Source for PrefixSource {
-    /// Watches the prefix indefinitely, failing over from one member to the next.
     async fn discover(&self, sender: &ResponseSender) {
         let mut failover = Failover::new(self.cluster.size(), self.settings.interval);
         loop {
@@ -329,14 +326,14 @@ impl<'a> Publisher<'a> {
             last_response: None,
             sent_at: now,
             parsed_at: now,
-            parse_duration: Duration::ZERO,
+            last_parse_duration: Duration::ZERO,
         }
     }
 
     /// Returns the earliest time of the next parse. Waiting nine times as long as the last parse took limits parsing to
     /// a tenth of the elapsed time.
     fn next_parse_at(&self) -> Instant {
-        self.parsed_at + BATCH_INTERVAL.max(self.parse_duration * 9)
+        self.parsed_at + BATCH_INTERVAL.max(self.last_parse_duration * 9)
     }
 }
 
@@ -345,8 +342,8 @@ fn apply_events(keys: &mut Keys, prefix: &str, response: &WatchResponse) -> bool
     let mut is_changed = false;
     let pairs = response.events().iter().filter_map(etcd_client::Event::kv);
     for pair in pairs.filter(|pair| pair.key().starts_with(prefix.as_bytes())) {
-        // Version 0 marks a deletion, because existing keys start at version 1 (etcd, `mvccpb.KeyValue`). The client's
-        // accessor for the event type is avoided, because it panics on unknown types.
+        // The client's accessor for the event type panics on unknown types, so detect deletions by the version instead.
+        // A deleted key has version 0, and an existing key has at least version 1 (etcd, `mvccpb.KeyValue`).
         let value = (pair.version() > 0).then(|| pair.value());
         keys.apply(pair.key(), value, pair.mod_revision());
         is_changed = true;
@@ -393,13 +390,12 @@ impl Failover {
         }
     }
 
-    /// Resets the state after a connection has proved to work.
     fn reset(&mut self) {
         self.failures = 0;
         self.backoff.reset();
     }
 
-    /// Records a member's failure. Returns the backoff if that was the round's last member. `jitter` is from 0 to 1.
+    /// Records a member's failure. Returns the backoff delay if the failure ends the round. `jitter` is from 0 to 1.
     fn record_failure(&mut self, jitter: f64) -> Option<Duration> {
         self.failures += 1;
         if self.failures < self.member_count {
@@ -415,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_is_tried_before_each_growing_backoff() {
+    fn backoff_starts_after_all_members_fail_and_grows() {
         let mut failover = Failover::new(3, Duration::from_secs(1));
         let mut delays = Vec::new();
         for _ in 0..4 {

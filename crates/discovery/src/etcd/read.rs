@@ -11,14 +11,14 @@ use crate::response::SourceError;
 /// The number of keys per page. It is divided by eight whenever a page is too large for one message.
 const INITIAL_PAGE_SIZE: i64 = 4096;
 
-/// The size limit of a gRPC message. One value always fits: it has at most 1.5 MB (etcd's `--max-request-bytes`).
+/// The size limit of a gRPC message. A single value always fits, because etcd allows 1.5 MB (`--max-request-bytes`).
 pub(super) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
-/// The maximum number of keys under a prefix. It is far above any real fleet's needs, and keeps a prefix that is
-/// accidentally too short from exhausting memory.
+/// The maximum number of keys under a prefix. The limit is far above any real fleet's needs. It protects the agent's
+/// memory if a mistyped prefix matches too many keys.
 pub(super) const MAX_KEYS: usize = 200_000;
 
-/// Reads all keys under `prefix` with a linearizable read. All pages are read at the revision of the first.
+/// Reads all keys under `prefix` with a linearizable read. All pages are read at the same revision.
 pub(super) async fn read_all(member: &Member, prefix: &str) -> Result<Keys, SourceError> {
     let mut page_size = INITIAL_PAGE_SIZE;
     loop {
@@ -50,7 +50,7 @@ async fn read_pages(
     page_size: i64,
 ) -> Result<Option<Keys>, SourceError> {
     let mut values = BTreeMap::new();
-    // Revision 0 requests the latest. The first page then fixes the revision for the others.
+    // Revision 0 means the latest revision. Later pages are read at the revision that the first page reports.
     let mut read_revision = 0;
     let mut start_key = prefix.as_bytes().to_vec();
     loop {
@@ -75,7 +75,7 @@ async fn read_pages(
         let Some(last_key) = values.keys().next_back().filter(|_| has_more) else {
             return Ok(Some(Keys::new(values, read_revision)));
         };
-        // Appending a zero byte gives the smallest key after the last one.
+        // Appending a zero byte gives the smallest key that sorts after `last_key`.
         let mut next_start_key = last_key.clone();
         next_start_key.push(0);
         if next_start_key <= start_key {

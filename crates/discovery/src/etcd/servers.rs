@@ -63,7 +63,6 @@ fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
     let (ip, address_port) = parse_address(&address).map_err(|reason| {
         format!("{reason}, or JSON such as {{\"address\": \"192.0.2.7\", \"port\": 8080}}")
     })?;
-    // The JSON field `port` takes precedence over a port in the address.
     let port = port.or(address_port);
     if port == Some(0) {
         return Err("invalid port 0: use 1 to 65535".to_owned());

@@ -39,7 +39,7 @@ pub(super) struct EtcdCredentials {
 }
 
 impl EtcdSettings {
-    /// Checks that the settings are consistent and their files are readable, so that the agent can fail at startup.
+    /// Checks that the settings are consistent and their files are readable, without connecting to etcd.
     ///
     /// # Errors
     /// Returns [`SourceError::Unconfigured`] with the name of the invalid setting.
@@ -52,7 +52,6 @@ impl EtcdSettings {
             ("username", self.username.as_ref()),
             ("password_file", self.password_file.as_ref()),
         )?;
-        // `user`, `identity` and `ca` each become an `Option<Result<_>>`. Errors from reading their files are returned at the end.
         let user = user.map(|(name, file)| {
             let text = read_secret("password_file", file)?;
             let password = text.expose().trim_end_matches(['\r', '\n']);
@@ -80,7 +79,7 @@ impl EtcdSettings {
 }
 
 impl EtcdCredentials {
-    /// Returns whether endpoints without a URL scheme use TLS.
+    /// Returns whether TLS is configured. If so, an endpoint without a URL scheme defaults to `https://`.
     pub(super) fn has_tls(&self) -> bool {
         self.ca.is_some()
     }

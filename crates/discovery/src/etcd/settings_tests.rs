@@ -5,7 +5,7 @@ fn check_error(settings: &EtcdSettings) -> String {
 }
 
 #[test]
-fn incomplete_pair_names_the_missing_setting() {
+fn error_names_the_missing_setting_of_a_pair() {
     let without_password = EtcdSettings {
         username: Some("agent".into()),
         ..EtcdSettings::default()
@@ -19,7 +19,7 @@ fn incomplete_pair_names_the_missing_setting() {
 }
 
 #[test]
-fn missing_file_error_names_the_setting() {
+fn error_names_the_setting_whose_file_is_missing() {
     let settings = EtcdSettings {
         ca: Some("/nowhere/ca.pem".into()),
         ..EtcdSettings::default()

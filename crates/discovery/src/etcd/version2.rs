@@ -1,4 +1,5 @@
-//! A client for etcd's v2 HTTP API, which members up to 3.5 serve with `--enable-v2` (etcd, "v2 API").
+//! A client for etcd's v2 HTTP API. etcd 3.5 and older serve this API with `--enable-v2` (etcd, "v2 API"). A *member*
+//! is one etcd server.
 //!
 //! The v2 keys, written by `etcdctl mkdir` and `etcdctl set`, are stored separately from the v3 keys.
 
@@ -24,7 +25,7 @@ use super::keys::Keys;
 use super::settings::EtcdCredentials;
 use crate::response::SourceError;
 
-/// The size limit of a response, which contains all keys.
+/// The size limit of a response. The v2 API has no pagination, so one response contains all keys.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 // Error codes of the v2 API (etcd, `etcdserver/api/v2error`).
@@ -106,7 +107,7 @@ impl V2Client {
         if status.is_server_error() {
             return Err(self.unreachable(format!("HTTP status {status}")));
         }
-        // Without a v2 body and an index header, the response does not come from the v2 API.
+        // The v2 API always sends a JSON body and an index header. If either is missing, the API is not enabled.
         let (Some(body), Some(index)) = (body, index) else {
             return Ok(None);
         };
@@ -115,7 +116,6 @@ impl V2Client {
             V2Response {
                 node: Some(node), ..
             } => node.collect_into(&mut values),
-            // A prefix that does not exist has no keys.
             V2Response {
                 error_code: Some(KEY_NOT_FOUND),
                 ..
@@ -132,8 +132,8 @@ impl V2Client {
             return Err(self.unreachable("the member closed the watch".to_owned()));
         };
         let status = response.status();
-        // The caller rereads the keys in each of three cases: the body reports a change, `index` is too old to watch
-        // from (`EVENT_INDEX_CLEARED`), or the body is empty because the member timed out the watch.
+        // `Ok` makes the caller reread the keys. That is also the right reaction if `index` is too old to watch from
+        // (`EVENT_INDEX_CLEARED`), or if the member timed out the watch and sent an empty body.
         match self.read_body(response).await? {
             Some(V2Response {
                 error_code: None | Some(EVENT_INDEX_CLEARED),
@@ -148,8 +148,8 @@ impl V2Client {
         SourceError::unreachable(format!("etcd at {}", self.url), reason)
     }
 
-    /// Sends a GET request. Returns `None` if the member accepts the connection but does not respond over HTTP/1.1, as
-    /// when it serves only gRPC.
+    /// Sends a GET request. Returns `None` if the member accepts the connection but sends no HTTP/1.1 response, for
+    /// example because it serves only gRPC.
     async fn get(
         &self,
         prefix: &str,
@@ -200,7 +200,7 @@ fn encode_path(key: &str) -> String {
     utf8_percent_encode(key, PATH_ENCODE_SET).to_string()
 }
 
-/// Returns how long a watch may be idle before all keys are reread: `interval`, less up to 10% of jitter.
+/// Returns how long a watch may be idle before all keys are reread. The delay is a random 90% to 100% of `interval`.
 pub(super) fn refresh_delay(interval: Duration) -> Duration {
     interval.mul_f64(rand::random_range(0.9..1.0))
 }

@@ -1,4 +1,4 @@
-//! Discovers servers from a JSON file, which is reread after each change and once per interval.
+//! Discovers servers from a JSON file. The file is reread after each change, and also once per poll interval.
 
 mod server_list;
 pub(crate) mod watch;
@@ -17,7 +17,7 @@ use crate::response::{SourceError, SourceResponse};
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// The maximum file size in bytes. It is enough for the maximum number of discovered servers.
+/// The maximum file size in bytes. A list of as many servers as a fleet supports fits within this size.
 pub const MAX_SIZE: u64 = 16 * 1024 * 1024;
 
 /// A source that reads a JSON array of objects with `address` and optional `name`, `port`, `weight` and `zone`.
@@ -39,7 +39,7 @@ impl FileSource {
 
 #[async_trait]
 impl Source for FileSource {
-    /// Reads the file indefinitely. Polls always send their result; reads after a directory event only send changes.
+    /// Sends the result of every periodic read. A read that a file system event triggers is sent only if it differs.
     async fn discover(&self, sender: &ResponseSender) {
         let mut schedule = PollSchedule::new(self.settings.interval);
         let mut watch = DirectoryWatch::for_file(&self.path);

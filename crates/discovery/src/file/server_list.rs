@@ -12,7 +12,6 @@ use crate::response::{Address, AddressKind, DiscoveredServer, Readiness};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ListError {
-    /// The JSON is invalid or has the wrong structure. The cause includes the line and column.
     #[error(
         "{0}; expected an array of objects with `address` and optional `name`, `port`, `weight` and `zone`"
     )]

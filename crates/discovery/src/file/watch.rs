@@ -1,5 +1,5 @@
-//! Detects changes to a file by watching its directory. This also detects a file that is replaced by a rename, or by
-//! swapping a symlink that its path goes through.
+//! Detects changes to a file by watching its directory. Unlike a watch on the file itself, a directory watch also
+//! detects that a rename or a symlink swap has replaced the file.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use tracing::warn;
 /// How long the directory must be idle before a change is considered complete.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 
-/// The longest wait for the directory to become idle.
+/// The limit on the total debounce time, in case the directory never becomes idle.
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 
 /// The device and inode numbers of a directory.
@@ -24,8 +24,7 @@ type DirectoryId = (u64, u64);
 
 /// A watch on the directory that contains a file.
 ///
-/// If the directory is missing or the kernel's watch limit is reached, no changes are reported, so callers must also
-/// poll.
+/// Callers must also poll. The watch is silent if the directory is missing or the kernel's watch limit is reached.
 #[derive(Debug)]
 pub struct DirectoryWatch {
     directory: PathBuf,
@@ -89,7 +88,6 @@ impl DirectoryWatch {
                 .is_ok()
             {}
         };
-        // Report the change even if the directory never becomes idle.
         let _ = timeout_at(deadline, idle).await;
     }
 }
@@ -116,7 +114,7 @@ fn watch(directory: &Path, signals: &Arc<Signals>) -> notify::Result<Recommended
     Ok(watcher)
 }
 
-/// Returns whether an event modifies the directory. Reads, including the source's own, also cause events.
+/// Returns whether an event is a modification. Reading a file also causes events, which must not trigger another read.
 fn is_change(kind: EventKind) -> bool {
     match kind {
         EventKind::Access(AccessKind::Close(AccessMode::Write)) => true,

@@ -1,4 +1,5 @@
-//! Groups etcd keys of the form `<prefix><section>/<name>/<field>` by service. The parent module lists the keys.
+//! Groups etcd keys of the form `<prefix><section>/<name>/<field>` by *service*. A service is a backend that is defined
+//! in etcd. The parent module lists the keys.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +7,12 @@ use crate::etcd::Keys;
 use crate::etcd::servers::excerpt;
 use crate::response::SkippedItem;
 
-/// The part of the key tree that holds a service. If two services have the same name, the earlier variant wins.
+/// The subtree that holds a service. `Http` sorts first, so the HTTP service wins if both subtrees use a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Section {
-    /// An HTTP service, which is selected by host and path.
+    /// HTTP services, which are routed by host and path.
     Http,
-    /// A TCP service, which is selected by port.
+    /// TCP services, which each listen on their own port.
     Tcp,
 }
 
@@ -44,12 +45,11 @@ pub(super) struct RawService<'a> {
     pub(super) name: &'a str,
     /// The values by field name, such as `port`.
     fields: BTreeMap<&'a str, &'a str>,
-    /// The service's servers: the value of each key `upstreams/<name>`, by that name.
+    /// The addresses of the service's servers. Each etcd key `upstreams/<name>` is stored under `<name>`.
     pub(super) upstreams: BTreeMap<&'a str, &'a str>,
 }
 
 impl<'a> RawService<'a> {
-    /// Returns the trimmed value of `key`, or `None` if it is missing or empty.
     pub(super) fn field(&self, key: &str) -> Option<&'a str> {
         self.fields
             .get(key)
@@ -71,7 +71,6 @@ impl<'a> Layout<'a> {
         let mut services: BTreeMap<(Section, &str), RawService<'_>> = BTreeMap::new();
         let mut skipped = Vec::new();
         for (key, value) in keys.under_prefix(prefix) {
-            // An invalid value is handled by `insert_field`, once the key's service and field are known.
             let value = std::str::from_utf8(value);
             let Ok(key) = std::str::from_utf8(key) else {
                 let full_key = format!("{prefix}{}", String::from_utf8_lossy(key));
@@ -121,7 +120,8 @@ fn insert_field<'a>(
     let valid_fields = raw.section.fields();
     let value = value.map_err(|_| "value is not valid UTF-8".to_owned());
     match field.strip_prefix("upstreams/") {
-        // Keep an invalid upstream, because a service without upstreams would be resolved in DNS instead.
+        // Keep an invalid upstream as a placeholder. If it were dropped, the service might appear to have no upstreams,
+        // and its name would be resolved in DNS instead.
         Some(upstream) => raw
             .upstreams
             .insert(upstream, value.unwrap_or("<invalid UTF-8>")),

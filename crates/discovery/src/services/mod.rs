@@ -1,4 +1,5 @@
-//! Parses *services*: backends that are defined in etcd with their route or port, in the key layout used with confd.
+//! Parses *services*. A service is a backend that is defined in etcd, together with its HTTP route or TCP port. The key
+//! layout is compatible with confd setups.
 //!
 //! Under a prefix such as `/haproxy-prod/`, the keys are:
 //!
@@ -65,7 +66,7 @@ pub fn parse_keys(
     response
 }
 
-/// The names, ports and routes that earlier services use, each with the text that identifies the service in errors.
+/// The names, ports and routes that are already in use. Each map value describes the owning service, for errors.
 #[derive(Debug, Default)]
 struct Claims {
     kind_by_name: BTreeMap<String, &'static str>,

@@ -1,4 +1,5 @@
-//! Parses and validates the etcd keys of one *service*: a backend with its route or port and its *upstream* servers.
+//! Parses and validates the etcd keys of one *service*. A service is a backend that is defined in etcd, together with
+//! its HTTP route or TCP port. Its servers are called *upstreams*.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ pub(super) struct ParsedService {
     pub(super) service: Service,
     /// The certificate that is embedded in the service's `cert` key.
     pub(super) certificate: Option<(CertificateName, Confidential)>,
-    /// The key and reason of each problem that does not invalidate the service.
+    /// Problems that do not invalidate the service, as `(key, reason)`.
     pub(super) warnings: Vec<(String, String)>,
 }
 
@@ -93,7 +94,6 @@ impl<'a> ServiceParser<'a> {
         }
     }
 
-    /// Parses an optional key, and records an error if its value is invalid.
     fn parse_optional<T>(&mut self, key: &str, parse: fn(&str) -> Result<T, String>) -> Option<T> {
         match parse(self.raw.field(key)?) {
             Ok(value) => Some(value),
@@ -132,8 +132,8 @@ impl<'a> ServiceParser<'a> {
         }
     }
 
-    /// Returns the sorted, deduplicated upstreams. Invalid upstreams cause warnings. It is an error if all are invalid,
-    /// because a service without upstreams would resolve its name in DNS instead.
+    /// Returns the valid upstreams, and records a warning for each invalid upstream. Records an error if all upstreams
+    /// are invalid. Otherwise the service would have no upstreams, and its name would be resolved in DNS instead.
     fn parse_upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
         let mut upstreams = Vec::new();
         for (key, value) in &self.raw.upstreams {
@@ -153,10 +153,9 @@ impl<'a> ServiceParser<'a> {
     }
 }
 
-/// Access to the fleet's certificates. The agent implements it, because this crate does not parse certificates.
+/// Access to the fleet's certificates. The agent implements this trait, because this crate does not parse certificates.
 pub trait CertificateStore: fmt::Debug + Send + Sync + 'static {
-    /// Validates a PEM bundle with a certificate, chain and private key in any order and format, and returns its
-    /// normalized form.
+    /// Validates and normalizes a PEM bundle. The certificate, chain and private key may be in any order and format.
     ///
     /// # Errors
     /// Fails if the private key is missing or does not match, or the certificate has expired. The message never
@@ -172,7 +171,7 @@ struct ServiceCertificate {
     name: CertificateName,
     /// The PEM bundle, if the `cert` value is a valid bundle.
     pem: Option<Confidential>,
-    /// The reason why the bundle in etcd is invalid. It is set if the previous certificate stays in use instead.
+    /// A message that the bundle in etcd is invalid, and that the previous certificate stays in use.
     warning: Option<String>,
 }
 

@@ -6,7 +6,7 @@ use super::*;
 
 const PREFIX: &str = "/haproxy-prod/";
 
-/// A certificate store with two certificates. It accepts a PEM only if it contains `good`, and then normalizes it.
+/// A store with two certificates. A PEM bundle counts as valid if it contains the word `good`.
 #[derive(Debug)]
 struct FakeStore;
 
@@ -23,7 +23,7 @@ impl CertificateStore for FakeStore {
     }
 }
 
-/// Parses keys, given relative to [`PREFIX`], and their values.
+/// Parses `(key, value)` pairs. The keys are relative to [`PREFIX`].
 fn parse_pairs(pairs: &[(&str, &str)]) -> SourceResponse {
     let keys = pairs
         .iter()
@@ -36,7 +36,6 @@ fn service_names(response: &SourceResponse) -> Vec<&str> {
     services.map(|service| service.name.as_str()).collect()
 }
 
-/// Returns why the service or key at `key` was skipped. Panics if it was not skipped.
 fn skip_reason<'a>(response: &'a SourceResponse, key: &str) -> &'a str {
     let key = format!("{PREFIX}{key}");
     let mut skipped = response.skipped.iter();
@@ -143,7 +142,7 @@ fn service_with_only_invalid_upstreams_does_not_fall_back_to_dns() {
 }
 
 #[test]
-fn invalid_certificate_skips_the_service_unless_a_previous_one_is_stored() {
+fn invalid_certificate_is_fatal_only_without_a_stored_certificate() {
     let pem = |text: &str| format!("-----BEGIN CERTIFICATE-----\n{text}\n");
     let (good, bad) = (pem("good"), pem("bad"));
     let service = |name: &str, cert: &str| {
@@ -175,7 +174,7 @@ fn invalid_certificate_skips_the_service_unless_a_previous_one_is_stored() {
 }
 
 #[test]
-fn first_service_by_name_wins_a_conflict() {
+fn conflicts_are_won_by_the_service_that_sorts_first() {
     let response = parse_pairs(&[
         // `a` and `b` have the same route, because a trailing slash is ignored.
         ("services/a/url_beg", "/x/"),
@@ -224,7 +223,7 @@ fn accepts_only_valid_balance_algorithms() {
     assert!(values::tcp_balance("uri").is_err());
 }
 
-/// Generates a segment of a key's path, which is often a name that the parser knows.
+/// Generates one segment of a key's path. Most segments are keywords, so that some of the generated keys are valid.
 fn key_segment() -> impl Strategy<Value = String> {
     prop_oneof![
         Just("services".to_owned()),

@@ -1,4 +1,5 @@
-//! Parsers for the etcd values that define a service. Each takes trimmed text, and returns a message if it is invalid.
+//! Parsers for the values of a *service*, which is a backend that is defined in etcd. Each parser takes trimmed text,
+//! and returns an error message if the text is invalid.
 
 use std::net::SocketAddr;
 
@@ -11,7 +12,7 @@ const MAX_PATH_BYTES: usize = 255;
 const MAX_BALANCE_NUMBER_DIGITS: usize = 4;
 const MAX_BALANCE_NAME_BYTES: usize = 64;
 
-/// The maximum length of a service name. It leaves room for the longer names of its certificate and frontend.
+/// The maximum length of a service name. Certificate and frontend names are derived from it, and need extra room.
 const MAX_NAME_BYTES: usize = 110;
 
 /// The algorithms that need neither an argument nor an HTTP request (Configuration Manual, section 4.2, `balance`).
@@ -117,7 +118,6 @@ pub(super) fn tcp_balance(text: &str) -> Result<String, String> {
     ))
 }
 
-/// Parses an upstream address. `default_port` applies if the value has no port.
 pub(super) fn upstream(text: &str, default_port: u16) -> Result<SocketAddr, String> {
     match parse_address(text.trim())? {
         (_, Some(0)) => Err("invalid port 0: use 1 to 65535".to_owned()),

@@ -28,7 +28,8 @@ impl SourceFactory for FixedSource {
     }
 }
 
-/// Asserts that a backend accepts the single server in `servers`, and rejects it once an agent listens at its address.
+/// Asserts that a server is accepted at first, but is rejected once an agent listens at the same address and port.
+/// `servers` must contain exactly one server.
 pub(crate) async fn assert_agent_port_is_rejected(
     source_yaml: &str,
     servers: Vec<DiscoveredServer>,
@@ -42,7 +43,7 @@ pub(crate) async fn assert_agent_port_is_rejected(
         "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends: [{{name: web, sources: [{{{source_yaml}}}]}}]"
     );
     engine.set_spec(&load(&spec).unwrap().spec);
-    // The engine does not run Docker sources; nodes publish their results. Publish the response to cover that kind too.
+    // For a Docker source, the engine never calls the factory, but waits for a node to publish its containers.
     engine.publish("lb1".parse().unwrap(), Ok(response));
     let initial = loop {
         let endpoints = engine.evaluate(&Endpoints::default()).endpoints.clone();

@@ -1,4 +1,5 @@
-//! The interface through which the contract tests control a source's provider.
+//! The interface through which the contract tests control a *provider*. A provider is the external system that a
+//! discovery source queries, such as a name server or a Docker engine.
 
 use std::io::Write;
 use std::time::Duration;
@@ -7,17 +8,15 @@ use async_trait::async_trait;
 use hafleet_discovery::{DiscoveredServer, Source, SourceResponse, SourceSettings};
 use tokio::time::{Instant, sleep};
 
-/// How long a test waits for an expected event. It allows for a busy machine.
+/// How long a test waits for an expected event. The value is generous, because the machine may be busy.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Short timings that keep the tests fast.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
     interval: Duration::from_secs(2),
     timeout: Duration::from_secs(5),
 };
 
-/// A system that a source queries, such as a name server or a Docker engine. Tests identify its servers by number. Each
-/// test owns its fixture, which shuts down when dropped.
+/// A running provider, which shuts down when dropped. Tests identify the provider's servers by number.
 #[async_trait(?Send)]
 pub(crate) trait Fixture: Sized {
     /// The provider's name, for messages.
@@ -29,14 +28,14 @@ pub(crate) trait Fixture: Sized {
     /// The number of servers in tests of large responses.
     const LARGE_SERVER_COUNT: u8 = 12;
 
-    /// Starts a provider without servers, or returns the reason why this machine cannot run it.
+    /// Starts a provider that has no servers. The error is the reason why this machine cannot run the provider.
     async fn start() -> Result<Self, String>;
 
     fn source(&self, settings: SourceSettings) -> Box<dyn Source>;
 
     async fn add(&mut self, number: u8);
 
-    /// Changes an attribute of an existing server, but not its number.
+    /// Changes some attribute of an existing server, such as its weight or port.
     async fn change(&mut self, number: u8);
 
     async fn remove(&mut self, number: u8);
@@ -53,7 +52,6 @@ pub(crate) trait Fixture: Sized {
         parse_server_number(&server.id)
     }
 
-    /// Returns the sorted numbers of all servers in `response`.
     fn numbers(response: &SourceResponse) -> Vec<u8> {
         let mut numbers: Vec<_> = response.servers.iter().map(Self::number).collect();
         numbers.sort_unstable();
@@ -84,7 +82,6 @@ pub(crate) fn parse_server_number(name: &str) -> u8 {
     digits[..end.unwrap_or(digits.len())].parse().unwrap()
 }
 
-/// Polls `condition` until it is true, and panics on timeout.
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition().await {

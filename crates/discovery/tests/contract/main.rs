@@ -1,5 +1,5 @@
-//! Tests each kind of source against a real provider or an emulator. `suite` checks the contract that all sources
-//! share, and `faults` covers source-specific failures.
+//! Tests each kind of discovery source against the real system that it queries, or against an emulator. `suite` checks
+//! the contract that all sources share, and `faults` covers source-specific failures.
 
 #![cfg(test)]
 #![allow(

@@ -1,4 +1,5 @@
-//! The contract that every discovery source must meet. Each fixture identifies its servers by number.
+//! The contract that every discovery source must meet. A [`Fixture`] controls the system that a source queries, and
+//! identifies that system's servers by number.
 
 use std::thread;
 
@@ -49,7 +50,7 @@ contract!(
         restores_a_lost_watch,
         never_sends_a_partial_response,
         sends_an_update_every_interval,
-        stops_when_cancelled_or_abandoned,
+        stops_when_cancelled_or_when_the_receiver_is_dropped,
         rejects_servers_at_agent_ports,
     ] for file: FileFixture, dns: DnsFixture, docker: DockerFixture, etcd: EtcdFixture, ec2: Ec2Fixture,
         kubernetes: KubernetesFixture,
@@ -60,7 +61,7 @@ async fn first_response_is_complete<F: Fixture>(mut fixture: F) {
     fixture.add(2).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
     let first = watcher.next().await;
-    // `count` numbers the updates, so this shows that the watcher has not missed an earlier one.
+    // `count` is the update's sequence number, so this really is the source's first update.
     assert_eq!(first.count, 1);
     assert!(has_servers::<F>(&first, &[1, 2]), "{first:?}");
     watcher.stop().await;
@@ -97,7 +98,6 @@ async fn detects_added_and_changed_servers<F: Fixture>(mut fixture: F) {
             && find_server(servers.unwrap(), 1) != find_server(&before, 1)
     });
     let after = first_server_changed.await.result.unwrap().servers;
-    // The other server is unchanged.
     assert_eq!(find_server(&after, 2), find_server(&before, 2));
     watcher.stop().await;
 }
@@ -195,17 +195,16 @@ async fn sends_an_update_every_interval<F: Fixture>(mut fixture: F) {
     watcher.stop().await;
 }
 
-async fn stops_when_cancelled_or_abandoned<F: Fixture>(mut fixture: F) {
+async fn stops_when_cancelled_or_when_the_receiver_is_dropped<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     for has_outage in [false, true] {
         if has_outage {
             fixture.start_outage().await;
         }
-        // Cancel a running source.
         let mut watcher = SourceWatcher::for_fixture(&fixture);
         watcher.next().await;
         watcher.stop().await;
-        // Abandon a running source: drop the receiver of its updates.
+        // `abandon` drops the receiver of the updates, without cancelling the source.
         let mut watcher = SourceWatcher::for_fixture(&fixture);
         watcher.next().await;
         watcher.abandon().await;

@@ -1,4 +1,4 @@
-//! Runs a discovery source and records its updates. Fixtures identify their servers by number.
+//! Runs a discovery source and records its updates.
 
 use hafleet_discovery::source::SourceUpdate;
 use hafleet_discovery::{DiscoveredServer, ResponseSender, Source, SourceError};
@@ -99,7 +99,7 @@ impl SourceWatcher {
     async fn assert_stopped(self) {
         let joined = timeout(SETTINGS.interval * 2, self.task).await;
         joined.expect("the source should stop promptly").unwrap();
-        // Poll instead of checking once, because the fixture's own short-lived tasks are counted too.
+        // The count includes the fixture's short-lived tasks, so poll until they have exited too.
         wait_until("the source's tasks to exit", async || {
             alive_tasks() <= self.task_count_at_start
         })
@@ -107,7 +107,7 @@ impl SourceWatcher {
     }
 }
 
-/// Returns whether `update` is a response with exactly these servers.
+/// Returns whether `update` is a response with exactly these servers. The number `N` stands for `server-N`.
 pub(crate) fn has_servers<F: Fixture>(update: &SourceUpdate, numbers: &[u8]) -> bool {
     let response = update.result.as_ref();
     response.is_ok_and(|response| F::numbers(response) == numbers)

@@ -1,4 +1,5 @@
-//! Tests that the etcd discovery source reports key changes. It also repeats its last response every 500 ms or so.
+//! Tests that the etcd discovery source reports key changes. Without changes, the source repeats its last response once
+//! per interval, which is 500 ms in these tests.
 
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ async fn reports_additions_changes_and_removals() {
 #[tokio::test]
 async fn prefix_without_keys_gives_an_empty_response() {
     let fixture = EtcdFixture::start().await;
-    // This key shares its start with `PREFIX`, but is not under it.
+    // `PREFIX` ends in `web/`, so a key under `website/` must not match.
     fixture
         .put("/hafleet/test/backends/website/x", "192.0.2.9:80")
         .await;
@@ -143,7 +144,8 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let update = watcher.wait_for_servers(&[]).await;
     eprintln!("all servers removed after {:?}", start.elapsed());
-    // The deletion must cause one update. Periodic repeats add at most one per 400 ms, and one more for rounding down.
+    // Allow one update for the deletion, and one periodic repeat per 400 ms. Allow one more, because the division
+    // rounds down.
     assert!(update.count - count_before <= 2 + (start.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
 }

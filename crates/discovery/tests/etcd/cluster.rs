@@ -1,4 +1,4 @@
-//! Tests of member failures in a three-member cluster.
+//! Tests of member failures in a three-member etcd cluster. The *leader* here is etcd's Raft leader.
 
 use hafleet_discovery::etcd::Etcd;
 

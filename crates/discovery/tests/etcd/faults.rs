@@ -1,4 +1,5 @@
-//! Tests of etcd outages, restarts, hangs and compaction, which discards the history that a watch needs to catch up.
+//! Tests of etcd outages, restarts, hangs and compaction. Compaction discards old revisions, so a watch that has fallen
+//! behind cannot catch up.
 
 use hafleet_discovery::etcd::Etcd;
 use hafleet_discovery::query::EtcdQuery;

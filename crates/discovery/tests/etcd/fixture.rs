@@ -18,7 +18,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType}
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-/// How long a test waits for an expected event. It allows for a busy machine.
+/// How long a test waits for an expected event. The value is generous, because the machine may be busy.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The prefix under which [`EtcdFixture::add`] writes servers.
@@ -31,7 +31,7 @@ const USERNAME: &str = "agent";
 pub(crate) const PASSWORD: &str = "initial password";
 pub(crate) const NEW_PASSWORD: &str = "new password";
 
-/// An etcd cluster whose members each have their own address in 127.0.0.0/8. Dropping it kills the members.
+/// An etcd cluster. Each member has its own address in 127.0.0.0/8. Dropping the fixture kills the members.
 pub(crate) struct EtcdFixture {
     dir: TempDir,
     members: Vec<Member>,
@@ -86,7 +86,6 @@ impl EtcdFixture {
         fixture
     }
 
-    /// Configures a cluster of `size` members without starting it.
     pub(crate) fn stopped(size: usize) -> Self {
         let members = (0..size).map(|index| Member {
             name: format!("m{index}"),
@@ -141,7 +140,6 @@ impl EtcdFixture {
         self.send_v2_request("DELETE", key, "");
     }
 
-    /// Sends a request to the v2 keys API, and asserts that its status is 20x.
     fn send_v2_request(&self, method: &str, key: &str, body: &str) {
         let mut stream = TcpStream::connect(self.address()).unwrap();
         write!(
@@ -181,7 +179,6 @@ impl EtcdFixture {
         settings
     }
 
-    /// Writes the key of `server` under [`PREFIX`].
     pub(crate) async fn add(&self, server: &str, value: &str) {
         self.put(&format!("{PREFIX}{server}"), value).await;
     }
@@ -230,7 +227,7 @@ impl EtcdFixture {
         self.members[index].signal("STOP");
     }
 
-    /// Discards the history before the current revision, so that a watch cannot resume from an earlier one.
+    /// Discards all revisions before the current revision, so that a watch cannot resume from them.
     pub(crate) async fn compact(&self) {
         let mut client = self.wait_for_client().await;
         let response = client.get(PREFIX, None).await.unwrap();
@@ -255,7 +252,7 @@ impl EtcdFixture {
         self.is_auth_enabled = true;
     }
 
-    /// Sets the agent's password to [`NEW_PASSWORD`] in etcd, but not in its password file.
+    /// Sets the agent's password to [`NEW_PASSWORD`] in etcd. The agent's password file keeps the old password.
     pub(crate) async fn change_password(&self) {
         let mut client = self.wait_for_client().await;
         client
@@ -391,7 +388,6 @@ impl EtcdFixture {
         }
     }
 
-    /// Returns the command that starts the member at `index`.
     fn command(&self, index: usize) -> Command {
         let member = &self.members[index];
         let peer_url = |member: &Member| format!("http://{}:{PEER_PORT}", member.address);
@@ -400,7 +396,7 @@ impl EtcdFixture {
             .iter()
             .map(|member| format!("{}={}", member.name, peer_url(member)))
             .collect();
-        // The member is killed when its parent thread exits, so that a killed test leaks no processes.
+        // `--pdeathsig` kills etcd when its parent thread exits, so that a killed test leaks no processes.
         let mut command = Command::new("setpriv");
         command
             .args(["--pdeathsig", "KILL", "etcd"])

@@ -1,4 +1,4 @@
-//! Tests of *services*. A service is a backend plus its route or port, defined by etcd keys as for confd's templates.
+//! Tests of *services*. A service is a backend that is defined by etcd keys, together with its HTTP route or TCP port.
 
 use std::sync::Arc;
 

@@ -13,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fixture::{EtcdFixture, PREFIX, WAIT_TIMEOUT};
 
-/// Short timings that keep the tests fast.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
     interval: Duration::from_millis(500),
     timeout: Duration::from_secs(2),
@@ -42,7 +41,7 @@ impl SourceWatcher {
         }
     }
 
-    /// Waits for a result that satisfies `predicate`, starting with the latest one.
+    /// Waits for a result that satisfies `predicate`. Returns immediately if the latest result already does.
     pub(crate) async fn wait_for(
         &mut self,
         predicate: impl Fn(&Result<SourceResponse, SourceError>) -> bool,
@@ -80,7 +79,7 @@ impl SourceWatcher {
             .await
     }
 
-    /// Waits for a later update than the one with the sequence number `count`.
+    /// Waits for an update whose sequence number is greater than `count`.
     pub(crate) async fn next_after(&mut self, count: u64) -> SourceUpdate {
         let update = self
             .updates

@@ -1,4 +1,5 @@
-//! Determines where the TXT record of an ACME DNS-01 challenge belongs, from the records read so far. Performs no I/O.
+//! Determines where the TXT record of an ACME DNS-01 challenge belongs. Performs no I/O: if a decision depends on names
+//! that have not been read yet, those names are returned, and the caller reads them and tries again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ pub(super) struct ZoneView {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Location {
-    /// The record's name, and its current TXT set.
+    /// The name at which the record belongs, and the TXT set that already exists there, if any.
     Found(String, Option<RecordSet>),
     /// The names that must be read first.
     Unread(BTreeSet<String>),
@@ -73,16 +74,17 @@ impl ZoneView {
         })
     }
 
-    /// Checks that a record at `name` would not stop other names from resolving. A wildcard does not match a name that
-    /// exists, even if it exists only as the ancestor of another name (RFC 4592, section 2.2.2).
+    /// Checks that a record at `name` would not stop other names from resolving. Creating a record makes all of its
+    /// ancestors exist, and a wildcard never matches a name that exists (RFC 4592, section 2.2.2). For example, a
+    /// record at `_acme-challenge.shop.example.com` stops `*.example.com` from matching `shop.example.com`.
     ///
     /// Returns the names that must be read first, or an empty set if the check passed.
     ///
     /// # Errors
     /// Fails if the record would shadow a wildcard, or if `name` is in a delegated zone.
     pub(super) fn check_shadowing(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
-        // Walk up to the closest existing ancestor. The record would implicitly create the names in between, which the
-        // wildcard would then no longer match. `hidden` is the one of those names that is closest to the apex.
+        // Walk up to the closest existing ancestor. The record would make every name on the way exist. Of those names,
+        // `hidden` is the closest to the apex.
         let mut ancestor = name;
         let mut hidden = None;
         loop {
@@ -103,7 +105,7 @@ impl ZoneView {
             let Some((_, parent)) = ancestor.split_once('.') else {
                 break;
             };
-            // The challenge name itself is meant to be overridden, so it does not count as hidden.
+            // `name` itself does not count as hidden, because the record is meant to override the wildcard there.
             if ancestor != name {
                 hidden = Some(ancestor);
             }
@@ -181,8 +183,7 @@ mod tests {
     use super::*;
     use crate::challenge::record_name;
 
-    /// Returns a complete view of `example.com` with these `(name, type, value)` sets. Only the names of NS records
-    /// matter, so their values are empty.
+    /// Returns a complete view of `example.com` with these `(name, type, value)` sets. NS values are never read.
     fn zone_view(sets: &[(&str, RecordType, &str)]) -> ZoneView {
         let ns = RecordType::Other("NS".to_owned());
         let apex = [("example.com", ns, "")];
@@ -219,14 +220,14 @@ mod tests {
         let zone = zone_view(&[wildcard.clone(), www.clone(), below]);
         assert_eq!(shadowed_name(&zone, "example.com"), None);
         assert_eq!(shadowed_name(&zone, "www.example.com"), None);
-        // This name already exists as an empty non-terminal, so the wildcard does not match it anyway.
+        // `api` already exists, because `x.api` has a record. The wildcard therefore does not match `api` anyway.
         assert_eq!(shadowed_name(&zone, "api.example.com"), None);
         assert_eq!(shadowed_name(&zone, "y.api.example.com"), None);
         assert_eq!(
             shadowed_name(&zone, "shop.example.com").as_deref(),
             Some("shop.example.com")
         );
-        // All names below `b` would stop resolving too.
+        // The record would also make `b.example.com` exist, so that name and all names below it would stop resolving.
         assert_eq!(
             shadowed_name(&zone, "a.b.example.com").as_deref(),
             Some("b.example.com")

@@ -1,9 +1,11 @@
 //! TXT records for ACME DNS-01 challenges (RFC 8555, section 8.4).
 //!
-//! Unlike DNS failover records, they need no lease. Each write is a compare-and-swap of the whole record set, so
-//! concurrent writers, including other programs, never lose each other's values. Each digest is written with a
-//! *marker*, a second TXT value that names the fleet and the digest. A new leader uses the markers to
-//! [sweep](ChallengeZone::sweep) the values that a failed leader left behind.
+//! Any leader may write these records without holding a lease. Each write is a compare-and-swap of the whole record
+//! set, so concurrent writers, including other programs, never lose each other's values.
+//!
+//! The value that the ACME CA checks is a *digest*. Beside each digest, the fleet writes a *marker*: a second TXT value
+//! that contains the fleet's name and the digest. A new leader uses the markers to [sweep](ChallengeZone::sweep) the
+//! digests that a failed leader left behind.
 
 mod locate;
 mod owner;
@@ -28,22 +30,21 @@ const TTL: u32 = 10;
 /// The length of a SHA-256 digest in unpadded base64url.
 const DIGEST_LEN: usize = 43;
 
-/// The number of characters of an invalid digest that an error message quotes.
-const MAX_QUOTED_CHARS: usize = 100;
+const MAX_CHARS_IN_ERROR: usize = 100;
 
-/// The maximum number of names per provider request, chosen so that their old and new values fit all providers' limits.
+/// The maximum number of names per write. With this many names, a write stays within every provider's size limit.
 const MAX_NAMES_PER_BATCH: usize = 40;
 
 /// The number of attempts for a write that fails with a conflict or a transient error.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// The initial and the maximum delay between attempts.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
-/// The time after which a write is assumed to have propagated to name servers that cannot be queried.
+/// If a name server cannot be queried, it is assumed to have the new records after this time.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The digests that the ACME CA must find, keyed by the DNS name at which it looks for them.
+/// The digests that the ACME CA must find, keyed by the DNS name that the CA queries.
 pub type ChallengeDigests = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the name at which a CA looks for the challenge record of `domain`. A domain and its wildcard share one name.
@@ -64,10 +65,10 @@ pub struct WrittenChallenges {
     written_at: Instant,
 }
 
-/// The ID of an accepted batch and the TXT values that it wrote, keyed by record name.
+/// A write that the provider has accepted, as `(change ID, TXT values by record name)`.
 type AcceptedBatch = (ChangeId, BTreeMap<String, BTreeSet<String>>);
 
-/// The targets of an edit, keyed by the record name that remains after following CNAMEs.
+/// The TXT record sets to edit, by name. If a challenge's name is a CNAME, the key is the end of the CNAME chain.
 type Targets<'p> = BTreeMap<String, Target<'p>>;
 
 struct Target<'p> {
@@ -79,7 +80,6 @@ struct Target<'p> {
 pub enum ChallengeError {
     #[error(transparent)]
     Provider(#[from] ProviderError),
-    /// The record would stop a name from resolving through a wildcard.
     #[error(
         "a TXT record at {name} would stop {hidden} from resolving, because it resolves only \
          through {wildcard}; request a certificate for {wildcard}, or use `challenge: http`"
@@ -97,7 +97,6 @@ pub enum ChallengeError {
     /// Existing records prevent a plain TXT record at this name.
     #[error("cannot create a TXT record at {name}: {reason}")]
     Conflict { name: String, reason: &'static str },
-    /// The challenge value is not a base64url-encoded SHA-256 digest.
     #[error("{found:?} is not a valid DNS-01 challenge digest")]
     InvalidDigest { found: String },
 }
@@ -123,27 +122,27 @@ impl ChallengeZone {
         Ok(Self { provider, owner })
     }
 
-    /// Returns the provider's ID of the zone, which is the same however the spec names the zone.
+    /// Returns the provider's canonical ID of the zone. The spec may refer to the same zone by name or by ID.
     pub fn id(&self) -> &str {
         self.provider.zone()
     }
 
-    /// Reads the name of the zone, which the spec may identify by ID.
+    /// Reads the zone's domain name from the provider. This is needed if the spec gives only the zone's ID.
     ///
     /// # Errors
     /// Fails if the zone cannot be read.
     pub async fn read_apex(&self) -> Result<String, ProviderError> {
-        // Even a read of no names reveals the zone's apex.
+        // `records_at` always includes the apex, even if no names are requested.
         let mut view = ZoneView::default();
         let no_names = BTreeSet::new();
         view.merge(BTreeSet::new(), self.provider.records_at(&no_names).await?);
         Ok(view.apex().to_owned())
     }
 
-    /// Returns each of `names` whose CNAMEs lead out of the zone, mapped to its target.
+    /// Finds the `names` that have a CNAME to another zone, and maps each of them to the CNAME's target.
     ///
-    /// This reads the zone's records instead of querying DNS. In a DNS response, a CNAME that delegates the challenge
-    /// looks the same as a wildcard CNAME, which a challenge record simply overrides.
+    /// This method reads the zone through the provider, because a DNS query cannot distinguish an explicit CNAME from a
+    /// wildcard CNAME. Only an explicit CNAME delegates the challenge. A challenge record overrides a wildcard.
     ///
     /// # Errors
     /// Fails if the zone cannot be read. Transient errors are retried for up to about 20 s first.
@@ -152,11 +151,10 @@ impl ChallengeZone {
         names: &BTreeSet<String>,
     ) -> Result<BTreeMap<String, String>, ChallengeError> {
         let (mut view, mut retries) = (ZoneView::default(), Retries::new());
-        // `view` holds the records read so far. Each pass reads the names that `locate` still needs to follow CNAMEs.
+        // Each pass reads the names that `locate` needs in order to follow the CNAMEs one step further.
         loop {
             let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());
             for name in names {
-                // `OutsideZone` is the result sought here, not a failure.
                 match view.locate(name) {
                     Ok(Location::Unread(more)) => unread.extend(more),
                     Ok(Location::Found(..)) => {}
@@ -176,18 +174,18 @@ impl ChallengeZone {
         }
     }
 
-    /// Adds the challenge records of an order, preserving existing values. The call is idempotent. Some records may
-    /// exist even after an error, so always [`remove`](Self::remove) them.
+    /// Adds the challenge records of an ACME order, preserving existing values. The call is idempotent. Always call
+    /// [`remove`](Self::remove) afterwards, because even a failed call may have written some records.
     ///
     /// # Errors
-    /// Fails if a name cannot be validated in this zone. Transient errors are retried for up to about 20 s first.
+    /// Fails if a record cannot be created in this zone. Transient errors are retried for up to about 20 s first.
     pub async fn put(
         &self,
         challenges: &ChallengeDigests,
     ) -> Result<WrittenChallenges, ChallengeError> {
         let mut digests = challenges.values().flatten();
         if let Some(invalid) = digests.find(|value| !is_digest(value)) {
-            let found = invalid.chars().take(MAX_QUOTED_CHARS).collect();
+            let found = invalid.chars().take(MAX_CHARS_IN_ERROR).collect();
             return Err(ChallengeError::InvalidDigest { found });
         }
         let batches = self.edit(challenges, Edit::Put).await?;
@@ -209,7 +207,6 @@ impl ChallengeZone {
                     tracing::debug!(%error, "cannot query all name servers");
                     return false;
                 }
-                // The propagation timeout has passed, so unreachable name servers are ignored.
                 Err(_) => {}
             }
         }
@@ -224,11 +221,11 @@ impl ChallengeZone {
         self.edit(challenges, Edit::Remove).await.map(drop)
     }
 
-    /// Removes all of the fleet's challenge records, except the digests in `keep`, which belong to active orders.
-    /// Returns the number of names cleaned.
+    /// Removes all of the fleet's digests and markers, except the digests in `keep`. `keep` lists the digests of active
+    /// orders. Returns the number of names that were changed.
     ///
-    /// A new leader with a quorum calls this, because its predecessor may have failed before cleaning up. Reads the
-    /// entire zone.
+    /// A new leader calls this once it has a quorum, because the previous leader may have failed before cleaning up.
+    /// The call reads the entire zone.
     ///
     /// # Errors
     /// Fails if some records may remain.
@@ -243,7 +240,7 @@ impl ChallengeZone {
         }
     }
 
-    /// Sweeps one batch of names and returns their number.
+    /// Sweeps up to [`MAX_NAMES_PER_BATCH`] names, and returns how many were changed.
     async fn sweep_once(&self, keep: &BTreeSet<String>) -> Result<usize, ChallengeError> {
         let records = self.provider.records().await?;
         let txt_sets = records.iter().filter(|set| is_simple_txt(set));
@@ -276,7 +273,6 @@ impl ChallengeZone {
         Some(compare_and_swap(&set.key.name, Some(set), remaining))
     }
 
-    /// Applies `edit` to the records of `challenges` in batches, retrying each batch separately.
     async fn edit(
         &self,
         challenges: &ChallengeDigests,
@@ -315,7 +311,7 @@ impl ChallengeZone {
                     Edit::Remove => self.remove_digest(&mut after, digest),
                 }
             }
-            // `Put` rewrites even existing values, because a node can only track the propagation of its own change.
+            // `Put` writes even if the values already exist, because polling for propagation needs a change ID.
             if edit == Edit::Put || before != after {
                 changes.extend(compare_and_swap(&name, current_set, after.clone()));
                 txt_values.insert(name, after);
@@ -328,8 +324,7 @@ impl ChallengeZone {
         Ok(Some((change_id, txt_values)))
     }
 
-    /// Follows the CNAMEs at each name to its TXT record, reading the zone as needed. Several names can lead to the same
-    /// record.
+    /// Finds the TXT record set of each challenge by following CNAMEs. Several challenges may share one record set.
     async fn resolve_targets<'p>(
         &self,
         challenges: &[(&String, &'p BTreeSet<String>)],
@@ -361,19 +356,17 @@ impl ChallengeZone {
         }
     }
 
-    /// Returns the digest in `text`, a quoted TXT value, if it is one of this fleet's markers.
+    /// If the quoted TXT value `text` is one of this fleet's markers, returns the digest in that marker.
     fn marked_digest<'t>(&self, text: &'t str) -> Option<&'t str> {
         self.owner.parse_marker(text.trim_matches('"'))
     }
 
-    /// Removes `digest` and this fleet's marker for it from `txt_values`.
     fn remove_digest(&self, txt_values: &mut BTreeSet<String>, digest: &str) {
         let value = quoted(digest);
         txt_values.retain(|text| *text != value && self.marked_digest(text) != Some(digest));
     }
 }
 
-/// The backoff and the remaining attempts of one operation.
 struct Retries {
     backoff: Backoff,
     remaining: u32,
@@ -381,14 +374,13 @@ struct Retries {
 
 impl Retries {
     fn new() -> Self {
-        let (initial, max) = BACKOFF_RANGE;
         Self {
-            backoff: Backoff::new(initial, max),
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             remaining: MAX_ATTEMPTS,
         }
     }
 
-    /// Sleeps before the next attempt. `Rejected` counts as transient, because a lost compare-and-swap causes it.
+    /// Sleeps before the next attempt. `Rejected` is retried too, because it may mean that another writer won the race.
     ///
     /// # Errors
     /// Returns `error` if it is permanent or no attempts remain.
@@ -409,7 +401,7 @@ impl Retries {
     }
 }
 
-/// Returns the changes that replace the TXT values at `name` with `after`, provided that the set still equals `before`.
+/// Returns changes that set the TXT values at `name` to `after`. They fail if the set no longer equals `before`.
 fn compare_and_swap(
     name: &str,
     before: Option<&RecordSet>,
@@ -430,8 +422,8 @@ fn quoted(text: &str) -> String {
     format!("\"{text}\"")
 }
 
-/// Returns whether `value` is a base64url-encoded SHA-256 digest (RFC 8555, section 8.4), which needs no escaping in a
-/// TXT record.
+/// Returns whether `value` is a base64url-encoded SHA-256 digest (RFC 8555, section 8.4). Such a value needs no
+/// escaping in a TXT record.
 fn is_digest(value: &str) -> bool {
     value.len() == DIGEST_LEN
         && value

@@ -3,15 +3,14 @@
 
 use hafleet_model::FleetName;
 
-/// The prefix of every marker.
-const HERITAGE: &str = "heritage=hafleet";
+const MARKER_START: &str = "heritage=hafleet";
 
 /// The fleet that writes challenge records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChallengeOwner {
     pub fleet: FleetName,
-    /// The fingerprints of the fleet's root CAs, as in [`Claimant`](crate::lease::Claimant). New markers contain the
-    /// first.
+    /// The fingerprints of the fleet's root CAs, which distinguish fleets with the same name. New markers contain the
+    /// first fingerprint.
     pub ca_fingerprints: Vec<String>,
 }
 
@@ -20,7 +19,7 @@ impl ChallengeOwner {
         self.marker_prefix(self.ca_fingerprints.first()) + value
     }
 
-    /// Returns the value that `text` marks, if `text` is one of this fleet's markers.
+    /// If `text` is one of this fleet's markers, returns the challenge value in that marker.
     pub(super) fn parse_marker<'a>(&self, text: &'a str) -> Option<&'a str> {
         // A marker may have the fingerprint of any of the fleet's root CAs, or no fingerprint.
         let fingerprints = self.ca_fingerprints.iter().map(Some);
@@ -35,7 +34,7 @@ impl ChallengeOwner {
     fn marker_prefix(&self, fingerprint: Option<&String>) -> String {
         let authority = fingerprint.map(|fingerprint| format!("authority={fingerprint},"));
         let authority = authority.unwrap_or_default();
-        format!("{HERITAGE},fleet={},{authority}for=", self.fleet)
+        format!("{MARKER_START},fleet={},{authority}for=", self.fleet)
     }
 }
 
@@ -56,7 +55,7 @@ mod tests {
         let marker = shop.marker("x_-Y");
         assert_eq!(marker, "heritage=hafleet,fleet=shop,authority=a1,for=x_-Y");
         assert_eq!(shop.parse_marker(&marker), Some("x_-Y"));
-        // The root CA was rotated.
+        // After a rotation of the root CA, markers with the old fingerprint `a1` are still recognised.
         assert_eq!(
             owner("shop", &["a2", "a1"]).parse_marker(&marker),
             Some("x_-Y")

@@ -1,5 +1,5 @@
-//! Reconciles the DNS provider's health checks for a zone in a background task. Record changes are urgent, so they
-//! never wait for health check requests, which have a low rate limit.
+//! Reconciles the DNS provider's health checks for a zone. Requests for health checks have a low rate limit, so they
+//! run in a background task, where they cannot delay urgent record changes.
 //!
 //! A task either *syncs*, which creates and updates the desired checks, or *prunes*, which deletes unused checks.
 
@@ -21,10 +21,9 @@ use crate::provider::{Provider, ProviderError};
 /// The interval at which health checks are verified while the desired checks are unchanged.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The delay after the first failure. Each further failure doubles it.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The maximum delay, which bounds how long a raised quota or a corrected IAM policy goes unnoticed.
+/// The maximum delay between retries, and thus the longest wait after an operator fixes a quota or an IAM policy.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
 /// The interval at which a running task is polled for its result.
@@ -37,7 +36,7 @@ pub(super) struct CheckReconciler {
     /// The IDs of the existing checks, or `None` while they are unknown.
     ids: Option<BTreeMap<CheckKey, String>>,
     synced_at: Option<Instant>,
-    /// Whether unused checks may exist and have to be deleted (pruned).
+    /// Whether unused checks may exist.
     needs_pruning: bool,
     running: Option<CheckTask>,
     backoff: Backoff,
@@ -86,7 +85,7 @@ impl CheckReconciler {
         self.error.as_deref()
     }
 
-    /// Forces a resync, because a deleted check may be the reason why records were rejected.
+    /// Forces a resync. Call this if the provider rejects records, because they may refer to a check that was deleted.
     pub(super) fn invalidate(&mut self) {
         self.synced_at = None;
     }
@@ -99,8 +98,8 @@ impl CheckReconciler {
         }
     }
 
-    /// Records the result of the task, if it has finished. Returns whether it has, in which case the
-    /// decisions about the zone's names may be outdated.
+    /// If the task has finished, records its result and returns `true`. The caller should then plan the zone's records
+    /// again, because the IDs of the checks may have changed.
     pub(super) fn collect_result(&mut self) -> bool {
         let Some(running) = &mut self.running else {
             return false;
@@ -129,7 +128,7 @@ impl CheckReconciler {
         self.last_synced = desired;
         self.ids = Some(result.ids);
         self.synced_at = Some(Instant::now());
-        // A sync deletes nothing, so it may leave replaced checks behind.
+        // If the sync replaced a check, the old check still exists.
         self.needs_pruning = true;
         match &result.error {
             Some(error) => self.record_failure(error),
@@ -159,20 +158,19 @@ impl CheckReconciler {
         self.retry_at = Some(Instant::now() + self.backoff.next_delay());
     }
 
-    /// Schedules the pruning of checks that an earlier leader left behind. Such checks exist if the records
-    /// refer to health checks, but this leader neither desires any checks nor has synced any.
+    /// Schedules the pruning of checks that an earlier leader left behind. A sync normally schedules pruning, but no
+    /// sync runs if no checks are desired. In that case, this method looks for records that still refer to checks.
     ///
     /// Call this before writing the records, because the write removes their references to the checks.
     pub(super) fn detect_inherited_checks(&mut self, decisions: &Decisions) {
         let has_no_checks = decisions.checks.is_empty() && self.ids.is_none();
         if has_no_checks && writable_records_use_checks(&decisions.names) {
-            // With known IDs, `has_no_checks` is false from now on, so this pruning is scheduled only once.
+            // Setting `ids` makes `has_no_checks` false from now on, so this pruning is scheduled only once.
             self.ids = Some(BTreeMap::new());
             self.needs_pruning = true;
         }
     }
 
-    /// Starts a sync or a pruning task if one is needed, without waiting for it.
     pub(super) fn spawn_if_needed(
         &mut self,
         provider: &Arc<dyn Provider>,
@@ -181,7 +179,7 @@ impl CheckReconciler {
     ) {
         let desired = &decisions.checks;
         if let Some(ids) = &mut self.ids {
-            // Only forget the IDs of obsolete checks here. Pruning deletes the checks once no record uses them.
+            // Forget the IDs of obsolete checks. The checks themselves are pruned later, once no record uses them.
             let previous_count = ids.len();
             ids.retain(|key, _| desired.iter().any(|check| check.key == *key));
             self.needs_pruning |= ids.len() < previous_count;
@@ -200,7 +198,7 @@ impl CheckReconciler {
             let task = tokio::spawn(sync);
             self.running = Some(CheckTask { task });
         } else if self.needs_pruning && are_all_names_converged(&decisions.names) {
-            // Keep the checks that current records use, because a rejected change leaves those records in place.
+            // If the provider rejected a change, the old records are still in place. Keep the checks that they use.
             let sets = decisions.names.iter().flat_map(|name| &name.current.sets);
             let used_ids = sets.filter_map(|set| set.health_check.clone());
             let desired_ids = self.ids.iter().flat_map(BTreeMap::values);
@@ -214,7 +212,6 @@ impl CheckReconciler {
         }
     }
 
-    /// Returns whether a desired check is missing or outdated, or a periodic resync is due.
     fn needs_sync(&self, desired: &[DesiredCheck], now: Instant) -> bool {
         let is_stale = |at: Instant| now.saturating_duration_since(at) >= RESYNC_INTERVAL;
         let is_synced = |check: &DesiredCheck| {
@@ -226,7 +223,6 @@ impl CheckReconciler {
     }
 }
 
-/// Returns whether any record that this leader may write uses a health check.
 fn writable_records_use_checks(decisions: &[Decision]) -> bool {
     decisions.iter().any(|decision| {
         let mut sets = decision.current.sets.iter();
@@ -234,7 +230,7 @@ fn writable_records_use_checks(decisions: &[Decision]) -> bool {
     })
 }
 
-/// Returns whether every DNS name is held by this leader or has no owner, and no change is pending.
+/// Returns whether no DNS name has a pending change or is owned by another leader or fleet.
 fn are_all_names_converged(decisions: &[Decision]) -> bool {
     decisions.iter().all(|decision| {
         matches!(decision.lease, Lease::Held | Lease::Free) && decision.action == Action::Skip

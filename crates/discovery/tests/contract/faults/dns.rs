@@ -46,7 +46,6 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     let result = watcher.next().await.result;
     assert_eq!(result, Ok(SourceResponse::default()));
 
-    // Failure codes are errors.
     for code in [
         ResponseCode::ServFail,
         ResponseCode::FormErr,
@@ -54,20 +53,19 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
         ResponseCode::NotAuth,
     ] {
         fixture.set_mode(ServerMode::Failing(code));
-        // The first error may stem from the previous mode.
+        // Skip one error, because its query may have been sent before the mode changed.
         watcher.wait_for_error().await;
         let error = watcher.wait_for_error().await;
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
     }
 
-    // REFUSED is classified as denied access.
     fixture.set_mode(ServerMode::Failing(ResponseCode::Refused));
     let is_denied = |update: &hafleet_discovery::source::SourceUpdate| {
         matches!(update.result, Err(SourceError::Denied { .. }))
     };
     watcher.wait_for(is_denied).await;
 
-    // A referral has no records, but does not show that the name has none. Again, the first error may be from the previous mode.
+    // A referral contains no answer, but it does not prove that the name has no records. Skip one error, as above.
     fixture.set_mode(ServerMode::Referring);
     watcher.wait_for_error().await;
     let error = watcher.wait_for_error().await;

@@ -142,7 +142,7 @@ async fn srv_targets_are_resolved_to_servers() {
     ];
     fixture.set_records(NAME, TTL_SECS, records);
     fixture.set_records("one.test.", TTL_SECS, vec![a_record(1)]);
-    // Adds an AAAA record, which is ignored because the target also has an A record.
+    // This call adds an AAAA record beside the A record. The source must use only the A record.
     fixture.set_records(
         "one.test.",
         TTL_SECS,

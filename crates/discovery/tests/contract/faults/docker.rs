@@ -15,8 +15,7 @@ fn watch_events(fixture: &DockerFixture) -> SourceWatcher {
     SourceWatcher::spawn(fixture.source(NO_POLLING))
 }
 
-/// Returns the readiness of the update's first server.
-fn readiness(update: &SourceUpdate) -> Option<Readiness> {
+fn first_server_readiness(update: &SourceUpdate) -> Option<Readiness> {
     let server = update.result.as_ref().ok()?.servers.first()?;
     Some(server.readiness)
 }
@@ -41,7 +40,8 @@ async fn readiness_follows_the_container_health_check() {
     let mut watcher = watch_events(&fixture);
     // The health check of the image `checked` passes while the file `/flags/healthy` exists.
     fixture.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
-    let has_readiness = |expected| move |update: &SourceUpdate| readiness(update) == Some(expected);
+    let has_readiness =
+        |expected| move |update: &SourceUpdate| first_server_readiness(update) == Some(expected);
     watcher
         .wait_for(has_readiness(Readiness::OutOfService))
         .await;
@@ -78,7 +78,7 @@ async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
     fixture.docker(&["start", "server-1"]);
     watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
 
-    // A container with an invalid label is reported as skipped. One without a backend label is ignored.
+    // A container with an invalid label is reported as skipped. A container without a backend label is ignored.
     let labels = ["hafleet.backend=web", "hafleet.port=http"];
     fixture.run("invalid-port", &labels, &[], "test");
     fixture.run("unrelated", &["other=1"], &[], "test");
@@ -117,7 +117,7 @@ async fn reports_each_network_and_skips_host_networking() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_containers_are_removed_only_after_the_engine_restarts() {
+async fn containers_stay_listed_until_the_crashed_engine_restarts() {
     let Ok(mut fixture) = DockerFixture::without_live_restore().await else {
         return;
     };
@@ -130,7 +130,7 @@ async fn lost_containers_are_removed_only_after_the_engine_restarts() {
     let last_update_of_outage = watcher.next().await;
     fixture.recover().await;
     watcher.wait_for_servers::<DockerFixture>(&[]).await;
-    // No successful update from before the restart lacks the container. `count` is an update's sequence number.
+    // Until the restart, every successful update still listed the container. `count` is an update's sequence number.
     let before_restart = watcher
         .history
         .iter()
@@ -221,7 +221,7 @@ async fn connects_over_loopback_tcp_or_with_valid_tls_credentials() {
         watcher.stop().await;
     }
 
-    // A missing key file is an error, and so is a certificate file that contains a key instead.
+    // Two invalid settings: the key file is missing, and the certificate file contains a key.
     let mut invalid_certificate = tls_engine_with_key("client.key");
     if let DockerEngine::Tls { certificate, .. } = &mut invalid_certificate {
         *certificate = file("server.key");

@@ -20,7 +20,6 @@ use crate::aws::{ACCESS_KEY_ID, AwsFault, MockAws, REGION};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// An EC2 source that runs in its own task.
 struct RunningSource {
     updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
@@ -73,7 +72,7 @@ fn start_source(
 }
 
 impl RunningSource {
-    /// Waits for a result that satisfies `predicate`, starting with the latest one.
+    /// Waits for a result that satisfies `predicate`. Returns immediately if the latest result already does.
     async fn wait_for(
         &mut self,
         predicate: impl Fn(&Result<SourceResponse, SourceError>) -> bool,
@@ -238,7 +237,7 @@ async fn standby_instances_are_out_of_service() {
 async fn failed_second_page_is_a_server_error() {
     let cloud = MockAws::start();
     let web = cloud.add_security_group("web");
-    // With a page size of five, six instances need a second page, for which `FailingPage` returns an error.
+    // With a page size of five, six instances need two pages. `FailingPage` makes the request for the second page fail.
     for _ in 0..6 {
         cloud.launch_instance(&web, &[]);
     }
@@ -270,7 +269,7 @@ async fn throttled_sources_wait_at_least_an_interval() {
     let start = Instant::now();
     let mut first = start_source(&client, security_group_query("web"), interval);
     let mut second = start_source(&client, security_group_query("api"), interval);
-    // Wait for three polls of each source, which span two intervals and make at least six calls in total.
+    // Wait until each source has polled three times. That must take at least two intervals, and makes six API calls.
     for running in [&mut first, &mut second] {
         let update = running
             .updates
@@ -283,8 +282,8 @@ async fn throttled_sources_wait_at_least_an_interval() {
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
     let calls = cloud.proxy().actions().len() as u128;
-    // Each of the two sources polls at startup and then once per interval, which jitter shortens by up to 10%. Allow
-    // one extra poll per source.
+    // Allow each of the two sources one poll at startup, one spare poll, and one poll per interval. Jitter shortens an
+    // interval by up to 10%.
     let max_calls = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
     assert!((6..=max_calls).contains(&calls), "{calls} in {elapsed:?}");
     first.stop().await;
@@ -292,7 +291,7 @@ async fn throttled_sources_wait_at_least_an_interval() {
 }
 
 #[tokio::test]
-async fn stops_during_a_request_when_cancelled_or_abandoned() {
+async fn hanging_request_does_not_keep_the_source_from_stopping() {
     let cloud = MockAws::start();
     cloud.proxy().set_fault(AwsFault::Hang);
     let client = client(&cloud);
@@ -312,7 +311,7 @@ async fn stops_during_a_request_when_cancelled_or_abandoned() {
     wait_for_requests(1).await;
     running.stop().await;
 
-    // Abandon a source: drop the receiver of its updates, but do not cancel it.
+    // Dropping the receiver of the updates also stops a source, without cancellation.
     let RunningSource {
         updates,
         task,

@@ -1,8 +1,8 @@
-//! Tests of the Kubernetes source: the selection of pods and Nodes, shared watches, credentials, and faults of the API server.
+//! Tests of the Kubernetes source: selection of pods and Nodes, shared watches, credentials, and API server faults.
 //!
-//! `Fake` is a fake API server for the cluster `blue`. It starts with the Service `shop/web`, whose port `http` (80) has the
-//! NodePort 30080. A *slice* is an EndpointSlice of that Service. Setting `state.failure` to `(text, status)` makes every request
-//! whose URL or headers contain `text` fail with that HTTP status.
+//! `Fake` is a fake API server for the cluster `blue`. It starts with the Service `shop/web`, whose port `http` (80)
+//! has the NodePort 30080. A *slice* is an EndpointSlice of that Service. If `state.failure` is `(text, status)`, every
+//! request that contains `text` in its URL or headers fails with that HTTP status.
 
 use hafleet_discovery::kubernetes::KubernetesQuery;
 use hafleet_discovery::{SourceError, SourceResponse};
@@ -51,7 +51,7 @@ async fn slices_are_merged_into_pods_with_zones_and_readiness() {
         ),
     ]);
     fake.put_slice("a", 8080, &first);
-    // The ready pod `new` reuses the address of the terminating pod `old`, and replaces it.
+    // The ready pod `new` has the same address as the terminating pod `old`, so only `new` is reported.
     fake.put_slice(
         "b",
         8080,
@@ -77,7 +77,7 @@ async fn slices_are_merged_into_pods_with_zones_and_readiness() {
 }
 
 #[tokio::test]
-async fn nodes_follow_their_readiness_and_the_traffic_policy() {
+async fn nodes_are_selected_by_readiness_and_traffic_policy() {
     let fake = Fake::start().await.unwrap();
     let zone = "topology.kubernetes.io/zone";
     let exclude = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -95,10 +95,10 @@ async fn nodes_follow_their_readiness_and_the_traffic_policy() {
         fake.put("nodes", &format!("n{number}"), node);
     }
 
-    // No Node is a server while the Service has no pods.
+    // While the Service has no pods, the source reports no Nodes.
     assert!(servers(&fake, Via::Nodes).await.is_empty());
 
-    // By default, one pod is enough for all eligible Nodes.
+    // With the default traffic policy, any Node forwards to the pod, so the source reports all eligible Nodes.
     fake.put_slice(
         "a",
         8080,
@@ -195,7 +195,7 @@ async fn failed_page_or_missing_permission_is_an_error() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 
-    // The last failure is still in effect, so this shows that the access check also tries to watch.
+    // Watch requests still fail with 403, and all other requests succeed. The access check must detect this.
     assert!(
         fake.client()
             .check_access(&Fake::query(Via::Pods))
@@ -205,7 +205,7 @@ async fn failed_page_or_missing_permission_is_an_error() {
 }
 
 #[tokio::test]
-async fn access_check_follows_the_kubeconfig_and_never_quotes_it() {
+async fn access_check_rereads_the_kubeconfig_and_leaks_no_secrets() {
     let fake = Fake::start().await.unwrap();
     let (client, query) = (fake.client(), Fake::query(Via::Nodes));
     let check = async || {
@@ -234,7 +234,7 @@ async fn access_check_follows_the_kubeconfig_and_never_quotes_it() {
         "{error}"
     );
 
-    // The content of an invalid kubeconfig is not reported either.
+    // The error for an invalid kubeconfig does not quote the file's content.
     std::fs::write(fake.kubeconfig(), "users: [token: secret").unwrap();
     let error = check().await.unwrap_err();
     assert!(
@@ -247,7 +247,7 @@ async fn access_check_follows_the_kubeconfig_and_never_quotes_it() {
 }
 
 #[tokio::test]
-async fn sources_share_watches_and_notice_when_they_are_dead() {
+async fn sources_share_watches_and_detect_frozen_watches() {
     let fake = Fake::start().await.unwrap();
     let client = fake.client();
     let mut watchers = ["web", "api", "admin"].map(|service| {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hafleet_discovery::SourceSettings;
 
-/// Settings that effectively disable polling, so that every update must have another trigger.
+/// Settings that effectively disable polling. A test can then be sure that an event or a TTL triggered each update.
 const NO_POLLING: SourceSettings = SourceSettings {
     interval: Duration::from_secs(3600),
     timeout: Duration::from_secs(5),
