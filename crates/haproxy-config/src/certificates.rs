@@ -15,7 +15,7 @@ pub struct FleetCertificate {
     pub name: CertificateName,
     /// The certificate, its chain and its key, in the order that HAProxy expects.
     pub pem: Confidential,
-    /// The SHA-1 fingerprint in hexadecimal, by which HAProxy reports the certificate that it serves.
+    /// The SHA-1 fingerprint in hexadecimal. HAProxy identifies its loaded certificates by this value.
     pub sha1: String,
 }
 
@@ -57,7 +57,6 @@ impl InstalledCertificate {
         self.0.digest
     }
 
-    /// Returns whether `sha1`, as HAProxy reports it, is this certificate's fingerprint.
     pub fn has_fingerprint(&self, sha1: &str) -> bool {
         self.0.certificate.sha1.eq_ignore_ascii_case(sha1)
     }
@@ -89,7 +88,7 @@ impl InstalledCertificates {
         }
     }
 
-    /// Returns the ACME thumbprint, or `None` until the fleet has an account key.
+    /// Returns `None` until the fleet has an ACME account key.
     pub fn thumbprint(&self) -> Option<&str> {
         self.thumbprint.as_deref()
     }
@@ -151,7 +150,8 @@ impl InstalledCertificates {
             .is_some_and(|installed| installed.path() == path)
     }
 
-    /// Returns the path for `name` in a bind: the fleet certificate of that name, or else a file in `node_dir`.
+    /// Resolves a bind's certificate `name` to a path. Uses the fleet certificate with that name if there is one, and
+    /// otherwise a file in `node_dir`.
     pub fn resolve(&self, name: &str, node_dir: &str) -> String {
         match self.by_name.get(name) {
             Some(installed) => installed.path().to_owned(),
@@ -178,7 +178,7 @@ impl InstalledCertificates {
         installed.cloned().collect()
     }
 
-    /// Returns the spellings of the directory at the start of a certificate's path: plain, and quoted if that differs.
+    /// Returns the certificate directory as it can appear in a configuration: unquoted, and quoted if it needs quotes.
     fn path_prefixes(&self) -> Vec<String> {
         if self.by_name.is_empty() {
             return Vec::new();

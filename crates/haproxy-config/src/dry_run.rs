@@ -2,10 +2,11 @@
 //!
 //! HAProxy itself evaluates all the rules, but it listens on inherited sockets and cannot reach any server.
 //!
-//! Before each rule, an added line stores that rule's line number in a variable. The request
-//! log prints the last number stored, which identifies the rule that decided the request.
+//! Before each rule, the rewrite inserts a line that stores the rule's line number in a variable. The request log
+//! prints that variable, so it shows the last rule that HAProxy evaluated. That rule decided how the request was
+//! handled.
 //!
-//! Whatever the rewrite removes either cannot affect routing, or is recorded as a [`DryRunDifference`].
+//! If the rewrite removes something that can affect routing, it records a [`DryRunDifference`].
 
 mod bind;
 mod condition;
@@ -74,8 +75,8 @@ const PROCESS_KEYWORDS: [&str; 39] = [
     "zero-warning",
 ];
 
-/// The `global` keywords that restrict TLS algorithms, which may exclude the key type of the placeholder certificate
-/// that all TLS binds serve. A dry run drops them.
+/// The `global` keywords that restrict TLS algorithms. A dry run drops them, because its TLS binds serve a placeholder
+/// certificate, and the restrictions might exclude that certificate's key type.
 const CIPHER_KEYWORDS: [&str; 4] = [
     "ssl-default-bind-ciphers",
     "ssl-default-bind-ciphersuites",
@@ -94,7 +95,7 @@ const EXTERNAL_SECTIONS: [&str; 7] = [
     "traces",
 ];
 
-/// Whether a dry run applies the `disabled` and `weight` options of servers. It never runs health checks.
+/// Whether a dry run applies the `disabled` and `weight` options of servers. Health checks never run in either mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerStates {
     /// Every server is in service, so that maintenance does not change the result.
@@ -115,7 +116,7 @@ pub struct DryRun {
     differences: Differences,
 }
 
-/// The facts about the whole configuration that the rewrite of one proxy needs.
+/// Data collected from the whole configuration before the proxies are rewritten.
 struct Context<'t> {
     binds: BindContext<'t>,
     servers: ServerContext<'t>,
@@ -123,8 +124,7 @@ struct Context<'t> {
 }
 
 impl DryRun {
-    /// Rewrites the complete configuration `text`. `certificate` is the quoted path of the certificate that all TLS
-    /// binds serve.
+    /// Rewrites the complete configuration `text`. `certificate` is the quoted path of the placeholder certificate.
     pub fn new(text: &str, certificate: &str, server_states: ServerStates) -> Self {
         let context = Context {
             binds: BindContext::new(text, certificate),
@@ -178,8 +178,8 @@ impl DryRun {
         self.default_backend_lines.get(frontend).copied()
     }
 
-    /// Returns the 1-based line and kind of each difference from production that can affect a request
-    /// that takes `path` through the configuration.
+    /// Returns the differences from production that can affect the request that `path` describes. Each difference comes
+    /// with its 1-based line number.
     pub fn differences(&self, path: &RequestPath<'_>) -> Vec<(usize, DryRunDifference)> {
         self.differences.on_path(path)
     }

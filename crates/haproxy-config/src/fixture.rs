@@ -2,7 +2,7 @@
 
 use crate::template::{Expansion, Template, TemplateEngine, TemplateError};
 
-/// Expands templates in this process.
+/// A template engine without a sandbox.
 pub(crate) struct InProcess;
 
 impl TemplateEngine for InProcess {

@@ -13,12 +13,12 @@ use crate::text::{Bind, split};
 /// The bind options that name a file or directory (Configuration Manual, section 5.1).
 const FILE_OPTIONS: [&str; 4] = ["crt", "crt-list", "ca-file", "crl-file"];
 
-/// The binds that HAProxy must start without. Maps a 0-based line number to each failing address on it and the reason.
+/// The binds to omit when starting HAProxy, as a map from 0-based line number to address to failure reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnavailableBinds(BTreeMap<usize, BTreeMap<String, String>>);
 
 impl UnavailableBinds {
-    /// Records the binds in `text` that have a listener for which `check` returns why it cannot be opened.
+    /// Records the binds in `text` that cannot be opened. `check` tests one listener, and returns any error.
     pub fn add(&mut self, text: &str, check: impl Fn(&Listener) -> Option<String>) {
         let listeners_per_line = listeners_by_line(text);
         let lines = text.lines().enumerate();
@@ -73,7 +73,7 @@ impl UnavailableBinds {
         has_new
     }
 
-    /// Records why `address` on `line` is unavailable. Returns whether the entry is new.
+    /// Returns whether the entry is new. An existing entry keeps its reason.
     fn record(&mut self, line: usize, address: &str, reason: &str) -> bool {
         let addresses = self.0.entry(line).or_default();
         let is_known = addresses.contains_key(address);
@@ -112,7 +112,6 @@ impl UnavailableBinds {
         result
     }
 
-    /// Returns one message per unavailable address, in line order.
     pub fn messages(&self) -> Vec<String> {
         let entries = self.0.values().flatten();
         entries
@@ -126,15 +125,14 @@ fn addresses(line: &str) -> Vec<&str> {
     Bind::parse(line).map_or_else(Vec::new, |bind| bind.addresses)
 }
 
-/// Returns the `bind` line with its list of addresses replaced.
 fn with_addresses(line: &str, replacements: &[&str]) -> String {
     line.replacen(&addresses(line).join(","), &replacements.join(","), 1)
 }
 
 /// Returns the 0-based line and the address of each bind that an alert refers to.
 ///
-/// An alert with `[FILE:12]` refers to all addresses on line 12, unless it also gives one `[ADDRESS:PORT]`. Before
-/// HAProxy 2.6, alerts have no line number, so every bind that overlaps `[ADDRESS:PORT]` matches.
+/// An alert with `[FILE:12]` refers to all addresses on line 12. If the alert also has `[ADDRESS:PORT]`, it refers only
+/// to that address. Before HAProxy 2.6, alerts have no line number, so all lines are searched for `[ADDRESS:PORT]`.
 fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
     let file_prefix = format!("[{}:", config.display());
     // The alert's line number is 1-based.
@@ -190,7 +188,7 @@ mod tests {
 
     const TEXT: &str = "frontend f\n  bind :80\n  bind 192.0.2.7:81,127.0.0.1:82 ssl crt /x.pem # both\n  bind :443 ssl crt /run/y.pem\n";
 
-    /// Records the binds of `TEXT` that `output` blames. Asserts that they are new only the first time.
+    /// Returns the binds of `TEXT` that the alerts in `output` refer to. Also asserts that repeated alerts add nothing.
     fn binds_from_alerts(output: &str) -> UnavailableBinds {
         let mut binds = UnavailableBinds::default();
         assert!(binds.add_from_alerts(TEXT, Path::new("/etc/h.cfg"), output));

@@ -4,8 +4,8 @@
 //! (`response`):
 //!
 //! - `describe` and `health` implement the read-only actions.
-//! - `change` implements the other actions as edits of the spec's `load_balancers`, together with `instances`,
-//!   `attributes` and `listener_policies`.
+//! - `change`, `instances`, `attributes` and `listener_policies` implement the other actions, which edit the spec's
+//!   `load_balancers`.
 //! - `iam` implements the IAM actions with which clients upload server certificates.
 //! - `policies` and `security` define AWS's policy types and TLS policies.
 //! - `access_log` writes access logs in the AWS format.
@@ -59,28 +59,27 @@ use response::{ElbError, ElbResponse};
 pub use settings::Settings;
 use signature::RequestSignature;
 
-/// Maximum size of a request body, in bytes.
 const MAX_BODY_LEN: usize = 1024 * 1024;
 /// Maximum number of attempts at a change that conflicts with concurrent writes.
 const MAX_ATTEMPTS: u32 = 20;
-/// The ELB API version that this listener implements.
 const VERSION: &str = "2012-06-01";
-/// Maximum length of the action and of its target's name in an audit record.
+/// Length at which an audit record truncates the action name and the resource name.
 const MAX_AUDIT_TEXT_CHARS: usize = 80;
 
-/// The operations that the agent provides to the ELB listener.
+/// The operations that the agent provides to the ELB API server.
 #[async_trait]
 pub trait Elb: Send + Sync + 'static {
     /// Returns the access key `id`, with which clients sign their requests.
     fn access_key(&self, id: &str) -> Option<AccessKey>;
 
-    /// Returns a snapshot of the fleet's current state.
+    /// Returns the current spec, endpoints and certificate names.
     ///
     /// # Errors
     /// Fails if this node cannot read the latest spec.
     fn snapshot(&self) -> Result<FleetSnapshot, Failure>;
 
-    /// Returns the agents' addresses and the resolved hostnames, including those in `balancers`.
+    /// Returns the data needed to validate instance addresses: the agents' own addresses, and the IP addresses of
+    /// hostnames. The hostnames in `balancers` are resolved too.
     async fn address_context(&self, balancers: &[LoadBalancer]) -> AddressContext;
 
     /// Applies `edits` to revision `base` of the spec on behalf of the caller, and waits until this node has the new
@@ -113,24 +112,23 @@ pub trait Elb: Send + Sync + 'static {
     /// Returns whether `instance` was registered with `balancer` at any time in this node's history.
     fn was_registered(&self, balancer: &str, instance: &str) -> bool;
 
-    /// Queries EC2 for the state names of instances, such as `running`. Instances unknown to EC2 are omitted. Returns
+    /// Queries EC2 for the state of each instance, such as `running`. Instances unknown to EC2 are omitted. Returns
     /// `None` if EC2 does not respond.
     async fn instance_states(&self, ids: &BTreeSet<String>) -> Option<BTreeMap<String, String>>;
 
-    /// Gathers the statistics that [`stats_request`] selects from all nodes.
+    /// Queries all nodes for the server statistics of `backends`. [`stats_request`] builds the query.
     async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredParts;
 }
 
-/// The fleet's state at one moment, against which an action runs.
+/// The fleet's state at one moment. Each action reads from a snapshot.
 #[derive(Debug, Clone)]
 pub struct FleetSnapshot {
     /// The spec's revision, or `None` if the fleet has no spec yet.
     pub revision: Option<Revision>,
     pub loaded: Arc<LoadedSpec>,
     pub endpoints: Arc<Endpoints>,
-    /// The names of the fleet's certificates.
     pub certificates: BTreeSet<String>,
-    /// The `DNSName` of load balancers for which the spec publishes no DNS record.
+    /// The address to report as a load balancer's `DNSName` if the spec publishes no DNS record for it.
     pub address: String,
     /// Live nodes whose agents are too old to accept a load balancer's exclusions, such as `except_instances`.
     pub outdated_nodes: Vec<String>,
@@ -141,7 +139,6 @@ impl FleetSnapshot {
         &self.loaded.spec
     }
 
-    /// Returns whether a static or discovered server has this name.
     fn has_server(&self, name: &str) -> bool {
         let mut static_servers = self
             .spec()
@@ -158,7 +155,8 @@ impl FleetSnapshot {
         name.unwrap_or_else(|| self.address.clone())
     }
 
-    /// Returns the discovered endpoints of `balancer`, repeated for each of its listeners.
+    /// Returns the discovered endpoints of `balancer`. Each listener has its own backend, so an instance appears once
+    /// per listener.
     fn discovered(&self, balancer: &LoadBalancer) -> impl Iterator<Item = &Endpoint> {
         let listeners = balancer.listeners.iter();
         let backends = listeners.map(|listener| balancer.backend_name(listener.port));
@@ -178,8 +176,8 @@ impl FleetSnapshot {
         endpoints.map(|endpoint| endpoint.name.clone()).collect()
     }
 
-    /// Returns the IDs of the instances registered with `balancer`, without duplicates: those that the spec lists and
-    /// those in its Auto Scaling group, except deregistered ones.
+    /// Returns the IDs of the instances registered with `balancer`, without duplicates. Instances come from the spec
+    /// and from the Auto Scaling group. Deregistered instances are omitted.
     fn instances(&self, balancer: &LoadBalancer) -> Vec<String> {
         let group = self.group_instances(balancer);
         let is_excluded = |id: &String| balancer.except_instances.contains(id);
@@ -190,8 +188,8 @@ impl FleetSnapshot {
     }
 }
 
-/// Returns whether the query description `source` contains the complete `field`, such as ` asg=web`. A value can
-/// contain spaces, so it extends to the next ` name=`.
+/// Returns whether `source`, a sequence of ` KEY=VALUE` fields, contains exactly `field`. A value can contain spaces,
+/// so ` asg=web` matches neither ` asg=web2` nor ` asg=web old`.
 fn has_field(source: &str, field: &str) -> bool {
     source.split_once(field).is_some_and(|(_, rest)| {
         let mut words = rest.split(' ');
@@ -199,7 +197,7 @@ fn has_field(source: &str, field: &str) -> bool {
     })
 }
 
-struct ListenerState {
+struct ApiState {
     agent: Arc<dyn Elb>,
     gate: Gate,
     body_timeout: Duration,
@@ -207,7 +205,7 @@ struct ListenerState {
     write_lock: tokio::sync::Mutex<()>,
 }
 
-impl fmt::Debug for ListenerState {
+impl fmt::Debug for ApiState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared").finish_non_exhaustive()
     }
@@ -221,7 +219,7 @@ pub async fn serve(
     body_timeout: Duration,
     stop: CancellationToken,
 ) {
-    let state = Arc::new(ListenerState {
+    let state = Arc::new(ApiState {
         agent,
         gate,
         body_timeout,
@@ -232,7 +230,7 @@ pub async fn serve(
 }
 
 async fn handle(
-    State(state): State<Arc<ListenerState>>,
+    State(state): State<Arc<ApiState>>,
     Extension(peer): Extension<HttpPeer>,
     request: Request,
 ) -> Response<Body> {
@@ -240,7 +238,7 @@ async fn handle(
     result.map_or_else(ElbError::into_http, ElbResponse::into_http)
 }
 
-/// Returns the action and the name of its target, for the audit log and the spec history.
+/// Returns the action and the name of its load balancer or certificate, for the audit log and the spec history.
 fn audit_subject(action: &str, form: &Form) -> String {
     let target_name = form
         .text("LoadBalancerName")
@@ -251,7 +249,7 @@ fn audit_subject(action: &str, form: &Form) -> String {
     truncated.join(" ").trim().to_owned()
 }
 
-impl ListenerState {
+impl ApiState {
     /// Authenticates, authorizes and runs one ELB or IAM action.
     async fn handle(&self, peer: &HttpPeer, request: Request) -> Result<ElbResponse, ElbError> {
         let (head, body) = request.into_parts();
@@ -305,7 +303,6 @@ impl ListenerState {
         })
     }
 
-    /// Reads a request body, enforcing the size limit and the timeout.
     async fn read_body(&self, body: Body) -> Result<Bytes, ElbError> {
         let read = axum::body::to_bytes(body, MAX_BODY_LEN);
         match tokio::time::timeout(self.body_timeout, read).await {
@@ -396,7 +393,6 @@ impl ListenerState {
     }
 }
 
-/// Returns whether the first certificate in `pem` has expired.
 fn has_expired(pem: &str) -> bool {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
     let details = certificate.and_then(|certificate| certificate::parse_der(&certificate).ok());

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::response::ElbError;
 use super::security;
 
-/// The number of characters of an unknown name that an error message quotes.
+/// Length at which error messages truncate a name from the request.
 const MAX_QUOTED_CHARS: usize = 80;
 
 struct PolicyType {
@@ -53,7 +53,7 @@ const TYPES: [PolicyType; 6] = [
 ];
 
 const PUBLIC_KEY: &str = "PublicKeyPolicyType";
-/// The policy type that pins the public keys of instances, which HAProxy does not support.
+/// The policy type that pins the public keys of instances. HAProxy does not support such pinning.
 pub(super) const AUTHENTICATION: &str = "BackendServerAuthenticationPolicyType";
 
 /// Handles `DescribeLoadBalancerPolicyTypes` for the types in `names`, or for all types if `names` is empty.
@@ -71,7 +71,7 @@ pub(super) fn describe_types(names: &[String]) -> Result<Value, ElbError> {
             description,
             attributes,
         } = policy_type;
-        // Only the TLS policy type also has one boolean attribute per protocol and cipher.
+        // The TLS policy type has additional attributes: one boolean per protocol and per cipher.
         let tls_attributes = security::ATTRIBUTES.iter();
         let tls_attributes = tls_attributes.filter(|_| *name == Policy::SSL_NEGOTIATION);
         let tls_attributes = tls_attributes.map(|name| (*name, "Boolean", "ZERO_OR_ONE"));
@@ -101,7 +101,6 @@ pub(super) fn type_not_found(name: &str) -> ElbError {
     )
 }
 
-/// Creates the error for an unknown policy.
 pub(super) fn not_found(name: &str) -> ElbError {
     let truncated: String = name.chars().take(MAX_QUOTED_CHARS).collect();
     ElbError::new(
@@ -111,8 +110,8 @@ pub(super) fn not_found(name: &str) -> ElbError {
     )
 }
 
-/// Builds a `PolicyDescription`. Clients expect exactly one attribute for a cookie policy, and every attribute for a
-/// TLS policy.
+/// Builds a `PolicyDescription`. For a TLS policy, clients expect all attributes, including those that were never set.
+/// For a cookie policy, they expect only the single stored attribute.
 pub(super) fn describe_policy(policy: &Policy) -> Value {
     let stored = policy.attributes.iter();
     let stored = stored.map(|attribute| (attribute.name.as_str(), attribute.value.as_str()));

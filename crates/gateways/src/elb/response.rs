@@ -21,7 +21,6 @@ pub(super) struct ElbResponse {
     pub(super) result: Value,
 }
 
-/// A failed request: its HTTP status, AWS's error code and a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ElbError {
     status: u16,
@@ -88,8 +87,8 @@ impl ElbError {
             "<ErrorResponse xmlns=\"{NAMESPACE}\"><Error><Type>{faulty_party}</Type><Code>{code}</Code><Message>{message}</Message></Error><RequestId>{id}</RequestId></ErrorResponse>"
         );
         let mut response = xml_response(self.status, text, &id);
-        // Authentication failures close the connection. The HTTP server does that after a 401 or 403, but these two
-        // failures have status 400.
+        // Every authentication failure must close the connection. The HTTP server closes it after a 401 or 403, but
+        // these two error codes have status 400.
         if ["IncompleteSignature", "RequestExpired"].contains(&code) {
             let close = header::HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
@@ -139,8 +138,7 @@ impl ElbResponse {
         xml_response(200, self.into_xml(&id), &id)
     }
 
-    /// Formats the response body. `id` is the request ID.
-    pub(super) fn into_xml(self, id: &str) -> String {
+    pub(super) fn into_xml(self, request_id: &str) -> String {
         let Self {
             namespace,
             action,
@@ -149,7 +147,7 @@ impl ElbResponse {
         let mut text = format!("<{action}Response xmlns=\"{namespace}\"><{action}Result>");
         write_xml(&mut text, &result);
         text.push_str(&format!(
-            "</{action}Result><ResponseMetadata><RequestId>{id}</RequestId></ResponseMetadata></{action}Response>"
+            "</{action}Result><ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata></{action}Response>"
         ));
         text
     }
@@ -187,7 +185,6 @@ fn write_xml(text: &mut String, value: &Value) {
     }
 }
 
-/// Returns a random ID in the format of a UUID.
 fn request_id() -> String {
     let id: u128 = rand::random();
     let digits = format!("{id:032x}");

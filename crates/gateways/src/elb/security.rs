@@ -6,7 +6,7 @@ use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
 use super::response::ElbError;
 
-/// The number of characters of an unknown name that an error message quotes.
+/// Length at which error messages truncate a name from the request.
 const MAX_QUOTED_CHARS: usize = 80;
 
 /// The attributes of an `SSLNegotiationPolicyType` policy, as AWS lists them. Ciphers use OpenSSL names.
@@ -139,8 +139,8 @@ pub(super) fn effective_attributes(policy: &Policy) -> Vec<(&str, &str)> {
     reference.into_iter().chain(flags).collect()
 }
 
-/// Validates `(name, value)` pairs. Rejects an attribute that AWS does not define, and a reference to an unknown
-/// predefined policy. Ignoring either would make the policy weaker than its author expects.
+/// Validates `(name, value)` pairs. Rejects unknown attributes and references to unknown predefined policies. If they
+/// were ignored, the policy would be weaker than its author expects.
 pub(super) fn validate_attributes(attributes: &[(&str, &str)]) -> Result<(), ElbError> {
     for (name, value) in attributes {
         let (requested, allowed) = match *name {

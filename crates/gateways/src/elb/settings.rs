@@ -34,12 +34,13 @@ impl Settings {
         }
     }
 
-    /// Returns whether the listener uses TLS, with the node's certificate.
+    /// Returns whether the listener uses TLS. If so, it presents the node's certificate.
     pub fn has_tls(&self) -> bool {
         self.tls.unwrap_or(!self.listen.ip().is_loopback())
     }
 
-    /// Returns the listen address if other hosts can reach it without TLS, which would expose uploaded private keys.
+    /// Returns the listen address if other hosts can reach it without TLS. Such a listener exposes the private keys
+    /// that clients upload.
     pub fn plaintext_address(&self) -> Option<SocketAddr> {
         let is_exposed = !self.has_tls() && !self.listen.ip().is_loopback();
         is_exposed.then_some(self.listen)

@@ -17,9 +17,7 @@ use jiff::tz::TimeZone;
 use super::response::ElbError;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// The maximum clock skew between the client and the agent, in seconds.
 const MAX_CLOCK_SKEW_SECS: i64 = 300;
-/// The maximum lifetime that a presigned URL may specify, in seconds.
 const MAX_PRESIGNED_URL_LIFETIME_SECS: i64 = 7 * 24 * 3600;
 
 /// The unverified signature of a request, with its parameters.
@@ -37,7 +35,6 @@ pub(super) struct RequestSignature {
 }
 
 impl RequestSignature {
-    /// Extracts the signature from the `Authorization` header, or else from the query string.
     pub(super) fn parse(head: &Parts) -> Result<Self, ElbError> {
         let header_text = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let (components, date, lifetime_secs) = match header_text("authorization") {
@@ -51,14 +48,16 @@ impl RequestSignature {
                 let lifetime_secs = components
                     .get("Expires")
                     .and_then(|text| text.parse::<i64>().ok());
-                let lifetime_secs = lifetime_secs.ok_or_else(|| incomplete("X-Amz-Expires"))?;
+                let lifetime_secs =
+                    lifetime_secs.ok_or_else(|| missing_component("X-Amz-Expires"))?;
                 (components, date, Some(lifetime_secs))
             }
         };
-        let required_component = |name: &str| components.get(name).ok_or_else(|| incomplete(name));
+        let required_component =
+            |name: &str| components.get(name).ok_or_else(|| missing_component(name));
         let (id, scope) = required_component("Credential")?
             .split_once('/')
-            .ok_or_else(|| incomplete("scope in Credential"))?;
+            .ok_or_else(|| missing_component("scope in Credential"))?;
         Ok(Self {
             access_key_id: id.to_owned(),
             scope: scope.to_owned(),
@@ -67,8 +66,8 @@ impl RequestSignature {
                 .map(str::to_owned)
                 .collect(),
             signature: decode_hex(required_component("Signature")?)
-                .ok_or_else(|| incomplete("hexadecimal digits"))?,
-            date: date.ok_or_else(|| incomplete("X-Amz-Date"))?,
+                .ok_or_else(|| missing_component("hexadecimal digits"))?,
+            date: date.ok_or_else(|| missing_component("X-Amz-Date"))?,
             lifetime_secs,
         })
     }
@@ -99,8 +98,8 @@ impl RequestSignature {
         Err(ElbError::new(403, "SignatureDoesNotMatch", message))
     }
 
-    /// Checks that the signature is neither expired nor from the future. A presigned URL lasts for its stated lifetime,
-    /// and a signature in a header only for the permitted clock skew.
+    /// Checks that the signature is neither expired nor from the future. A presigned URL states its own lifetime. A
+    /// signature in a header expires after `MAX_CLOCK_SKEW_SECS`.
     fn verify_time(&self, now: Timestamp) -> Result<(), ElbError> {
         let parsed = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.date).ok();
         let signed_at = parsed.and_then(|date| date.to_zoned(TimeZone::UTC).ok());
@@ -131,7 +130,6 @@ impl RequestSignature {
         Err(ElbError::new(status, code, message))
     }
 
-    /// Derives the signing key from `secret` by signing each part of the credential scope in turn.
     fn signing_key(&self, secret: &str) -> hmac::Key {
         let initial_key = hmac::Key::new(hmac::HMAC_SHA256, format!("AWS4{secret}").as_bytes());
         self.scope.split('/').fold(initial_key, |key, part| {
@@ -190,7 +188,7 @@ impl RequestSignature {
 fn header_components(authorization: &str) -> Result<BTreeMap<String, String>, ElbError> {
     let list = authorization
         .strip_prefix(ALGORITHM)
-        .ok_or_else(|| incomplete(ALGORITHM))?;
+        .ok_or_else(|| missing_component(ALGORITHM))?;
     let pairs = list
         .split(',')
         .filter_map(|part| part.trim().split_once('='));
@@ -214,8 +212,7 @@ fn presigned_url_components(head: &Parts) -> Result<BTreeMap<String, String>, El
     Ok(components)
 }
 
-/// Creates the error for a signature that lacks `component`.
-fn incomplete(component: &str) -> ElbError {
+fn missing_component(component: &str) -> ElbError {
     let message = format!("the signature has no {component}");
     ElbError::new(400, "IncompleteSignature", message)
 }
@@ -226,7 +223,7 @@ enum UriPart {
     Query,
 }
 
-/// Percent-encodes all but the unreserved characters (RFC 3986, section 2.3). Slashes are kept in a path.
+/// Percent-encodes all but the unreserved characters (RFC 3986, section 2.3). In a path, slashes are not encoded.
 fn percent_encode(text: &str, part: UriPart) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {

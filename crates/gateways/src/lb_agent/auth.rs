@@ -1,8 +1,8 @@
 //! Authenticates callers of the lb-agent API by bearer token, client certificate or loopback connection. Of the
 //! loopback callers, only root and the Unix users in `lb_agent.users` may make changes.
 //!
-//! Each token is tied to a user certificate, and grants that certificate's role while the certificate is valid. Roles
-//! therefore always come from the fleet's CA, and requests are forwarded to the leader on behalf of a user.
+//! Each token is tied to a user certificate, and grants that certificate's role while the certificate is valid. The
+//! fleet's CA is therefore the only source of roles. A request with a token is forwarded to the leader as that user.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,6 @@ pub struct TokenFiles {
 /// The identity of callers that present neither a token nor a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LoopbackIdentity {
-    /// Such callers are rejected.
     Rejected,
     /// Loopback callers act as this node.
     Node,
@@ -88,9 +87,11 @@ impl Authenticator {
         }
     }
 
-    /// Checks that the Unix user behind a loopback caller may make changes, and returns that user's label for the audit
-    /// log, such as `deploy, uid 1001`. Returns `None` for a caller with a token or certificate, which only its role
-    /// limits. Call [`Self::authenticate`] first, because this method verifies neither.
+    /// Checks that the Unix user behind a loopback caller may make changes. Returns that user's label for the audit
+    /// log, such as `deploy, uid 1001`.
+    ///
+    /// Returns `None` if the caller has a token or certificate. Such a caller is limited only by its role. This method
+    /// does not verify tokens or certificates, so call [`Self::authenticate`] first.
     pub(super) fn authorize_local_user(
         &self,
         peer: &HttpPeer,
@@ -158,7 +159,8 @@ impl Authenticator {
                 "authentication required: send the header Authorization: Bearer TOKEN, or a user certificate of the fleet",
             ));
         }
-        // Browsers send `Origin` with cross-site requests, and a foreign `Host` after DNS rebinding.
+        // Reject web pages. A browser sends `Origin` with cross-site requests, and a non-loopback `Host` after DNS
+        // rebinding.
         if headers.contains_key(header::ORIGIN) || !is_for_loopback(headers) {
             return Err(RequestError::forbidden(
                 "requests from web pages are not allowed: call 127.0.0.1 or localhost from a program, without an Origin header",
@@ -173,7 +175,7 @@ impl Authenticator {
                 identity: self.credentials.identity().clone(),
                 remote: peer.remote,
                 addresses: Vec::new(),
-                // This empty certificate is never presented: only user certificates are forwarded.
+                // An empty placeholder suffices, because only user certificates are forwarded to the leader.
                 certificate: Arc::new(CertificateDer::from(Vec::new())),
                 via: None,
             }),

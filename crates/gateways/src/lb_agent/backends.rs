@@ -1,8 +1,9 @@
 //! `/getBackends` of the emulated lb-agent API: the states of a backend's servers, on one node or across the fleet.
-//! States use HAProxy's names, as lb-agent did, or ELB's (Elastic Load Balancing API, `InstanceState`).
+//! By default, states have HAProxy's names, as in lb-agent. They can also have the names of AWS ELB (Elastic Load
+//! Balancing API, `InstanceState`).
 //!
-//! A server is in service if HAProxy sends it new traffic. For the fleet, that must hold on every node, and the request
-//! fails if any node does not respond.
+//! A server is in service if HAProxy sends it new traffic. A fleet-wide request reports a server as in service only
+//! if all nodes do. Such a request fails if any node does not respond.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ use super::response::RequestError;
 /// The statistics columns that describe the result of the last health check.
 const CHECK_COLUMNS: [&str; 2] = ["check_desc", "last_chk"];
 
-/// Returns the request for the statistics of `backends` and their servers, which each node must supply.
+/// Builds the request that asks a node for the statistics of `backends` and their servers.
 pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
     let mut columns = Columns::default();
     for column in ServerState::COLUMNS.into_iter().chain(CHECK_COLUMNS) {
@@ -36,7 +37,6 @@ pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Instance {
     pub(crate) instance_id: String,
-    /// The state, in the configured [`StateFormat`].
     pub(crate) state: String,
     /// The last health check result, or each node's view if the nodes disagree.
     pub(crate) description: String,
@@ -87,7 +87,7 @@ impl From<ServerState> for ElbState {
     }
 }
 
-/// Returns the servers of `backend` in HAProxy's order, merged from each node's response (its *part* of `gathered`).
+/// Returns the servers of `backend` in HAProxy's order. Merges `gathered.parts`, which holds one response per node.
 pub(crate) fn instances(
     backend: &str,
     gathered: &GatheredParts,
@@ -120,7 +120,6 @@ pub(crate) fn instances(
     Ok(instances.collect())
 }
 
-/// Returns the name of each server that any node has, in order of first appearance.
 fn all_server_names<'a>(nodes: &[BackendReport<'a>]) -> Vec<&'a str> {
     let mut names = Vec::new();
     for node in nodes {
@@ -151,7 +150,7 @@ impl ServerReport {
         let status = row.field("status").unwrap_or_default();
         let state = ServerState::from_row(row);
         let mut status_text = status.to_owned();
-        // A server with weight 0 also counts as draining, although its status does not show it.
+        // A server with weight 0 counts as draining, although HAProxy may report its status as `UP`.
         if state == ServerState::Draining && !status.starts_with("DRAIN") {
             status_text.push_str(" with weight 0");
         }
@@ -166,7 +165,7 @@ impl ServerReport {
         }
     }
 
-    /// Returns the report for a node that does not have the server.
+    /// Returns a placeholder report for a node whose backend lacks the server.
     fn absent() -> Self {
         Self {
             state: ElbState::OutOfService,
@@ -228,7 +227,6 @@ fn merge_reports(name: &str, nodes: &[BackendReport<'_>], state_format: StateFor
             None => nodes_by_report.push((report, vec![node.node_id])),
         }
     }
-    // The worst state sorts first and becomes the overall state.
     nodes_by_report.sort_by_key(|(report, _)| match report.state {
         ElbState::OutOfService => 0,
         ElbState::Unknown => 1,

@@ -1,5 +1,5 @@
-//! The HTTP API of lb-agent, a sidecar that replaced the haproxy.cfg of one HAProxy and reported the server states of
-//! one backend. This listener accepts the same requests and serves them for the whole fleet.
+//! Emulates the HTTP API of lb-agent. That tool was a sidecar for a single HAProxy: clients used it to upload a new
+//! haproxy.cfg and to read the server states of one backend. This listener serves the same requests for a whole fleet.
 //!
 //! - `auth` authenticates callers, and `users` lists the local users who may make changes.
 //! - `backends` maps server states and merges them across nodes.
@@ -46,7 +46,7 @@ pub use users::LocalUsers;
 
 /// Maximum number of configurations being uploaded or applied concurrently.
 const MAX_CONCURRENT_RELOADS: usize = 4;
-/// Maximum number of characters of a query parameter that an error message quotes.
+/// Length at which error messages truncate a query parameter.
 const MAX_QUOTED_CHARS: usize = 80;
 
 /// The operations that the agent provides to the lb-agent listener.
@@ -60,7 +60,7 @@ pub trait LbAgent: Send + Sync + 'static {
     /// otherwise.
     async fn configure(&self, posted: PostedConfig) -> Result<Option<Revision>, Failure>;
 
-    /// Gathers the statistics that [`stats_request`] selects for `backend` from the nodes in `scope`.
+    /// Queries the nodes in `scope` for the server statistics of `backend`. [`stats_request`] builds the query.
     async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts;
 }
 
@@ -79,7 +79,6 @@ pub enum Scope {
     #[default]
     #[serde(rename = "fleet")]
     Fleet,
-    /// Only the node that received the request.
     #[serde(rename = "node")]
     ThisNode,
 }
@@ -221,7 +220,7 @@ impl ListenerState {
             .await?)
     }
 
-    /// Handles `/getBackends`, which despite its name lists the servers of one backend, `lb_agent.default_backend`.
+    /// Handles `/getBackends`. Despite its name, that path lists the servers of `lb_agent.default_backend`.
     async fn list_servers(
         &self,
         peer: &HttpPeer,
@@ -244,7 +243,7 @@ impl ListenerState {
             .map_err(|error| RequestError::from(Failure::Internal(error.to_string())))
     }
 
-    /// Identifies the caller, and records a failure in the audit log.
+    /// Identifies the caller. If that fails, records the rejection in the audit log.
     fn authenticate(
         &self,
         peer: &HttpPeer,
@@ -254,7 +253,7 @@ impl ListenerState {
         self.audit_rejection(peer, uri, self.authenticator.authenticate(peer, headers))
     }
 
-    /// Returns `result`, after recording it in the audit log if it is an error.
+    /// Records any error in the audit log, and returns `result` unchanged.
     fn audit_rejection<T>(
         &self,
         peer: &HttpPeer,
@@ -267,7 +266,6 @@ impl ListenerState {
         })
     }
 
-    /// Reads the posted configuration, enforcing the size limit and the timeout.
     async fn read_config(&self, headers: &HeaderMap, body: Body) -> Result<String, RequestError> {
         if let Some(encoding) = headers.get(header::CONTENT_ENCODING)
             && encoding != "identity"
@@ -285,7 +283,8 @@ impl ListenerState {
                 "it is empty; send the whole haproxy.cfg",
             ));
         }
-        // `curl --data` sends this content type and strips the newlines, which would corrupt the configuration.
+        // Detect uploads with `curl --data`, which strips newlines and so corrupts the configuration. Such an upload is
+        // a single line with this content type.
         let form_content_type = "application/x-www-form-urlencoded";
         let is_form = headers
             .get(header::CONTENT_TYPE)
@@ -299,7 +298,6 @@ impl ListenerState {
     }
 }
 
-/// Reads a body of at most `MAX_SPEC_BYTES`.
 async fn read_body(body: Body) -> Result<Vec<u8>, RequestError> {
     let mut bytes = Vec::new();
     let mut chunks = body.into_data_stream();
@@ -316,7 +314,8 @@ async fn read_body(body: Body) -> Result<Vec<u8>, RequestError> {
     Ok(bytes)
 }
 
-/// Parses the `scope` query parameter. It defaults to this node, unlike the `lb_agent.scope` setting for reloads.
+/// Parses the `scope` query parameter of `/getBackends`, which defaults to this node. The `lb_agent.scope` setting
+/// applies only to reloads.
 fn parse_scope(uri: &Uri) -> Result<Scope, RequestError> {
     let mut scope = Scope::ThisNode;
     let query = uri.query().unwrap_or_default();

@@ -1,5 +1,5 @@
 //! The JSON responses of the lb-agent emulation: `{"success":true,"message":…}` and `{"success":false,"error":…}`.
-//! Unlike in the original tool, errors also have a matching HTTP status.
+//! Unlike lb-agent, the emulation also reports errors through the HTTP status.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use hafleet_api::failure;
 
 use super::users::{OVERFLOW_UID, user_label};
 
-/// The number of characters of a request's path that an error message quotes.
+/// Length at which error messages truncate the request path.
 const MAX_QUOTED_CHARS: usize = 80;
 
 /// A response body, with its fields in lb-agent's order.
@@ -109,8 +109,8 @@ impl RequestError {
         };
         let accounts = Account::all();
         let label = user_label(uid, &accounts);
-        // The kernel reports this UID for any user that is not mapped into the agent's user namespace, so the message
-        // must not suggest allowing it.
+        // The kernel reports this UID for every user who is not mapped into the agent's user namespace. The message
+        // must therefore not suggest adding the UID to `lb_agent.users`.
         if uid == OVERFLOW_UID {
             return Self::forbidden(format!(
                 "{RULE}, but the caller is {label}, which could be any user: {TOKEN}"
@@ -157,7 +157,6 @@ impl RequestError {
         Self::new(StatusCode::REQUEST_TIMEOUT, message).with_header(header::CONNECTION, "close")
     }
 
-    /// Creates the error for a reload that arrives while `limit` others are in progress.
     pub(super) fn busy(limit: usize) -> Self {
         let message = format!("{limit} reloads are already in progress; try again");
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message).with_header(header::RETRY_AFTER, "5")
@@ -183,7 +182,7 @@ impl From<Failure> for RequestError {
         if let Failure::InvalidSpec(diagnostics) = &failure {
             return Self::new(StatusCode::BAD_REQUEST, format_diagnostics(&diagnostics.0));
         }
-        // This conflict persists until a user resolves it, so its status must not invite a retry.
+        // This failure persists until a user resolves it. Respond with 409, because a 503 would invite retries.
         if matches!(failure, Failure::HasOwnConfiguration { .. }) {
             return Self::new(StatusCode::CONFLICT, failure.to_string());
         }
@@ -198,8 +197,8 @@ impl From<Failure> for RequestError {
     }
 }
 
-/// Formats validation errors. The `haproxy_cfg` path is omitted: HAProxy's messages refer to lines of the posted file,
-/// and the caller does not know the spec that wraps it.
+/// Formats validation errors, without the field path `haproxy_cfg`. The agent stores the posted file in that field of
+/// the spec, but the caller knows only the file. HAProxy's messages already refer to the file's line numbers.
 fn format_diagnostics(diagnostics: &[Diagnostic]) -> String {
     let lines = diagnostics
         .iter()
@@ -222,7 +221,7 @@ fn http_status(code: Code) -> StatusCode {
         Code::Aborted | Code::AlreadyExists => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        // No quorum or no leader, so a retry may succeed.
+        // These codes mean that the fleet has no quorum or no leader. A retry may succeed.
         Code::FailedPrecondition | Code::Unavailable | Code::Cancelled => {
             StatusCode::SERVICE_UNAVAILABLE
         }

@@ -15,7 +15,7 @@ use super::{AuthConfig, LocalUsers, LoopbackIdentity, Scope, StateFormat, TokenF
 pub struct Settings {
     #[serde(default = "default_listen")]
     pub listen: SocketAddr,
-    /// Whether the listener uses TLS, with the node's certificate.
+    /// Whether the listener uses TLS. If so, it presents the node's certificate.
     #[serde(default)]
     pub tls: bool,
     /// Whether a posted configuration applies to the fleet or only to this node.
@@ -29,7 +29,7 @@ pub struct Settings {
     /// Whether `/getBackends` reports states by HAProxy's names or by ELB's.
     #[serde(default)]
     pub states: StateFormat,
-    /// The user certificate that provides the identity of loopback callers without a token.
+    /// The path of a user certificate. Loopback callers without a token act as that user.
     certificate: Option<PathBuf>,
     /// The local users, besides root, who may make changes without a token.
     #[serde(default)]
@@ -39,7 +39,7 @@ pub struct Settings {
     pub tokens: Vec<TokenFiles>,
 }
 
-/// Returns lb-agent's default address.
+/// Returns the address on which the original lb-agent listened by default.
 fn default_listen() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6666)
 }
@@ -103,7 +103,7 @@ impl Settings {
         }
     }
 
-    /// Returns the local users who may make changes without a token, and the configured names that did not resolve.
+    /// Returns the local users who may make changes without a token, and the entries of `users` that match no account.
     pub fn local_users(&self) -> (LocalUsers, Vec<String>) {
         LocalUsers::resolve(&self.users, &Account::all())
     }
@@ -116,8 +116,8 @@ impl Settings {
         }
     }
 
-    /// Checks the configured files and returns `(token errors, certificate errors)`. Certificate errors must not
-    /// prevent startup, because a certificate can also expire while the agent runs.
+    /// Checks the configured files and returns `(token errors, certificate errors)`. The agent must start despite
+    /// certificate errors: certificates expire, so an invalid certificate is a normal runtime condition.
     pub fn check_files(&self, credentials: &Credentials) -> (Vec<String>, Vec<String>) {
         let tokens = self.tokens.iter().map(|token| &token.file);
         let unreadable = tokens.filter_map(|file| read_token(file).err());

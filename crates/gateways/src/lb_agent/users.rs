@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use hafleet_kit::Account;
 
-/// The UID that the kernel reports for every user that is unmapped in the agent's user namespace (user_namespaces(7)).
-/// It does not identify a user.
+/// The UID that the kernel reports for every user who is not mapped into the agent's user namespace; see
+/// user_namespaces(7). Many users can share this UID, so it is never allowed.
 pub(super) const OVERFLOW_UID: u32 = 65_534;
 
 /// Root and the users in `lb_agent.users`, as a map from UID to a label such as `deploy, uid 1001`.

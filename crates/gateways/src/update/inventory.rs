@@ -1,5 +1,5 @@
-//! The first step of `hafleet compat update`: queries EC2 for the instances in the configured security groups, which a
-//! template then turns into HAProxy servers.
+//! The first step of `hafleet compat update`: queries EC2 for the instances in the configured security groups. A
+//! template then renders these instances as HAProxy servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +15,7 @@ use jiff::{Timestamp, ToSpan as _, Zoned};
 
 use super::{Settings, UpdateError, UpdateErrorKind};
 
-/// The region to query for the list of regions. Any region can list the others in its AWS partition.
+/// The region whose endpoint is asked to list all regions. Any region of the same AWS partition would work.
 const BOOTSTRAP_REGION: &str = "us-east-1";
 
 /// The instances that an update renders into the template.
@@ -25,7 +25,7 @@ pub(super) struct Inventory {
     pub(super) instances: Vec<Instance>,
     /// The members of each group, keyed by the ID or name given on the command line. Groups may overlap.
     pub(super) groups: BTreeMap<String, Vec<Instance>>,
-    /// Whether the regions were discovered, because neither `--region` nor the environment names one.
+    /// Whether the query covers all regions. It does if neither `--region` nor the environment specifies a region.
     pub(super) is_all_regions: bool,
     /// A warning about regions that were not queried.
     pub(super) warning: Option<String>,
@@ -40,7 +40,6 @@ impl Inventory {
         regions.collect()
     }
 
-    /// Returns the groups that have no running instance.
     pub(super) fn empty_groups(&self) -> Vec<&str> {
         let empty = self.groups.iter().filter(|(_, members)| members.is_empty());
         empty.map(|(group, _)| group.as_str()).collect()
@@ -48,7 +47,7 @@ impl Inventory {
 }
 
 /// Queries EC2 for the instances of all groups. `previous_regions` are the regions that supplied servers in the last
-/// update. Skipping one of them would drop its servers, so the query fails instead.
+/// update. Fails if such a region can no longer be queried, because skipping it would remove its servers.
 pub(super) async fn instances(
     settings: &Settings,
     previous_regions: &BTreeSet<String>,
@@ -86,7 +85,6 @@ pub(super) async fn instances(
     })
 }
 
-/// Returns whether the environment or an AWS profile specifies a region.
 async fn is_region_configured() -> bool {
     let from_environment = EnvironmentVariableRegionProvider::new().region().await;
     from_environment.is_some() || ProfileFileRegionProvider::new().region().await.is_some()
@@ -100,8 +98,8 @@ async fn query_instances(
     result.map_err(|error| source_error(&error))
 }
 
-/// Queries all regions. Returns their instances, and a warning if regions were skipped. Records the regions that
-/// responded in `query.regions`, so that a later query goes to the same regions.
+/// Queries all regions. Returns their instances, and a warning if regions were skipped. Adds each region that responded
+/// to `query.regions`, so that the caller can reuse `query` for the same regions.
 ///
 /// A region that denies the request is skipped, because organizations block unused regions (AWS Organizations User
 /// Guide, "Service control policies"). The query fails if all regions deny it, or if any of `previous_regions` does.
@@ -129,7 +127,7 @@ async fn query_all_regions(
             return Ok((found, Some(warning.to_owned())));
         }
         Err(cause) => {
-            // Run an instance query only for its error, which explains credential and network problems better.
+            // An instance query reports credential and network problems more clearly, so prefer its error.
             query_instances(ec2, &query_for(BOOTSTRAP_REGION)).await?;
             let message = format!(
                 "cannot list the EC2 regions: {cause}; nothing was changed (specify the regions with --region)"
@@ -156,7 +154,6 @@ async fn query_all_regions(
             Err(error) => return Err(source_error(&error)),
         }
     }
-    // If no region responded, fail with one of the denials.
     if query.regions.is_empty()
         && let Some((_, error)) = denied.pop()
     {
@@ -173,8 +170,10 @@ async fn query_all_regions(
     Ok((found, warning))
 }
 
-/// Returns wildcard values for EC2's `launch-time` filter that match every time since `delay` ago: single seconds, then
-/// whole minutes, hours and days. The range extends to a day after `now`, to allow for clock skew.
+/// Returns patterns for EC2's `launch-time` filter that match instances launched in the last `delay`.
+///
+/// The filter supports wildcards but not ranges, so each pattern matches one second, minute, hour or day. The patterns
+/// also cover the day after `now`, to allow for clock skew.
 fn launched_since(now: Timestamp, delay: Duration) -> BTreeSet<String> {
     let end = now.to_zoned(TimeZone::UTC).saturating_add(1.day());
     let mut time: Zoned = now.to_zoned(TimeZone::UTC).saturating_sub(delay);
@@ -225,7 +224,6 @@ fn wildcard_match(name: &str, pattern: &str) -> bool {
     }
 }
 
-/// Creates the error for a region that supplied servers in the last update, but cannot be queried now.
 fn region_lost_error(region: &str, cause: &dyn fmt::Display) -> UpdateError {
     let message = format!(
         "{region} supplied servers last time and cannot be queried now: {cause}; nothing was changed. \
@@ -264,7 +262,7 @@ mod tests {
         ] {
             assert!(last_32_seconds.contains(value), "{last_32_seconds:?}");
         }
-        // A delay of 29 days and 1 second, above the 28-day maximum, stays within EC2's limit of 200 filter values.
+        // EC2 allows 200 filter values. They suffice for 29 days and 1 second, and `--delay` is at most 28 days.
         assert!(filter_values(30 * 24 * 3600 - 86_399).len() <= 200);
         assert!(filter_values(90).contains("2026-02-28T23:59:*"));
     }

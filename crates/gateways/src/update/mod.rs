@@ -33,12 +33,12 @@ pub use template::Template;
 pub struct Settings {
     /// The security groups, by ID or name, whose running instances become servers.
     pub security_groups: Vec<String>,
-    /// The regions to query. If empty, the environment's region is used, or else all regions.
+    /// The regions to query. Defaults to the region in the AWS environment. Without one, all regions are queried.
     pub regions: Vec<String>,
     pub config_file: PathBuf,
     /// The HAProxy binary. Located automatically if unset.
     pub haproxy: Option<PathBuf>,
-    /// The PID file of the running HAProxy, which a newly started daemon also writes.
+    /// The PID file of the running HAProxy. If the update starts a new daemon, that daemon writes this file.
     pub pid_file: PathBuf,
     /// The service that runs HAProxy. Detected from the process if unset.
     pub service: Option<String>,
@@ -54,14 +54,12 @@ pub struct Settings {
     pub warn: fn(&str),
 }
 
-/// The result of a successful update.
 #[derive(Debug, Serialize)]
 pub struct Outcome {
     pub instances: usize,
     /// The number of instances per group, keyed by the ID or name given on the command line.
     pub groups: BTreeMap<String, usize>,
     pub config: PathBuf,
-    /// Whether the configuration file changed.
     pub changed: bool,
     #[serde(flatten)]
     pub process: ProcessChange,
@@ -121,8 +119,8 @@ impl Updater {
         let binary = binary.map_err(UpdateError::invalid)?;
         let target = Target::lock(&settings.config_file)?;
 
-        // A `.regions` file lists the regions that supplied servers last time. If one of those cannot be queried, the
-        // update fails instead of dropping the region's servers.
+        // The `.regions` file lists the regions that supplied servers in the last update. If such a region cannot be
+        // queried now, the update fails rather than remove that region's servers.
         let recorded_regions = target.read_regions()?;
         let previous_regions = recorded_regions.clone().unwrap_or_default();
         let inventory = self.query_ec2(&previous_regions).await?;
@@ -160,7 +158,6 @@ impl Updater {
         Ok(outcome(inventory, &target, changed, process_change))
     }
 
-    /// Queries EC2 for the instances, within the configured timeout.
     async fn query_ec2(
         &self,
         previous_regions: &BTreeSet<String>,
@@ -178,7 +175,7 @@ impl Updater {
     }
 }
 
-/// Keeps an existing `.regions` file current. Creates the file only after a query of all regions.
+/// Records which regions supplied servers. A missing `.regions` file is created only if all regions were queried.
 fn update_regions_file(
     target: &Target,
     recorded_regions: Option<&BTreeSet<String>>,
@@ -195,7 +192,7 @@ fn update_regions_file(
     Ok(())
 }
 
-/// Fails if a security group has no instances, or if the built-in template can use none of them.
+/// Fails if a security group has no instances, or if the built-in template would render no servers.
 fn check_has_servers(inventory: &Inventory, template: &Template) -> Result<(), UpdateError> {
     let empty_groups = inventory.empty_groups();
     if !empty_groups.is_empty() {

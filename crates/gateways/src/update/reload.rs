@@ -20,19 +20,22 @@ use super::{UpdateError, UpdateErrorKind};
 /// How long HAProxy may take to start listening.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a new worker must survive. A worker that cannot load its configuration exits sooner.
+/// How long a new worker must run before a reload counts as successful. A worker that cannot start exits sooner.
 const MIN_WORKER_UPTIME: Duration = Duration::from_millis(500);
 
 /// The effect of an update on the HAProxy process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(tag = "process", rename_all = "lowercase")]
 pub enum ProcessChange {
-    /// No reload was needed.
     Kept,
     /// HAProxy was not running and has been started.
-    Started { pid: u32 },
+    Started {
+        pid: u32,
+    },
     /// The new process `pid` is serving, and the old one exits when its connections have closed.
-    Reloaded { pid: u32 },
+    Reloaded {
+        pid: u32,
+    },
 }
 
 /// Makes the running HAProxy load `config`, or starts HAProxy if it is not running.
@@ -48,7 +51,7 @@ pub(super) async fn reload(
         RunMode::Master(master) => {
             let watch = WorkerWatch::new(Some(*master), || running::workers(*master, binary));
             match master.signal(Signal::USR2) {
-                // The flag is whether the process still existed.
+                // `signal` returns `false` if the process no longer exists.
                 Ok(true) => watch.wait_for_replacement().await,
                 Ok(false) => Err("its master process has exited".to_owned()),
                 Err(error) => Err(format!("cannot signal its master process: {error}")),
@@ -73,8 +76,8 @@ pub(super) async fn reload(
     })
 }
 
-/// Returns the workers of a service's `main_process`. If it has none, returns the processes that use `config`, with
-/// each master replaced by its workers.
+/// Returns the processes that serve traffic for a service. Normally these are the workers of `main_process`. If no
+/// such workers are found, searches all processes that use `config`.
 fn service_workers(
     main_process: Option<ProcessId>,
     binary: &Path,
@@ -98,7 +101,7 @@ fn service_workers(
     serving.collect()
 }
 
-/// Starts a daemon. If there are `previous` processes, it stops them gracefully (`-sf`).
+/// Starts an HAProxy daemon. The new daemon stops the `previous` processes gracefully (`-sf`).
 async fn start_daemon(
     previous: &[ProcessId],
     binary: &Path,
@@ -141,14 +144,12 @@ async fn start_daemon(
     }
 }
 
-/// A record of the workers that serve before a reload, used to detect their replacement. Create it before triggering
-/// the reload.
+/// Detects when a reload has replaced the workers. Create it before the reload, because it records the old workers.
 struct WorkerWatch<F> {
     master: Option<ProcessId>,
     /// The master's count of failed reloads before this reload.
     failures_before: Option<u32>,
     list_workers: F,
-    /// Each old worker with its listening sockets.
     old_workers: Vec<(ProcessId, Vec<ListeningSocket>)>,
 }
 
@@ -178,7 +179,7 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
             let listed_new = (self.list_workers)()
                 .into_iter()
                 .find(|process| !is_old(process));
-            // Track the new worker. One that disappears again has failed to load the configuration.
+            // If a new worker appears and then disappears, it has failed to load the configuration.
             new_worker = match (listed_new, new_worker) {
                 (Some(listed_new), Some((tracked, first_seen))) if listed_new == tracked => {
                     Some((tracked, first_seen))
@@ -190,7 +191,8 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
             if self.master.map(failed_reloads) > self.failures_before {
                 return Err(load_failed_message.to_owned());
             }
-            // While a port is in use, the new worker retries and the old one pauses but keeps its sockets.
+            // A live new worker does not prove success: it may still be retrying to bind a busy port. The old workers
+            // keep their sockets until the new worker has bound all ports.
             let has_released = |(old, listeners): &(ProcessId, Vec<ListeningSocket>)| {
                 !old.is_alive() || !old.holds(listeners)
             };
@@ -213,9 +215,9 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
 
 /// Returns the number of failed reloads that `master` reports in its environment.
 ///
-/// Up to HAProxy 3.0, a master whose reload fails re-executes itself in wait mode. Its environment then lists its
-/// processes, and its own entry (`type=m`) has the count. Later versions record a failure only at the next reload, so
-/// this function returns 0 for them.
+/// Up to HAProxy 3.0, the master re-executes itself in wait mode after a failed reload. The new environment lists all
+/// HAProxy processes, and the master's entry (`type=m`) has the count. Later versions record a failure only at the next
+/// reload, so this function returns 0 for them.
 fn failed_reloads(master: ProcessId) -> u32 {
     let bytes = fs::read(format!("/proc/{}/environ", master.pid)).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);

@@ -1,7 +1,7 @@
-//! Finds the HAProxy process that must load the configuration file, before anything is written.
+//! Finds the running HAProxy and determines how to reload it. An update does this before it replaces the configuration.
 //!
-//! A supervised process is reloaded through its supervisor or not at all. If a new daemon replaced the process, the
-//! supervisor would start another HAProxy.
+//! A supervised process is never replaced by a new daemon, because the supervisor would then start a second HAProxy.
+//! If the supervisor cannot reload the process, the update fails.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -32,7 +32,7 @@ pub(super) enum RunMode {
 }
 
 impl RunMode {
-    /// Detects HAProxy by the configured service, by the PID file, or by the configuration file on its command line.
+    /// Finds HAProxy through the configured service, through the PID file, or by searching command lines for `config`.
     pub(super) async fn find(
         settings: &Settings,
         binary: &Path,
@@ -108,7 +108,7 @@ impl HaproxyProcess {
         self.args.iter().any(|arg| flags.contains(&arg.as_str()))
     }
 
-    /// Returns the master if this process is a worker, which is the case if its parent is HAProxy too.
+    /// Returns the master of this process, if any. A process is a worker if its parent is also an HAProxy process.
     fn master(&self, binary: &Path) -> Option<Self> {
         haproxy_process(self.parent_pid, binary)
     }
@@ -117,12 +117,12 @@ impl HaproxyProcess {
         self.has_any_flag(&["-W", "-Ws"]) || !workers(self.id, binary).is_empty()
     }
 
-    /// Returns whether the process runs in the foreground of a live parent, which may restart it.
+    /// Returns whether the process runs in the foreground under a live parent. Such a parent may restart it.
     ///
     /// Two kinds of processes are unsupervised:
     ///
-    /// - A daemon, which has `-D`, or leads its own session without a foreground flag (`-db`, `-d`).
-    /// - An orphan, which PID 1 has adopted from another session.
+    /// - Daemons. A daemon either has `-D`, or is a session leader without a foreground flag (`-db`, `-d`).
+    /// - Orphans. An orphan's parent is PID 1, but the orphan is neither in PID 1's session nor a session leader.
     fn is_supervised(&self) -> bool {
         let leads_session = self.session_id == self.id.pid;
         let has_foreground_flag = self.has_any_flag(&["-db", "-d"]);
@@ -131,15 +131,15 @@ impl HaproxyProcess {
         !is_daemon && !is_orphaned
     }
 
-    /// Returns the files and directories passed with `-f`, as absolute paths under the process's own root directory.
+    /// Returns the `-f` arguments as absolute paths. In a container, these are paths inside the container.
     fn configs(&self) -> impl Iterator<Item = PathBuf> {
         let file_options = self.args.windows(2).filter(|pair| pair[0] == "-f");
         let cwd = fs::read_link(format!("/proc/{}/cwd", self.id.pid)).unwrap_or_default();
         file_options.map(move |pair| cwd.join(&pair[1]))
     }
 
-    /// Returns whether a `-f` argument names `config`, its directory, or the same file under another path, such as in a
-    /// container.
+    /// Returns whether a `-f` argument names `config` or its directory. A process in a container may know the file
+    /// under another path, so inodes are compared too.
     fn uses_config(&self, config: &Path) -> bool {
         let root = PathBuf::from(format!("/proc/{}/root", self.id.pid));
         let is_same_file = |path: &Path| {
@@ -174,8 +174,8 @@ impl HaproxyProcess {
     }
 }
 
-/// Returns the HAProxy processes in the PID file, with each worker replaced by its master. Other programs are skipped,
-/// because a stale PID may have been reused and must not be signalled.
+/// Returns the HAProxy processes in the PID file. For a worker, returns its master instead. Skips processes that are
+/// not HAProxy, because another program may have reused a stale PID and must not be signalled.
 pub(super) fn processes_in_pid_file(
     pid_file: &Path,
     binary: &Path,
@@ -228,7 +228,7 @@ fn process_name(pid: u32) -> String {
 fn haproxy_process(pid: u32, binary: &Path) -> Option<HaproxyProcess> {
     let id = ProcessId::of(pid)?;
     let comm = process_name(pid);
-    // The binary may be a wrapper that executes a program with a different name.
+    // `binary` may be a symlink or a wrapper script, so the process may have a different name.
     let resolved_binary = fs::canonicalize(binary).unwrap_or_default();
     let names = [
         binary.file_name(),
@@ -261,7 +261,7 @@ mod tests {
         let processes = processes_in_pid_file(&pid_file, binary).unwrap();
         assert!(processes.is_empty(), "PIDs of other programs are ignored");
 
-        // This test's own process counts as HAProxy if the binary has the same name.
+        // If the HAProxy binary has the same name as this test process, the test process counts as HAProxy.
         let binary_with_own_name = dir.path().join(process_name(own_pid));
         let processes = processes_in_pid_file(&pid_file, &binary_with_own_name).unwrap();
         assert_eq!(processes.len(), 1);

@@ -16,7 +16,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) name: String,
-    /// The service's main process, if the service manager reports one.
     pub(super) main_process: Option<ProcessId>,
     is_systemd: bool,
 }
@@ -68,8 +67,8 @@ impl Service {
         })
     }
 
-    /// Returns the service whose main process is `process`. Cgroup membership is not enough: a process started by cron
-    /// is in cron's service.
+    /// Returns the service whose main process is `process`. It is not enough that `process` is in a service's cgroup:
+    /// an HAProxy that cron started is in the cgroup of `cron.service`.
     pub(super) async fn by_main_process(process: ProcessId) -> Option<Self> {
         if !has_systemd() {
             return None;
@@ -126,7 +125,6 @@ fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// Runs a command and returns its standard output if it succeeds.
 async fn run(program: &str, args: &[&str]) -> Result<String, String> {
     let command_line = format!("{program} {}", args.join(" "));
     let output = Command::new(program)

@@ -1,9 +1,9 @@
-//! The *target*, which is the configuration file that `hafleet compat update` writes, and two state files beside it.
+//! Writes the configuration file of `hafleet compat update`, called the *target*, and two state files beside it.
 //!
-//! The marker `haproxy.cfg.not-loaded` exists from just before the target is replaced until HAProxy has loaded it.
+//! The marker `haproxy.cfg.not-loaded` is created before the target is replaced, and removed after the reload.
 //! After a crash or a failed reload, the marker tells the next update that a reload is still pending.
 //!
-//! `haproxy.cfg.regions` lists the AWS regions that supplied the servers, once an update has queried all regions.
+//! `haproxy.cfg.regions` lists the AWS regions that supplied the servers. A query of all regions creates it.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -30,16 +30,15 @@ pub(super) struct Target {
     _lock: File,
 }
 
-/// A new configuration, staged in a temporary file.
+/// A new configuration in a temporary file.
 #[derive(Debug)]
 pub(super) struct StagedConfig {
     staged: StagedFile,
     text: String,
-    /// Whether the staged file has the same owner and group as the target.
     has_same_owner: bool,
 }
 
-/// Returns a function that converts an I/O error, prefixing it with `action`, such as "reading", and `path`.
+/// Returns an error mapper that adds context to an I/O error, such as `reading /etc/haproxy/haproxy.cfg`.
 fn io_error(action: &str, path: &Path) -> impl FnOnce(io::Error) -> UpdateError {
     let context = format!("{action} {}", path.display());
     move |error| UpdateError::new(UpdateErrorKind::Failed, format!("{context}: {error}"))
@@ -67,7 +66,6 @@ impl Target {
         &self.path
     }
 
-    /// Returns the file's contents, or `None` if it does not exist.
     pub(super) fn read_text(&self) -> Result<Option<String>, UpdateError> {
         match fs::read(&self.path) {
             // A lossy conversion is enough, because the text is only compared with the rendered configuration.
@@ -77,7 +75,8 @@ impl Target {
         }
     }
 
-    /// Stages `text` in the target's directory, where relative paths and permissions are the same.
+    /// Writes `text` to a temporary file in the target's directory, so that relative paths and directory permissions
+    /// are the same as for the target.
     pub(super) fn stage(&self, text: &str) -> Result<StagedConfig, UpdateError> {
         let existing = fs::metadata(&self.path).ok();
         let write = || -> io::Result<StagedConfig> {
@@ -100,8 +99,8 @@ impl Target {
         write().map_err(io_error("writing in", &self.dir))
     }
 
-    /// Marks a reload as pending, then replaces the file atomically and durably. The file is overwritten in place if it
-    /// is a mount point, or if a rename would change its owner.
+    /// Marks a reload as pending, then replaces the file with an atomic, durable rename. Falls back to overwriting in
+    /// place if the file is a mount point, or if a rename would change its owner.
     pub(super) fn replace(&self, config: StagedConfig) -> Result<(), UpdateError> {
         let marker = self.marker_path();
         let StagedConfig {
@@ -126,7 +125,6 @@ impl Target {
         replace().map_err(io_error("writing", &self.path))
     }
 
-    /// Returns whether HAProxy has yet to load the file that an update wrote.
     pub(super) fn is_reload_pending(&self) -> bool {
         self.marker_path().exists()
     }
@@ -156,7 +154,6 @@ impl Target {
         self.sibling(".not-loaded")
     }
 
-    /// Returns the target's path with `suffix` appended.
     fn sibling(&self, suffix: &str) -> PathBuf {
         let mut name = self.path.clone().into_os_string();
         name.push(suffix);
@@ -173,7 +170,7 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
 }
 
 impl StagedConfig {
-    /// Validates the file with `haproxy -c`. Errors show `path`, which is the target's, not the temporary path.
+    /// Validates the staged file with `haproxy -c`. Errors show the target's `path` instead of the temporary path.
     pub(super) async fn check(&self, binary: &Path, path: &Path) -> Result<(), UpdateError> {
         let output = Command::new(binary)
             .arg("-c")
@@ -197,8 +194,8 @@ impl StagedConfig {
         )))
     }
 
-    /// Replaces the staged file's path with `path` in HAProxy's `output`, and quotes the staged lines that the
-    /// output refers to. Users cannot look them up, because the file at `path` still has the old contents.
+    /// Replaces the temporary path with `path` in HAProxy's `output`, and appends the text of each line that `output`
+    /// refers to. Users cannot look up those lines, because the file at `path` still has the old contents.
     fn annotate_errors(&self, output: &str, path: &Path) -> String {
         let staged_path = self.staged.path().display().to_string();
         // HAProxy refers to a line as `PATH:NUMBER`.

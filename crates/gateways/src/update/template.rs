@@ -1,5 +1,5 @@
 //! Renders the HAProxy configuration of `hafleet compat update` from a template and the EC2 instances. Templates use
-//! Jinja, or the Mako syntax of the haproxy-autoscale script that the command replaces.
+//! Jinja or Mako. Mako is supported because the command replaces haproxy-autoscale, which used Mako templates.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,6 @@ use super::{UpdateError, UpdateErrorKind, mako};
 
 const BUILT_IN_TEMPLATE: &str = include_str!("default.cfg.j2");
 
-/// A configuration template, with the name used in error messages.
 #[derive(Debug)]
 pub struct Template {
     name: String,
@@ -28,7 +27,6 @@ struct Context<'a> {
     groups: BTreeMap<&'a str, Vec<TemplateInstance<'a>>>,
 }
 
-/// The fields of an instance that are available to templates.
 #[derive(Debug, Serialize)]
 struct TemplateInstance<'a> {
     id: &'a str,
@@ -63,8 +61,8 @@ impl Template {
         }
     }
 
-    /// Returns whether this is the built-in template and no instance has a private IPv4 address. That template uses
-    /// only those addresses.
+    /// Returns whether the built-in template would render no servers, because no instance has a private IPv4 address.
+    /// Always returns `false` for a custom template.
     pub(super) fn would_have_no_servers(&self, inventory: &Inventory) -> bool {
         let mut instances = inventory.instances.iter();
         self.text == BUILT_IN_TEMPLATE && instances.all(|instance| instance.private_ip.is_none())
@@ -138,8 +136,7 @@ fn template_instance(instance: &Instance) -> TemplateInstance<'_> {
     }
 }
 
-/// Returns the tags that have no control characters, so that permission to tag instances cannot be used to inject
-/// configuration lines.
+/// Omits tags that contain control characters. Otherwise anyone who may tag instances could inject configuration lines.
 fn safe_tags(instance: &Instance) -> BTreeMap<&str, &str> {
     let tags = instance.tags.iter().filter(is_safe_tag);
     tags.map(|(tag, value)| (tag.as_str(), value.as_str()))

@@ -36,7 +36,7 @@ fn inventory(instances: Vec<Instance>) -> Inventory {
     }
 }
 
-/// Renders `text` as the template file `x.j2`, ignoring warnings. Its content decides between Jinja and Mako.
+/// Renders `text`, ignoring warnings. The file is always named `x.j2`, because Mako is detected by content.
 fn render(text: &str, instances: Vec<Instance>) -> Result<String, UpdateError> {
     Template::new(Path::new("x.j2"), text.to_owned()).render(
         &inventory(instances),
@@ -68,7 +68,7 @@ server {{ instance.id }} {{ instance.private_ip }}:{{ instance.tags.port | defau
 }
 
 #[test]
-fn mako_templates_render_unmodified() {
+fn mako_templates_work_without_manual_conversion() {
     let template = "\
 ## the first line
 global
@@ -137,7 +137,7 @@ fn template_errors_include_file_and_line() {
 }
 
 #[test]
-fn runaway_template_is_aborted() {
+fn long_running_template_is_aborted() {
     let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9999) %}{% endfor %}{% endfor %}{% endfor %}";
     assert!(render(endless, Vec::new()).is_err());
 }
@@ -157,9 +157,9 @@ fn tags_cannot_inject_lines() {
 fn built_in_template_has_one_server_per_address() {
     let mut without_address = instance(3, &[]);
     without_address.private_ip = None;
-    let partly_addressed = inventory(vec![instance(1, &[]), instance(2, &[]), without_address]);
+    let mixed_inventory = inventory(vec![instance(1, &[]), instance(2, &[]), without_address]);
     let text = Template::built_in()
-        .render(&partly_addressed, &Sandbox::none(), |_| {})
+        .render(&mixed_inventory, &Sandbox::none(), |_| {})
         .unwrap();
     let servers: Vec<_> = text
         .lines()

@@ -12,13 +12,14 @@ use super::{DryRun, SOCKET_VAR_PREFIX};
 use crate::render::{Listener, MAPS_DIR_VAR, SPEC_FILES_DIR, listeners_by_line};
 use crate::text::{Bind, plain_words};
 
-/// The first HAProxy `id` for binds that expect the PROXY protocol in production. In a dry run every bind expects it, so
-/// the rewritten rules recognise those binds by their ID (`so_id`) instead.
+/// The lowest HAProxy `id` given to binds that expect the PROXY protocol in production. In a dry run, every bind
+/// expects that protocol. Rules that depend on it are therefore rewritten to compare the bind's ID (`so_id`) with this
+/// value.
 pub(super) const FIRST_PROXIED_ID: usize = 1_000_000;
 
-/// The options that determine a connection's protocol, or that rules can read. A dry run keeps them and their values.
+/// The `bind` options with a value that a dry run keeps. They determine the protocol, or rules can read them.
 const KEPT_OPTIONS: [&str; 5] = ["alpn", "name", "proto", "ssl-max-ver", "ssl-min-ver"];
-/// The kept options that have no value.
+/// The `bind` options without a value that a dry run keeps.
 const KEPT_FLAGS: [&str; 5] = [
     "force-tlsv12",
     "force-tlsv13",
@@ -31,7 +32,6 @@ const KEPT_FLAGS: [&str; 5] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DryRunBind {
     pub frontend: String,
-    /// The addresses and ports on that line.
     pub listeners: Vec<Listener>,
     pub is_tls: bool,
     /// Whether the bind has `proto h2`, and therefore rejects HTTP/1.1.
@@ -39,7 +39,7 @@ pub struct DryRunBind {
 }
 
 impl DryRunBind {
-    /// Returns the address that a client connects to on `port`, unless the bind has a wildcard or several addresses.
+    /// Returns the bind's address on `port`. Returns `None` unless there is exactly one, and it is not a wildcard.
     pub fn sole_address(&self, port: u16) -> Option<IpAddr> {
         let mut listeners = self
             .listeners
@@ -50,7 +50,7 @@ impl DryRunBind {
     }
 }
 
-/// The facts about the whole configuration that are needed to rewrite a `bind`.
+/// Data collected from the whole configuration before the binds are rewritten.
 pub(super) struct BindContext<'t> {
     /// The listeners of each supported `bind`, by 0-based line number.
     listeners: BTreeMap<usize, Vec<Listener>>,
@@ -66,7 +66,7 @@ impl<'t> BindContext<'t> {
             .lines()
             .filter(|line| line.contains("ssl-default-bind-options"));
         Self {
-            // Remove `transparent`, which marks VIP binds, so that they count as ordinary listeners on every node.
+            // Remove the `transparent` option of VIP binds, so that they count as ordinary listeners on every node.
             listeners: listeners_by_line(&text.replace(" transparent", "")),
             certificate,
             has_default_strict_sni: default_option_lines
@@ -102,7 +102,8 @@ impl ProxyRewriter<'_, '_> {
         line.push_str(&select_options(&bind.options, &KEPT_FLAGS, &KEPT_OPTIONS));
         self.lines.copy(line_index, &line);
 
-        // The new line neither verifies clients nor selects a certificate. Record where production would behave differently.
+        // The rewritten bind does not verify client certificates, and always serves the same certificate. Record a
+        // difference if the original bind does otherwise.
         let values_of = |option| {
             let pairs = bind.options.windows(2);
             pairs
@@ -132,7 +133,7 @@ impl ProxyRewriter<'_, '_> {
         });
     }
 
-    /// Records that the dry run omits the unsupported `bind`, for each port on which clients may reach it.
+    /// Records a difference for an unsupported `bind`, which the dry run omits. The difference covers the bind's ports.
     fn record_omitted_bind(&mut self, line_index: usize, bind: &Bind<'_>) {
         // A disabled frontend does not listen in production either.
         let mut lines = self.section.lines.iter();
@@ -151,7 +152,7 @@ impl ProxyRewriter<'_, '_> {
     }
 }
 
-/// Returns whether the `crt-list` at `path` may have per-certificate options. Generated lists have none.
+/// Returns whether a user wrote the `crt-list` at `path`. Only such a list can have per-certificate options.
 fn is_user_crt_list(path: &str) -> bool {
     let is_outside_maps_dir = !path.contains(MAPS_DIR_VAR);
     let is_spec_file = path.contains(&format!("/{SPEC_FILES_DIR}/"));
@@ -176,12 +177,13 @@ fn possible_ports(address: &str) -> Option<RangeInclusive<u16>> {
 }
 
 impl DryRun {
-    /// Returns the number of the socket that receives a connection to `port` and, if given, the address `to`. As in the
-    /// kernel, an exact address wins over the wildcard. Without `to` or a wildcard, the port's first bind is used.
-    /// `is_ipv6` says whether the client uses IPv6, and can therefore reach a bind on `::`.
+    /// Returns the number of the socket that would accept a connection to `port` at the optional address `to`.
+    ///
+    /// As in the kernel, a bind on exactly `to` wins over a wildcard bind. A bind on `::` matches only if the client
+    /// uses IPv6 (`is_ipv6`). If `to` is `None` and no wildcard bind matches, the first bind on `port` is used.
     ///
     /// # Errors
-    /// Fails if no frontend listens there, or if several do and neither `to` nor a wildcard selects one.
+    /// Fails if no frontend listens there, or if several frontends could receive the connection.
     pub fn socket_for(
         &self,
         port: u16,
@@ -211,8 +213,8 @@ impl DryRun {
             .position(|bind| bind.listeners.iter().any(is_match))
     }
 
-    /// Handles a connection that no bind matches by address. It succeeds only if `to` is not given and a single
-    /// frontend listens on `port`. Otherwise the error explains why no socket can be selected.
+    /// Selects a socket when no bind matches by address. Succeeds only if `to` is `None` and exactly one frontend
+    /// listens on `port`.
     fn socket_by_port_alone(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
         let binds = self.binds.iter().enumerate();
         let mut frontend_sockets: Vec<_> = binds

@@ -1,7 +1,9 @@
 //! The `if` or `unless` condition of a rule (Configuration Manual, section 7.2).
 //!
-//! A *difference* is an input that a dry run cannot reproduce, such as the time or a counter. Parsing a condition into its
-//! terms shows which terms have a difference. The other terms are *reproducible*: they behave as in production.
+//! A condition consists of *alternatives*, separated by `||`. An alternative is a list of *terms* that must all match.
+//!
+//! A term has a *difference* if it reads an input that a dry run cannot reproduce, such as the time or a counter. All
+//! other terms are *reproducible*: they behave as in production.
 
 use std::fmt;
 
@@ -14,7 +16,6 @@ struct Term<'t> {
     difference: Option<DryRunDifference>,
 }
 
-/// A condition, which holds if all terms of any of its alternatives match.
 #[derive(Debug, Clone)]
 pub(super) struct Condition<'t> {
     is_unless: bool,
@@ -23,7 +24,7 @@ pub(super) struct Condition<'t> {
 }
 
 impl<'t> Condition<'t> {
-    /// Splits the `words` of a rule into those before the condition, and the condition.
+    /// Splits a rule into its action and its condition. The action is all the `words` before `if` or `unless`.
     pub(super) fn split<'w>(
         words: &'w [&'t str],
         inputs: &InputClassifier<'_>,
@@ -62,22 +63,23 @@ impl<'t> Condition<'t> {
         (action, condition)
     }
 
-    /// Returns the differences that can change the rule's effect, at most one per alternative. Each comes with the words
-    /// of that alternative's reproducible terms, because the difference matters only for requests that match those terms.
+    /// Returns at most one difference per alternative, paired with the words of that alternative's reproducible terms.
+    /// A difference matters only for requests that match those terms.
     ///
-    /// `action_difference` is the difference of the rule's action, which matters whenever the action may run.
+    /// `action_difference` is set if the action itself reads an unreproducible input. It applies to every alternative.
     pub(super) fn differences(
         &self,
         action_difference: Option<DryRunDifference>,
     ) -> Vec<(DryRunDifference, Vec<&'t str>)> {
-        // With `unless`, the action runs if the terms do not match, so they cannot narrow down the affected requests.
+        // With `unless`, the action runs when the terms do not match. Report its difference for all requests.
         if self.is_unless
             && let Some(action_difference) = action_difference
         {
             return vec![(action_difference, Vec::new())];
         }
         let differences = self.alternatives.iter().filter_map(|terms| {
-            // Prefer any other kind to `Destination`, which is not reported if the request specifies its destination.
+            // Choose `Destination` last. That kind is not reported if the request specifies its destination, so it
+            // could hide another difference.
             let kinds = terms
                 .iter()
                 .filter_map(|term| term.difference)
@@ -117,8 +119,8 @@ impl<'t> Condition<'t> {
     }
 }
 
-/// Returns the words of the reproducible `terms`. If a term sets a variable, the terms after the first unreproducible
-/// one are omitted too, because they may depend on that variable or have side effects.
+/// Returns the words of the reproducible `terms`. If any term sets a variable, stops at the first unreproducible term,
+/// because later terms may read that variable or have side effects.
 fn reproducible_words<'t>(terms: &[Term<'t>]) -> Vec<&'t str> {
     let mut all_words = terms.iter().flat_map(|term| &term.words);
     let sets_variable = all_words.any(|word| word.contains("set-var("));

@@ -1,14 +1,14 @@
-//! The ways in which a dry run differs from production, and the requests that each difference affects.
+//! A dry run routes test requests through an isolated HAProxy. This module tracks each *difference*, which is a line
+//! that may behave differently in production, and determines the requests that the difference affects.
 //!
-//! A *probe* is a rule that the dry run adds before a rule with a difference. Evaluating the probe's condition has a
-//! side effect: it adds the difference's ID to the request's log line. The condition as a whole is always false, so the
-//! probe does not change how the request is handled.
+//! To detect whether a request reaches such a line, the dry run inserts a *probe* rule before it. As a side effect, the
+//! probe's condition adds the difference's ID to the request's log line. The condition is always false, so the probe
+//! does not change how the request is handled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// A reason why a configuration line can have another effect in production than in a dry run. [`Self::reason`]
-/// describes each variant.
+/// The reason why a line may behave differently in production. [`Self::reason`] describes each variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DryRunDifference {
     Percentage,
@@ -30,7 +30,7 @@ pub enum DryRunDifference {
 }
 
 impl DryRunDifference {
-    /// Returns the reason for the user. In the text, "it" is the configuration line.
+    /// Returns the explanation shown to users. In each explanation, "it" refers to the configuration line.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Percentage => "it applies to a percentage of requests",
@@ -57,7 +57,7 @@ impl DryRunDifference {
     }
 }
 
-/// The facts about a traced request that determine which differences affect it.
+/// The route that a test request took through the configuration. It determines which differences affect the request.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RequestPath<'a> {
     /// The index of the dry run's socket on which the request arrived.
@@ -71,7 +71,7 @@ pub struct RequestPath<'a> {
     pub is_forwarded: bool,
     /// Whether HAProxy responded without logging, as it does for `monitor-uri`.
     pub is_unlogged: bool,
-    /// The IDs of the differences that the request reached, as logged by their probes.
+    /// The difference IDs that probes logged for this request.
     pub probes: &'a [usize],
 }
 
@@ -82,7 +82,6 @@ pub(super) enum Scope {
     Probed,
     /// Requests that arrive on the dry run's socket with this index.
     Socket(usize),
-    /// Requests to these ports.
     Ports(RangeInclusive<u16>),
     /// Requests that pass through this proxy.
     Proxy(String),
@@ -155,7 +154,8 @@ impl Differences {
 }
 
 /// The sample fetches and converters whose values a dry run cannot reproduce (Configuration Manual, section 7.3). A
-/// trailing `*` matches any suffix. `sc_*` fetches are absent, because their `track-sc` rule is reported instead.
+/// trailing `*` matches any suffix. `sc_*` fetches are not listed, because they need a `track-sc` rule, which is
+/// already reported as a difference.
 const UNREPRODUCIBLE_SAMPLES: [(DryRunDifference, &[&str]); 7] = [
     (DryRunDifference::Percentage, &["rand", "uuid", "unique-id"]),
     (
@@ -214,7 +214,7 @@ pub(super) struct InputClassifier<'t> {
     read_headers: BTreeSet<String>,
 }
 
-/// The difference of each named ACL of a section, for the ACLs that have one.
+/// Maps the name of each unreproducible ACL in a section to its difference.
 pub(super) type AclDifferences<'t> = BTreeMap<&'t str, DryRunDifference>;
 
 impl<'t> InputClassifier<'t> {
@@ -293,7 +293,7 @@ impl<'t> InputClassifier<'t> {
         if expression.contains("hafleet_drawn") {
             return Some(DryRunDifference::Percentage);
         }
-        // The content of such a file depends on earlier requests, as a counter does.
+        // A map or list that rules modify depends on earlier requests, so it is classified like a counter.
         if self.mentions_written_file(expression) {
             return Some(DryRunDifference::Counter);
         }

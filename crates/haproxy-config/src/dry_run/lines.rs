@@ -15,7 +15,7 @@ impl Lines {
         self.push(0, line);
     }
 
-    /// Adds `line` in place of the original's line at the 0-based `line_index`.
+    /// Appends `line`, and records that it corresponds to the 0-based `line_index` of the original.
     pub(super) fn copy(&mut self, line_index: usize, line: &str) {
         self.push(line_index + 1, line);
     }
@@ -41,7 +41,8 @@ impl Lines {
         }
     }
 
-    /// Copies only directives such as `.if` and `.endif`, because their counterparts may be in another section.
+    /// Copies only the conditional directives of `section`. Even a dropped section must keep them, because an `.if` and
+    /// its `.endif` can be in different sections.
     pub(super) fn copy_conditionals(&mut self, section: &Section<'_>) {
         self.copy_matching(section, |_| false);
     }

@@ -1,8 +1,8 @@
 //! Rewrites a `defaults`, `frontend`, `backend` or `listen` section for a dry run. In the methods of [`ProxyRewriter`],
 //! `line_index` is the 0-based index of a line in the original configuration.
 //!
-//! A *difference* is a reason why a line can behave differently in production. [`super::rule`] explains *markers* and
-//! *probes*, the added rules that record which lines a request reaches.
+//! A *difference* is a reason why a line can behave differently in production. *Markers* and *probes* are rules that
+//! the dry run adds to record which lines a request reaches (see [`super::rule`]).
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use super::{Context, DryRun};
 use crate::render::{is_blocklist_line, is_capture_line};
 use crate::text::{Bind, Section, plain_words};
 
-/// The log format: client port, termination state, frontend, backend, server, and the variables of [`super::rule`].
+/// Logs the client port, termination state, frontend, backend, server, and the marker and probe variables.
 const LOG_FORMAT: &str = r#"    log-format "%cp %ts %f %b %s %[var(txn.hafleet_chosen_by)] %[var(txn.hafleet_ruled_by)] %[var(sess.hafleet_probes)]""#;
 
-/// The keywords for server connections, stickiness, connection limits and logging. None of them affects the choice of
-/// backend or HAProxy's own responses, so a dry run drops them.
+/// The keywords for server connections, stickiness, connection limits and logging. They affect neither the choice of
+/// backend nor the responses that HAProxy generates.
 const DROPPED_KEYWORDS: [&str; 15] = [
     "bind-process",
     "error-log-format",
@@ -37,7 +37,6 @@ const DROPPED_KEYWORDS: [&str; 15] = [
     "usesrc",
 ];
 
-/// The logging options, which a dry run drops.
 const DROPPED_OPTIONS: [&str; 8] = [
     "dontlog-normal",
     "dontlognull",
@@ -49,7 +48,7 @@ const DROPPED_OPTIONS: [&str; 8] = [
     "tcplog",
 ];
 
-/// The response actions that replace a server's status or close the connection.
+/// The response actions that change the status code of a server's response, or close the connection.
 const RESPONSE_ACTIONS: [&str; 7] = [
     "close",
     "deny",
@@ -60,25 +59,23 @@ const RESPONSE_ACTIONS: [&str; 7] = [
     "silent-drop",
 ];
 
-/// The state of a section while it is being rewritten.
 pub(super) struct ProxyRewriter<'a, 't> {
     pub(super) run: &'a mut DryRun,
-    /// The rewritten configuration. `copy` appends a line that stands for an original line, and `add` a new one.
+    /// The output. `copy` appends a line that corresponds to an original line, and `add` appends a new line.
     pub(super) lines: &'a mut Lines,
     pub(super) section: &'a Section<'t>,
     pub(super) context: &'a Context<'a>,
     /// The proxy's name. Empty for a `defaults` section.
     pub(super) name: &'t str,
     pub(super) acls: AclDifferences<'t>,
-    /// For each rule set in use, a final marker that stores line 0, which means that no rule matched.
+    /// The marker to append after the last rule of each rule set. It stores line 0, meaning that no rule matched.
     pub(super) final_markers: BTreeMap<RuleSet, String>,
     /// Whether an earlier line of this section is a `tcp-request session accept` rule.
     pub(super) can_accept_session: bool,
-    /// Whether a request can reach a server: one is in service, or a `use-server` rule may select one.
+    /// Whether a request can reach a server. True if a server is in service, or if the section has a `use-server` rule.
     pub(super) can_forward: bool,
     /// The number of open `.if` blocks that started inside this section.
     if_depth: usize,
-    /// Whether [`Self::finish_section`] has run.
     is_finished: bool,
 }
 
@@ -110,8 +107,8 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
 
     pub(super) fn rewrite(mut self) {
         if self.is_frontend() {
-            // HAProxy does not log a rejection by a connection or session rule. In a dry run, such a rule only sets
-            // `hafleet_refused_by`, and these content rules reject the request.
+            // HAProxy does not log rejections by connection or session rules. The dry run therefore rewrites such rules
+            // to set `hafleet_refused_by`. These two content rules then reject the request, which HAProxy does log.
             self.lines.add("    tcp-request content set-var(txn.hafleet_ruled_by) var(sess.hafleet_refused_by)");
             self.lines
                 .add("    tcp-request content reject if { var(sess.hafleet_refused_by) -m found }");
@@ -138,8 +135,8 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         ["backend", "listen"].contains(&self.section.kind())
     }
 
-    /// Records the differences of lines for which no probe can be added. These apply to a whole proxy instead. Also
-    /// updates `acls` and `can_forward`.
+    /// Records the differences of lines that cannot have a probe. Without a probe, a difference is reported for the
+    /// whole proxy. Also updates `acls` and `can_forward`.
     fn inspect_line(&mut self, line_index: usize, words: &[&'t str]) {
         let inputs = &self.context.inputs;
         let name = self.name;
@@ -181,7 +178,7 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
             {
                 self.record(line_index, DryRunDifference::Certificates, proxy());
             }
-            // This rule can select a server that has no weight.
+            // `use-server` can select even a server with weight 0.
             ["use-server", ..] => self.can_forward = true,
             _ => {}
         }
@@ -200,7 +197,7 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
                 self.rewrite_server_template(line_index, prefix, range, options);
             }
             ["default-server", options @ ..] => self.rewrite_default_server(line_index, options),
-            // These settings forward requests without a `server` line. A stand-in server replaces them.
+            // These settings forward requests without a `server` line. Replace them with a placeholder server.
             ["dispatch", ..] | ["option", "transparent" | "http_proxy"] => {
                 if self.is_backend() {
                     let no_address = "";
@@ -236,8 +233,8 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         }
     }
 
-    /// Tracks the nesting of `.if` blocks, so that [`Self::finish_section`] adds its lines in the same block as the
-    /// section's header.
+    /// Tracks the nesting of `.if` blocks. The lines that [`Self::finish_section`] adds must be in the same block as
+    /// the section's header.
     fn track_conditional(&mut self, directive: &str) {
         match directive {
             ".if" => self.if_depth += 1,
@@ -248,7 +245,7 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         }
     }
 
-    /// Appends the dry run's logging, retry and timeout settings and the final markers. Later calls do nothing.
+    /// Appends the dry run's logging, retry and timeout settings and the final markers, at most once per section.
     fn finish_section(&mut self) {
         let was_finished = std::mem::replace(&mut self.is_finished, true);
         if was_finished || self.section.kind() == "defaults" {

@@ -1,11 +1,11 @@
-//! Rewrites the rules of a proxy, and adds the markers and probes that make HAProxy log how it evaluated them.
+//! Rewrites the rules of a proxy for a dry run, and adds rules that make HAProxy log how it evaluated the originals.
 //!
-//! A *marker* stores a rule's line number in a variable before the rule runs: `hafleet_chosen_by` for `use_backend`,
-//! `hafleet_refused_by` for a connection's rejection, and `hafleet_ruled_by` for any other rule.
+//! A *marker* stores a rule's line number in a variable before the rule runs. The variable is `hafleet_chosen_by` for
+//! `use_backend`, `hafleet_refused_by` for rules that reject a connection, and `hafleet_ruled_by` for all other rules.
 //!
-//! A *probe* precedes a rule that depends on an input which a dry run cannot reproduce, such as the time. Such a
-//! dependency is a [`DryRunDifference`]. The probe repeats the rule's reproducible conditions, and if they match,
-//! appends the difference's ID to `hafleet_probes`.
+//! A rule has a [`DryRunDifference`] if it depends on an input that a dry run cannot reproduce, such as the time. A
+//! *probe* runs before such a rule. It evaluates the part of the rule's condition that can be reproduced. If that part
+//! matches, the probe appends the difference's ID to `hafleet_probes`.
 //!
 //! Markers and probes do not change how a request is handled.
 
@@ -14,10 +14,10 @@ use super::condition::Condition;
 use super::difference::{DryRunDifference, Scope};
 use super::proxy::ProxyRewriter;
 
-/// The number of words that a probe can copy from its rule, within HAProxy's limit of 64 words per line.
+/// The maximum number of words that a probe copies from its rule. With its own words, the probe must fit in 64.
 const MAX_PROBE_WORDS: usize = 52;
 
-/// The list of rules to which a rule belongs.
+/// One of the rule lists that HAProxy evaluates, identified by the keywords that start a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RuleSet {
     Connection,
@@ -44,8 +44,8 @@ impl RuleSet {
         }
     }
 
-    /// Returns the keywords that start a rule in the dry run. Connection rules become session rules, which run after
-    /// the PROXY header has set the client's address.
+    /// Returns the keywords that start a rule in the dry run. Connection rules become session rules. The test client
+    /// sends its address in a PROXY header, and connection rules would run before HAProxy reads that header.
     fn keywords(self) -> &'static str {
         match self {
             Self::Connection | Self::Session => "tcp-request session",
@@ -57,9 +57,9 @@ impl RuleSet {
         }
     }
 
-    /// Returns the start of a marker or probe: the keywords and a valid action. The caller appends a condition that
-    /// never matches, so the action never runs. `use_backend` needs an existing backend, so it reuses the one in
-    /// `rule_action`, the action of the original rule.
+    /// Returns the start of a marker or probe: the keywords and a dummy action. The action never runs, because the
+    /// caller appends a condition that is always false. A dummy `use_backend` must still name an existing backend, so
+    /// it takes the name from the original rule's `rule_action`.
     fn rule_prefix(self, rule_action: &[&str]) -> String {
         let action = match self {
             Self::Connection | Self::Session | Self::Content => "accept",
@@ -70,7 +70,7 @@ impl RuleSet {
         format!("    {} {action}", self.keywords())
     }
 
-    /// Returns the marker that stores the 1-based `line` of a rule with `action`, if this set has markers.
+    /// Returns the marker for the rule on the 1-based `line`, or `None` if this rule set uses no markers.
     fn marker(self, action: &[&str], line: usize) -> Option<String> {
         let variable = match self {
             Self::Connection | Self::Session | Self::HttpAfterResponse => return None,
@@ -83,7 +83,7 @@ impl RuleSet {
             Self::Redirect => "hafleet_ruled_by",
             Self::UseBackend => "hafleet_chosen_by",
         };
-        // These sets have no `set-var` action, so a condition that never matches sets the variable.
+        // These rule sets have no `set-var` action. Use the `set-var` converter in a condition that is always false.
         let condition =
             format!("{{ int({line}),set-var(txn.{variable}) -m found }} {{ always_false }}");
         Some(format!("{} if {condition}", self.rule_prefix(action)))
@@ -114,7 +114,7 @@ impl ProxyRewriter<'_, '_> {
             }
         }
 
-        // The final marker follows all rules of the set. It stores line 0, which means that no rule matched.
+        // The final marker runs after all rules of the set. It stores line 0, which means that no rule matched.
         if let Some(marker) = set.marker(action, line_index + 1)
             && let Some(final_marker) = set.marker(action, 0)
         {
@@ -130,7 +130,7 @@ impl ProxyRewriter<'_, '_> {
             return;
         }
 
-        // Write the rule itself. Conditions that match a percentage of requests are removed, to make the result repeatable.
+        // Write the rule itself. Remove conditions that match a percentage of requests, so that results are repeatable.
         let had_percentages = condition.remove_percentages();
         let replacement = replacement_action(line_index, set, action);
         // A connection rule always changes, because it becomes a session rule.
@@ -151,8 +151,11 @@ impl ProxyRewriter<'_, '_> {
         }
     }
 
-    /// Extends the `condition` of a connection rule, so that the rule is skipped after an `accept`. It is also skipped
-    /// on binds behind a proxy, where it would test the unknown address of that proxy.
+    /// Extends the `condition` of a connection rule, so that the rule is skipped in two cases:
+    ///
+    /// - An earlier connection rule has accepted the connection.
+    /// - The bind uses the PROXY protocol in production. There the rule sees the upstream proxy's address, which the
+    ///   dry run does not know.
     fn guard_connection_rule(&mut self, line_index: usize, condition: &mut Condition<'_>) {
         let is_proxied = format!("so_id ge {FIRST_PROXIED_ID}");
         self.lines
@@ -160,7 +163,7 @@ impl ProxyRewriter<'_, '_> {
         self.lines
             .add(&format!("    acl hafleet_skip {is_proxied}"));
         condition.exclude("hafleet_skip", "!hafleet_skip");
-        // Report the skipped rule as a difference for requests on those binds.
+        // On a PROXY protocol bind, report the skipped rule as a difference.
         let rule_prefix = RuleSet::Connection.rule_prefix(&[]);
         self.add_probe(
             line_index,
@@ -179,7 +182,7 @@ impl ProxyRewriter<'_, '_> {
         }
     }
 
-    /// Adds a probe that logs a difference of `kind` for the requests that satisfy `terms`, the words of a condition.
+    /// Adds a probe that logs a difference of `kind` for each request that matches the condition `terms`.
     fn add_probe(
         &mut self,
         line_index: usize,
@@ -205,7 +208,7 @@ impl ProxyRewriter<'_, '_> {
 /// Returns the action that replaces `action` in the dry run, if any.
 fn replacement_action(line_index: usize, set: RuleSet, action: &[&str]) -> Option<String> {
     match (set, action) {
-        // HAProxy does not log these rejections, so they are deferred until the stream exists.
+        // HAProxy does not log these rejections. Store the line number instead, and let a content rule reject later.
         _ if is_early_rejection(set, action) => Some(format!(
             "set-var(sess.hafleet_refused_by) int({})",
             line_index + 1
@@ -214,7 +217,7 @@ fn replacement_action(line_index: usize, set: RuleSet, action: &[&str]) -> Optio
         (RuleSet::Connection, ["accept"]) => {
             Some("set-var(sess.hafleet_accepted) bool(true)".to_owned())
         }
-        // Track by source port, which is unique per request, so that each request counts as a new client's first.
+        // Track by source port, which is unique per test request. Every request then starts with fresh counters.
         (_, [track, _key, table @ ..]) if track.starts_with("track-sc") => {
             Some([&[*track, "src_port"], table].concat().join(" "))
         }
@@ -222,7 +225,7 @@ fn replacement_action(line_index: usize, set: RuleSet, action: &[&str]) -> Optio
     }
 }
 
-/// Returns whether the rule rejects a connection before it has a stream.
+/// Returns whether the rule rejects a connection before HAProxy has created a stream for it.
 fn is_early_rejection(set: RuleSet, action: &[&str]) -> bool {
     matches!(set, RuleSet::Connection | RuleSet::Session)
         && matches!(action, ["reject" | "silent-drop", ..])

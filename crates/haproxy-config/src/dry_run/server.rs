@@ -78,14 +78,14 @@ impl ProxyRewriter<'_, '_> {
         let has_no_weight = options.windows(2).any(|pair| pair == ["weight", "0"]);
         self.can_forward |= !has_no_weight && !options.contains(&"disabled");
 
-        // In production the second frontend's rules would apply too, which the dry run's result must mention.
+        // If the server is another frontend, that frontend's rules also apply in production, but not in the dry run.
         if servers.is_frontend(address) {
             let scope = Scope::ForwardedToBackend(self.name.to_owned());
             self.record(line_index, DryRunDifference::SecondFrontend, scope);
         }
     }
 
-    /// Expands a `server-template` whose `range` is like `3` or `2-5`, up to 1,000 servers.
+    /// Expands a `server-template` into at most 1,000 `server` lines. `range` has the form `3` or `2-5`.
     pub(super) fn rewrite_server_template(
         &mut self,
         line_index: usize,

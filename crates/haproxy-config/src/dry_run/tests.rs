@@ -82,8 +82,8 @@ backend app
     assert_eq!(run.lines[deny_line_index.unwrap()], 17);
     assert_eq!(run.default_backend_line("web"), Some(19));
 
-    // A request on the TLS bind (socket 1) that reached the `track-sc0` rule, whose added `str(2)` line logs probe 2.
-    // Both lines can behave differently in production.
+    // This request arrived on the TLS bind (socket 1) and reached the `track-sc0` rule, so the added `str(2)` line
+    // logged ID 2. Both the bind and the rule can behave differently in production.
     let differences = run.differences(&RequestPath {
         socket: 1,
         probes: &[2],
@@ -97,7 +97,7 @@ backend app
 }
 
 #[test]
-fn conditional_section_is_closed_inside_its_block() {
+fn added_lines_stay_in_the_if_block_of_their_section() {
     let text = ".if feature(X)\nfrontend a\n bind :1\n.else\nfrontend b\n .if A\n acl x path /\n .endif\n.endif\n";
     let text = dry_run(text).text;
     let text = text.split_once("limits\n").unwrap().1;
@@ -150,7 +150,7 @@ fn selects_the_socket_by_port_and_address() {
 }
 
 #[test]
-fn quic_bind_is_reported_on_its_port() {
+fn untested_http3_is_reported_only_for_the_quic_port() {
     let run = dry_run("frontend a\n bind :443 ssl\n bind quic4@:443 ssl alpn h3\n bind :80\n");
     let differences = |port| {
         run.differences(&RequestPath {

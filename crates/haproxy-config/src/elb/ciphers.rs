@@ -20,8 +20,8 @@ const TLS_1_2_2017_CIPHERS: [&str; 12] = [
     "AES256-SHA256",
 ];
 
-/// The additional ciphers of the other policies. Policies before 2016-08 list more, but those are insecure and OpenSSL
-/// has removed them.
+/// The ciphers that the other predefined policies allow in addition to `TLS_1_2_2017_CIPHERS`. Policies before 2016-08
+/// also list insecure ciphers, which are omitted because OpenSSL has removed them.
 const LEGACY_CIPHERS: [&str; 6] = [
     "ECDHE-ECDSA-AES128-SHA",
     "ECDHE-RSA-AES128-SHA",
@@ -31,7 +31,7 @@ const LEGACY_CIPHERS: [&str; 6] = [
     "AES256-SHA",
 ];
 
-/// Appended to a cipher string to allow TLS 1.0 and 1.1, which OpenSSL rejects at any higher security level.
+/// The cipher string suffix that allows TLS 1.0 and 1.1. OpenSSL rejects those versions at any higher security level.
 const LEGACY_SECURITY_LEVEL: &str = "@SECLEVEL=0";
 
 type BalancerListener<'s> = (&'s LoadBalancer, &'s Listener);
@@ -79,8 +79,8 @@ fn listener_tls_settings((balancer, listener): BalancerListener<'_>) -> (TlsVers
 
 /// Returns the minimum TLS version and the ciphers of `policy`. An empty list means OpenSSL's default ciphers.
 ///
-/// A policy either refers to a predefined policy, or has one attribute per protocol and per cipher. Cipher attributes
-/// have OpenSSL's names.
+/// A policy either refers to a predefined policy, or has one attribute for each protocol and each cipher. A cipher's
+/// attribute is named after the cipher's OpenSSL name.
 pub fn policy_tls_settings(policy: &Policy) -> (TlsVersion, Vec<&str>) {
     let predefined = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
     let predefined_name = policy.attribute(Policy::REFERENCE).or(predefined);
@@ -191,7 +191,7 @@ mod tests {
         );
         assert_eq!(tls_settings(&[&balancer_with_policy("none", &[])]).1, None);
 
-        // Without a policy, or with an unknown policy in a stored spec, legacy versions and ciphers are disabled.
+        // A missing or unknown policy gets the strictest settings. A stored spec may contain an unknown policy.
         let mut without_policy = balancer_with_policy("none", &[]);
         without_policy.policies.clear();
         for balancer in [

@@ -35,8 +35,8 @@ pub fn expanded(spec: &Spec) -> Cow<'_, Spec> {
     Cow::Owned(expanded_spec)
 }
 
-/// Checks that the generated frontends and backends conflict neither with each other nor with the rest of `loaded`,
-/// which must already be valid.
+/// Checks the generated frontends and backends for conflicts with each other and with the rest of the spec. `loaded`
+/// must already have passed validation.
 ///
 /// # Errors
 /// Returns a diagnostic for each conflict.
@@ -68,7 +68,6 @@ pub fn check_conflicts(loaded: &LoadedSpec) -> Result<(), Diagnostics> {
 fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
     let mut diagnostics = Vec::new();
 
-    // Group the listeners by port.
     let mut ports: BTreeMap<u16, Vec<ListenerPosition>> = BTreeMap::new();
     for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
         for (listener_index, listener) in balancer.listeners.iter().enumerate() {
@@ -92,7 +91,6 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
             .filter_map(|positions| cipher_conflict(spec, positions)),
     );
 
-    // Build one frontend per port, and one backend per listener.
     let sections: Vec<_> = ports
         .iter()
         .filter(|(_, positions)| !positions.is_empty())
@@ -115,7 +113,8 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
 
 /// Returns an error if the TLS listeners at `positions`, which share a port, have no cipher in common.
 fn cipher_conflict(spec: &Spec, positions: &[ListenerPosition]) -> Option<Diagnostic> {
-    // These specs may not use the generated bind, so HAProxy may have accepted them. Stored specs must still load.
+    // A spec with a template or `haproxy_cfg` might not use the generated bind, so it can work despite the conflict.
+    // Such a spec may already be stored, and must still load.
     if spec.template.is_some() || spec.haproxy_cfg.is_some() {
         return None;
     }
@@ -276,7 +275,6 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
     }
 }
 
-/// Builds the backend of one listener, with the load balancer's instances as its servers.
 fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
     let (balancer, listener) = position.resolve(spec);
     let instance_protocol = listener.instance_protocol();
@@ -311,7 +309,8 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             Some(Instance::Address(address)) => {
                 servers.push(Arc::new(static_server(instance, address)));
             }
-            // The instance names a server of another backend. `instances::sync_instances` adds discovered ones.
+            // This instance is the name of a server in another backend. Only static servers are found here.
+            // `instances::sync_instances` handles discovered servers.
             Some(Instance::Named(name)) => {
                 let mut spec_servers = spec.backends.iter().flat_map(|backend| &backend.servers);
                 let existing = spec_servers.find(|existing| existing.name == name);
@@ -366,13 +365,12 @@ fn uses_proxy_protocol(balancer: &LoadBalancer, listener: &Listener) -> bool {
     })
 }
 
-/// Returns the discovery sources for the instances `ec2_ids` and for the load balancer's Auto Scaling group.
 fn ec2_sources(
     balancer: &LoadBalancer,
     listener: &Listener,
     mut ec2_ids: Vec<String>,
 ) -> Vec<Source> {
-    // Adds the instance port to `source`, and precedes it with a source for the excluded subnets, if there are any.
+    // Returns `source` with the instance port set. If the load balancer has `except_subnets`, adds an extra source.
     let sources_for = |source: Ec2Source| {
         let source = Ec2Source {
             port: Some(listener.instance_port),
@@ -417,7 +415,7 @@ fn ec2_sources(
 fn build_health_check(balancer: &LoadBalancer, listener: &Listener) -> Option<HealthCheck> {
     let check = balancer.effective_health_check();
     let (check_protocol, port, path) = check.target()?;
-    // By default, a check uses TLS if it uses the port of a TLS server. Set `tls` only to override that.
+    // By default, a check uses TLS if the server does and the check goes to the server's port. `tls` overrides that.
     let is_tls_by_default = listener.instance_protocol().is_tls() && port == listener.instance_port;
     Some(HealthCheck {
         check_type: match check_protocol.is_http() {
@@ -438,8 +436,8 @@ fn build_health_check(balancer: &LoadBalancer, listener: &Listener) -> Option<He
     })
 }
 
-/// Returns the sticky session settings: either a cookie that HAProxy inserts, or directives that use an application
-/// cookie. TCP and SSL listeners ignore stickiness policies.
+/// Returns the sticky session settings as `(cookie that HAProxy inserts, raw lines for an application cookie)`. At most
+/// one of the two is set. TCP and SSL listeners ignore stickiness policies.
 fn stickiness(balancer: &LoadBalancer, listener: &Listener) -> (Option<Cookie>, Vec<String>) {
     let policies = listener.policies.iter();
     let mut policies = policies.filter_map(|name| balancer.policy(name));

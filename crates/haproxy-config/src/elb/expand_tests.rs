@@ -76,7 +76,7 @@ fn instances_become_ec2_sources_or_static_servers() {
 }
 
 #[test]
-fn invalid_load_balancers_are_rejected_with_their_path() {
+fn load_balancer_errors_include_the_field_path() {
     // Each case replaces `from` with `to` in the spec, and expects an error that contains `expected`.
     for (from, to, expected) in [
         (
@@ -122,7 +122,7 @@ fn invalid_load_balancers_are_rejected_with_their_path() {
 }
 
 #[test]
-fn excluded_subnets_get_a_leading_zero_weight_source() {
+fn instances_in_excluded_subnets_get_weight_zero() {
     let text = TWO_BALANCERS.replace(
         "  instances:",
         "  auto_scaling_group: web\n  except_subnets: [subnet-1]\n  instances:",
@@ -146,7 +146,7 @@ fn excluded_subnets_get_a_leading_zero_weight_source() {
 
 #[test]
 fn health_checks_use_target_protocol() {
-    // Returns (whether the health check uses HTTP, its `tls` override) for a listener and a health check target.
+    // Returns `(is_http_check, tls_override)` for a listener and a health check target.
     let check_for = |listener: &str, target: &str| {
         let spec = load_expanded(&format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 81, {listener}}}]\n  health_check: {{target: '{target}', interval: 30, timeout: 5, unhealthy_threshold: 2, healthy_threshold: 10}}\n"

@@ -3,8 +3,9 @@
 //! Clients of the ELB API can register instances, so instance addresses get the same checks as discovered servers.
 //! Forbidden addresses, such as agent ports, are always removed.
 //!
-//! Users may add an instance with a literal loopback address, but API clients may not. The spec does not record who
-//! added an instance, so [`invalid_instances`] reports such an instance, while [`compose`] keeps it.
+//! A user who edits the spec may add an instance with a literal loopback address, but an API client may not. The spec
+//! does not record who added an instance. Therefore [`compose`] keeps every such instance, and [`invalid_instances`]
+//! reports it so that the API can reject the registration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,10 +19,9 @@ use hafleet_model::{AddressVerdict, AgentPorts, Endpoints, Spec};
 
 use super::expand::expanded;
 
-/// What a node needs, besides the spec and the endpoints, to check instance addresses.
+/// The runtime data that a node needs to check instance addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AddressContext {
-    /// The addresses on which the fleet's agents listen.
     pub agents: AgentPorts,
     /// The result of each completed DNS lookup, with `None` for a name that does not resolve.
     pub names: BTreeMap<String, Option<IpAddr>>,
@@ -36,14 +36,12 @@ pub struct InvalidInstance {
     pub error: InstanceAddressError,
 }
 
-/// The reason why an instance's address is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceAddressError {
     /// The address is always forbidden, for the given reason.
     Forbidden(String),
     /// The address is on loopback, and no backend has a server with the same address and port.
     Loopback(SocketAddr),
-    /// The host name does not resolve.
     Unresolved,
 }
 
@@ -151,7 +149,7 @@ fn compose_unchecked(
 }
 
 /// Makes the servers of `backend` match the instances of `balancer`. A deregistered instance is removed immediately,
-/// even if discovery still reports it. An instance may also name a server that was discovered for another backend.
+/// even if discovery still reports it.
 fn sync_instances(
     backend: &mut Backend,
     balancer: &LoadBalancer,
@@ -165,13 +163,13 @@ fn sync_instances(
     backend
         .servers
         .retain(|server| !excluded.contains(server.name.as_str()));
-    // Remove deregistered instances. This is impossible with an Auto Scaling group, because the group supplies
-    // instances that `balancer.instances` does not list.
+    // Remove deregistered instances. Skip this step if there is an Auto Scaling group, because `balancer.instances`
+    // does not list the group's members.
     if balancer.auto_scaling_group.is_none() {
         let servers = &mut backend.servers;
         servers.retain(|server| balancer.instances.contains(&server.name));
     }
-    // Add the instances that name a server which was discovered for another backend.
+    // An instance can be the name of a server that was discovered for another backend. Add those servers.
     for instance in &balancer.instances {
         let Some(Instance::Named(name)) = Instance::parse(instance) else {
             continue;
@@ -192,8 +190,7 @@ fn sync_instances(
     }
 }
 
-/// Removes the disallowed instances from `effective`, the expansion of `spec`, and replaces host names with their
-/// addresses.
+/// Removes disallowed instances from `effective`, and resolves host names. `effective` is the expanded form of `spec`.
 fn retain_allowed_instances(
     spec: &Spec,
     endpoints: &Endpoints,
@@ -238,7 +235,7 @@ fn with_resolved_address(server: Arc<Server>, context: &AddressContext) -> Optio
     }))
 }
 
-/// Returns each listener and its load balancer, by the name of the backend that is generated for the listener.
+/// Maps the name of each generated backend to its load balancer and listener.
 fn listeners_by_backend(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
     let balancers = spec.load_balancers.iter();
     let listeners = balancers.flat_map(|balancer| {
@@ -248,7 +245,8 @@ fn listeners_by_backend(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listen
     listeners.collect()
 }
 
-/// Returns the addresses of the static and discovered servers in `spec.backends`. Instances may use these on loopback.
+/// Returns the addresses of the static and discovered servers in `spec.backends`. A loopback instance is allowed if its
+/// address is in this set.
 fn server_addresses(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> {
     let configured = spec.backends.iter().flat_map(|backend| &backend.servers);
     let configured = configured
@@ -260,12 +258,11 @@ fn server_addresses(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> 
         .collect()
 }
 
-/// Returns whether `server` has a host name instead of an IP address or Unix socket.
 fn has_host_name(server: &Server) -> bool {
     server.address.parse::<IpAddr>().is_err() && server.socket().is_none()
 }
 
-/// Checks the address of `server` with its traffic and health check ports. A name that awaits its DNS lookup passes.
+/// Checks the address of `server`, both with its traffic port and with its health check port.
 fn address_error(
     backend: &Backend,
     server: &Server,
@@ -277,7 +274,7 @@ fn address_error(
         Err(_) => match context.names.get(&server.address) {
             Some(Some(address)) => *address,
             Some(None) => return Some(InstanceAddressError::Unresolved),
-            // The DNS lookup has not completed yet.
+            // A pending DNS lookup is not an error.
             None => return None,
         },
     };

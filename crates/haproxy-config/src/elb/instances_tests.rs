@@ -1,5 +1,6 @@
 //! Tests of which instances registered with an ELB load balancer become servers. An instance is an IP address, a host
-//! name, or the name of a backend's server. An invalid instance is reported, and usually also removed.
+//! name, or the name of a backend's server. Invalid instances are reported. They are also removed, except for literal
+//! loopback addresses.
 
 use hafleet_model::spec::load;
 
@@ -37,7 +38,8 @@ fn address_context() -> AddressContext {
     }
 }
 
-/// Registers `instance` on `port`. Returns its server's address, if kept, and the error, which is empty if it is valid.
+/// Registers `instance` on `port`, and returns `(server address, error message)`. The address is `None` if the instance
+/// was removed. The message is empty if the instance is valid.
 fn compose_instance(instance: &str, port: u16) -> (Option<String>, String) {
     let (spec, endpoints) = (spec(instance, port), Endpoints::default());
     let effective = compose(&spec, &endpoints, None, &address_context());
@@ -117,7 +119,7 @@ fn literal_loopback_is_kept_but_resolved_loopback_is_removed() {
 }
 
 #[test]
-fn discovered_server_is_checked_at_its_current_address() {
+fn instance_naming_a_discovered_server_cannot_use_an_agent_port() {
     let endpoint = Endpoint {
         name: "web3".into(),
         address: [192, 0, 2, 11].into(),

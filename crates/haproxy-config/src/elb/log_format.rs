@@ -1,4 +1,4 @@
-//! The JSON log format that HAProxy sends to the ELB gateway, which converts the records to ELB access logs.
+//! The JSON format of the log records that HAProxy sends to the ELB gateway. The gateway converts them to access logs.
 
 /// Returns the frontend directives that log each HTTP request, or each connection in TCP mode.
 pub(super) fn directives(is_http: bool) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! Expands the spec's `load_balancers` into frontends and backends. [`instances`] selects the instances that become their servers.
+//! Expands the spec's ELB-style `load_balancers` into frontends and backends. [`instances`] selects their servers.
 
 pub mod ciphers;
 mod expand;

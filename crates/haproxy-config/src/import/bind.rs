@@ -1,5 +1,5 @@
-//! Parses the `bind` lines of an imported `haproxy.cfg`. [`to_spec`] converts a line to spec fields. [`ParsedBind`] is the
-//! form in which the import compares the original binds with those that the new spec renders.
+//! Parses the `bind` lines of an imported `haproxy.cfg`. [`to_spec`] converts a line to spec fields. To verify that
+//! conversion, the import renders the new spec, and compares the old and new lines as [`ParsedBind`] values.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,7 +14,7 @@ const DEFAULT_MIN_VERSION: &str = "TLSv1.2";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ParsedBind {
-    /// Each socket as `ADDRESS PORT`, with two entries if it is dual-stack. Unparsable addresses are kept as written.
+    /// Each socket as `ADDRESS PORT`. A dual-stack socket has two entries. Unparsable addresses are kept as written.
     pub(super) endpoints: BTreeSet<String>,
     /// The options and their values, as written.
     pub(super) options: Vec<String>,
@@ -76,7 +76,7 @@ impl ParsedBind {
     }
 }
 
-/// Splits the option `name NAME` from the other options. It only labels statistics, and has no spec field.
+/// Returns the options without `name NAME`, and that name. A bind's name only labels statistics, and has no spec field.
 pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     let mut options = options.to_vec();
     let Some(index) = options.windows(2).position(|pair| pair[0] == "name") else {
@@ -87,8 +87,8 @@ pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     (options, Some(name))
 }
 
-/// Parses one bind address, if the spec can express it. A dual-stack socket qualifies, because hafleet renders an
-/// equivalent pair of IPv4 and IPv6 sockets.
+/// Parses one bind address. Returns `None` if the spec cannot express it. A dual-stack socket is accepted, because
+/// hafleet renders an equivalent pair of IPv4 and IPv6 sockets.
 fn parse_address(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(ListenAddress, u16)> {
     // The spec cannot express a protocol prefix, such as `quic4@`.
     if text.contains('@') {
@@ -108,7 +108,7 @@ fn parse_address(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(ListenAd
     Some((listen_address, port))
 }
 
-/// Converts the words after `bind` to one spec bind per address, or returns why the fields cannot express them.
+/// Converts the words after `bind` to one spec bind per address. Fails if the spec cannot express the line.
 pub(super) fn to_spec(
     words: &[String],
     is_http: bool,
@@ -145,7 +145,7 @@ pub(super) fn to_spec(
     binds.collect()
 }
 
-/// Converts a bind's TLS options to its `tls` field, or returns why the field cannot express them.
+/// Converts a bind's TLS options to its `tls` field. Fails if the spec cannot express them.
 fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
     let mut certificates = Vec::new();
     let mut protocols = Vec::new();

@@ -1,7 +1,8 @@
 //! Tracks which sections of an import become structured fields and which are kept as raw text.
 //!
 //! An import converts a `haproxy.cfg` to a spec. The file may have several `defaults` sections, but a spec has only one.
-//! The most used section, the *base*, becomes the spec's `defaults`, and only proxies that inherit from it can become fields.
+//! The `defaults` section that most proxies inherit from is called the *base*, and becomes the spec's `defaults`. Only
+//! proxies that inherit from the base can be converted to fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +26,10 @@ fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     indices.collect()
 }
 
-/// Returns the index of the `defaults` section that most frontends and backends inherit from (in a tie, the earliest).
-/// A file with only `listen` sections counts those instead. A file without proxies uses its last `defaults`. Returns
-/// `None` if most of them inherit from no `defaults` section.
+/// Returns the index of the `defaults` section that most proxies inherit from, or `None` if most proxies inherit from
+/// none. The earliest section wins a tie.
+///
+/// `listen` sections count only if there are no frontends or backends. Without any proxies, the last `defaults` wins.
 fn most_used_defaults(
     sections: &[Section<'_>],
     defaults_by_section: &[Option<usize>],
@@ -55,7 +57,7 @@ fn most_used_defaults(
 struct ConvertedSections {
     frontends: Vec<Value>,
     backends: Vec<Value>,
-    /// The text of the raw sections, grouped by the `defaults` section that they must follow (see `raw_group`).
+    /// The text of the raw sections, grouped by the `defaults` section that they inherit from (see `raw_group`).
     raw_groups: BTreeMap<Option<usize>, String>,
     notes: Vec<ImportNote>,
     has_raw_servers: bool,
@@ -65,12 +67,11 @@ struct ConvertedSections {
 pub(super) struct ImportDraft<'t> {
     tls: TlsContext<'t>,
     sections: Vec<Section<'t>>,
-    /// For each section, the index of the `defaults` section that it inherits from, if any.
+    /// For each section, the index of the `defaults` section that it inherits from.
     defaults_indices: Vec<Option<usize>>,
-    /// The index of the *base*: the `defaults` section that becomes the spec's `defaults`.
+    /// The index of the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,
-    /// The sections that are kept as raw text because their conversion did not reproduce the original, by index, each
-    /// with the reason.
+    /// Maps a section's index to the reason why its conversion did not reproduce the original. These sections stay raw.
     mismatch_reasons: BTreeMap<usize, String>,
     /// Whether any line uses `so_name`, the sample fetch that returns a bind's name.
     uses_bind_names: bool,
@@ -90,7 +91,7 @@ impl<'t> ImportDraft<'t> {
         }
     }
 
-    /// Returns whether any section can become structured fields. This requires that:
+    /// Returns `false` if the whole file must be kept as raw text. Conversion to fields requires that:
     ///
     /// - every `.if` block ends in the section where it starts;
     /// - the base has no `.if`;
@@ -120,8 +121,8 @@ impl<'t> ImportDraft<'t> {
         self.base.is_some() && self.defaults_indices[index] == self.base
     }
 
-    /// Keeps as raw text the frontends and backends whose conversion did not reproduce the original. `mismatches` has
-    /// the name of each section and the reason. Returns whether any section was not raw before.
+    /// Marks the frontends and backends in `mismatches` as raw. Each entry has a section's name and the reason why its
+    /// conversion did not reproduce the original. Returns whether any section was newly marked.
     pub(super) fn keep_as_raw(&mut self, mismatches: &[(SectionName, String)]) -> bool {
         let before = self.mismatch_reasons.len();
         for (index, section) in self.sections.iter().enumerate() {
@@ -206,7 +207,7 @@ impl<'t> ImportDraft<'t> {
             match section.kind() {
                 // The kind is empty for the lines before the first section.
                 "" | "global" => {}
-                // hafleet generates this ring.
+                // Drop the capture ring, because rendering the spec adds it again.
                 "ring" if section.name() == Some(CAPTURE_RING) => {}
                 "defaults" if Some(index) == self.base => {}
                 "frontend" | "backend" => match self.convert_proxy(index, inherited) {
@@ -243,8 +244,9 @@ impl<'t> ImportDraft<'t> {
         append_verbatim(group_text, &self.sections[index], self.inherits_base(index));
     }
 
-    /// Returns the index of the `defaults` section that the raw section at `index` must follow in the spec's raw text,
-    /// so that it keeps its inherited settings. `None` stands for the base, or for no `defaults` section.
+    /// Returns the group of the raw section at `index`. A raw proxy keeps its inherited settings only if it still
+    /// follows its `defaults` section, so the group is the index of that section. The group is `None` for sections that
+    /// inherit from the base or from nothing.
     fn raw_group(&self, index: usize) -> Option<usize> {
         match self.sections[index].kind() {
             "defaults" => Some(index),
@@ -254,7 +256,8 @@ impl<'t> ImportDraft<'t> {
         }
     }
 
-    /// Converts the proxy at `index`, with a note if a part stays raw. The error says why the whole section stays raw.
+    /// Converts the proxy at `index`. Returns its fields, and a note if some lines stay raw. Fails with the reason if
+    /// the whole section must stay raw.
     fn convert_proxy(
         &self,
         index: usize,
@@ -292,8 +295,8 @@ impl<'t> ImportDraft<'t> {
         proxies::convert_frontend(section, inherited, &self.tls)
     }
 
-    /// Returns the timeouts that the base leaves unset, and that at least one proxy using the base also leaves unset.
-    /// hafleet would otherwise add defaults for them.
+    /// Returns the timeouts that at least one proxy neither sets nor inherits from the base. The spec must disable
+    /// these timeouts explicitly, because hafleet would otherwise apply its own defaults.
     fn unset_timeouts(&self) -> BTreeSet<&'static str> {
         let base = self.base;
         let sets_timeout = |index: usize, name: &str| {
@@ -347,7 +350,7 @@ fn is_named_bind(line: &str) -> bool {
     words.first() == Some(&"bind") && words.contains(&"name")
 }
 
-/// Returns whether the converted `global` section has a `log` line, which always stays raw.
+/// Returns whether the converted `global` section has a `log` line. `log` has no spec field, so only `raw` is searched.
 fn has_log(global: &Map<String, Value>) -> bool {
     let lines = global
         .get("raw")

@@ -54,14 +54,13 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
             None => raw.keep(line),
         }
     }
-    // Without `hard-stop-after`, old processes may run indefinitely. `0s` keeps that, unlike hafleet's default.
+    // Without `hard-stop-after`, old processes may run indefinitely. `0s` disables hafleet's default limit.
     let hard_stop_after = fields.entry("hard_stop_after");
     hard_stop_after.or_insert_with(|| json!("0s"));
     raw.insert_into(&mut fields);
     fields
 }
 
-/// Facts about the rest of the configuration that affect how `defaults` is converted.
 #[derive(Debug, Default)]
 pub(super) struct DefaultsContext {
     /// The timeouts that some proxy leaves unset. They become `0s` (no timeout), to override hafleet's defaults.
@@ -103,7 +102,7 @@ pub(super) fn convert_defaults<'t>(
             // hafleet always sets this option.
             ["option", "idle-close-on-response"] => true,
             ["option", name] => DEFAULT_OPTIONS.contains(name),
-            // Servers converted to fields already include these options, so only raw servers need the line.
+            // Each converted server gets a copy of these options. Only raw servers still need the line.
             ["default-server", ..] => !context.has_raw_dependents,
             _ => false,
         };
@@ -114,7 +113,7 @@ pub(super) fn convert_defaults<'t>(
         }
     }
 
-    // Undo hafleet's defaults (these options, logging and `mode http`) where the original did not have them.
+    // By default, hafleet enables `DEFAULT_OPTIONS`, logging and `mode http`. Undo each one that the original lacked.
     for option in unmentioned_options {
         raw.add(format!("no option {option}"));
     }
@@ -143,7 +142,7 @@ pub(super) fn try_set_maxconn(number: &str, fields: &mut Map<String, Value>) -> 
     number.is_ok()
 }
 
-/// Sets the field for `timeout NAME DURATION`, and returns whether the spec has that field and the duration is valid.
+/// Sets the field for `timeout NAME DURATION`. Returns `false` if there is no such field or the duration is invalid.
 pub(super) fn try_set_timeout(
     name: &str,
     duration: &str,

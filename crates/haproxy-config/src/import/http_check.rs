@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 
 use super::as_strs;
 
-/// Converts the HTTP check in `lines` to `health_check` fields. Returns `None` if there is none, or if the fields
-/// cannot express it.
+/// Converts the HTTP check in `lines` to `health_check` fields. Returns `None` if there is no HTTP check, or if the
+/// spec cannot express it.
 pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<Map<String, Value>> {
     let mut check = HttpCheck::default();
     for words in lines {
@@ -28,7 +28,6 @@ pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<M
     Some(fields)
 }
 
-/// The request and expected status of an HTTP health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HttpCheck {
     pub(super) is_enabled: bool,
@@ -37,7 +36,7 @@ pub(super) struct HttpCheck {
     /// Empty for an HTTP/1.0 request without a `Host` header.
     host: String,
     status: String,
-    /// Whether an `http-check send` line defined the request. Only parsing uses this, so comparisons reset it first.
+    /// Whether an `http-check send` line defined the request. This is parser state: reset it before comparing checks.
     pub(super) has_send_rule: bool,
 }
 
@@ -56,15 +55,15 @@ impl Default for HttpCheck {
 }
 
 impl HttpCheck {
-    /// Applies one line, ignoring those unrelated to checks. Returns `None` if the line uses a check feature that this
-    /// type cannot represent.
+    /// Updates the check from one line. Unrelated lines are ignored. Returns `None` if the line uses a health check
+    /// feature that this type cannot represent.
     pub(super) fn apply_line(&mut self, words: &[String]) -> Option<()> {
         let words = as_strs(words);
         match words.as_slice() {
             ["option", "httpchk", request @ ..] => {
                 self.is_enabled = true;
 
-                // After `http-check send`, a second definition of the request cannot be represented.
+                // If `http-check send` already defined the request, this line must not define another one.
                 if self.has_send_rule {
                     return request.is_empty().then_some(());
                 }

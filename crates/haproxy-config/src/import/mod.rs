@@ -2,8 +2,8 @@
 //! them, and everything else is kept as raw text.
 //!
 //! The conversion is verified: the spec is rendered again, and the two configurations are compared semantically
-//! ([`normalize`]). A section that differs is kept as raw text. If differences remain, the whole file is kept as
-//! `haproxy_cfg`.
+//! ([`normalize`]). A section that differs is kept as raw text. If differences remain, the whole file is stored
+//! unchanged in the spec's `haproxy_cfg` field.
 
 mod bind;
 mod draft;
@@ -28,7 +28,7 @@ use normalize::NormalizedConfig;
 pub struct Import {
     /// The spec, without fields that have their default value.
     pub spec: Value,
-    /// Explains each frontend, backend or server that was kept as raw text, and each dropped bind name.
+    /// Notes for the user. They explain why a frontend, backend or server stayed raw, and list dropped bind names.
     pub notes: Vec<ImportNote>,
 }
 
@@ -63,8 +63,8 @@ impl TlsContext<'_> {
     }
 }
 
-/// Converts the configuration `text` to a spec for nodes like `node`. Paths in the node's certificate directory become
-/// certificate names. HAProxy does not validate the text.
+/// Converts the configuration `text` to a spec. Paths in the certificate directory of `node` become certificate names.
+/// This function does not validate `text` with HAProxy.
 pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Import {
     let sections = sections(text);
     let global = sections.iter().filter(|section| section.kind() == "global");
@@ -136,8 +136,8 @@ fn sections_with_errors(spec: &Value, diagnostics: &Diagnostics) -> Vec<(Section
         .collect()
 }
 
-/// Returns the frontend or backend of `spec` that a field path such as `backends[2].servers` points into, or an empty
-/// name for any other path.
+/// Returns the frontend or backend that contains the field at `path`, such as `backends[2].servers`. Returns an empty
+/// name if the field is in neither.
 fn section_at_path(spec: &Value, path: &str) -> SectionName {
     let (list, rest) = path.split_once('[').unwrap_or_default();
     let index = rest
@@ -182,8 +182,8 @@ fn enables_consistent_hashing<W: AsRef<str>>(words: &[W]) -> bool {
     words.next() == Some("hash-type") && words.next() == Some("consistent")
 }
 
-/// Splits `line` into words. A line that contains `$` may use environment variables, so it is returned as a single
-/// word, which matches no keyword and therefore stays raw.
+/// Splits `line` into words. A line with `$` may use environment variables, so it must stay raw. Such a line is
+/// returned as a single word, which matches no keyword.
 fn split_literal(line: &str) -> Vec<String> {
     if line.contains('$') {
         return vec![line.trim().to_owned()];

@@ -2,7 +2,7 @@
 //! that the converted spec renders the equivalent of the original file.
 //!
 //! Inherited settings are expanded, durations use one unit, and the implicit options of servers and binds are made
-//! explicit. Lines that hafleet adds to every configuration and that do not affect clients are ignored
+//! explicit. The lines that hafleet adds to every configuration do not affect clients, so they are ignored
 //! (`docs/src/spec.md`, "Import").
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,13 +24,12 @@ const GENERATED_LINES: [&[&str]; 3] = [
     &["load-server-state-from-file"],
 ];
 
-/// The normalised sections of a configuration, by kind and name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NormalizedConfig(BTreeMap<SectionName, NormalizedSection>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct NormalizedSection {
-    /// The settings whose last occurrence wins, by keyword.
+    /// The single-valued settings, by keyword. If a setting is repeated, its last value wins.
     settings: BTreeMap<String, String>,
     binds: Vec<ParsedBind>,
     servers: Vec<ParsedServer>,
@@ -108,8 +107,8 @@ impl NormalizedSection {
         if is_blocklist_line(&line) || is_capture_line(&line) {
             return;
         }
-        // Health check lines are compared through the `check` field. A line that `check` cannot represent is handled
-        // below like any other.
+        // Health check lines are parsed into `self.check`. If `HttpCheck` cannot represent a line, the `match` below
+        // treats it as an ordinary line.
         let is_represented = self.check.apply_line(words).is_some();
         let is_check_line = matches!(
             word_strs[..],
@@ -193,7 +192,7 @@ impl NormalizedSection {
     fn normalize(&mut self, section: &Section<'_>, tls: &TlsContext<'_>) {
         let kind = section.kind();
         let settings = &mut self.settings;
-        // These options are already part of each server.
+        // The `default-server` options have already been copied into each server.
         self.default_server.clear();
         let has_clients = ["frontend", "listen"].contains(&kind);
         let has_servers = ["backend", "listen"].contains(&kind);
@@ -213,7 +212,7 @@ impl NormalizedSection {
         if !has_servers || !self.check.is_enabled {
             self.check = HttpCheck::default();
         }
-        // This flag only records which syntax defined the check's request, so it must not affect the comparison.
+        // This flag records only which syntax defined the request, so it must not affect the comparison.
         self.check.has_send_rule = false;
 
         let binds = std::mem::take(&mut self.binds);
@@ -223,15 +222,15 @@ impl NormalizedSection {
         self.normalize_weights();
         let balance = self.settings.get("balance");
         if !balance.is_some_and(|balance| depends_on_server_order(balance)) {
-            // Sort by name, except for backups: HAProxy uses the first healthy one. They all get the key `None`, so the
-            // stable sort keeps their order.
+            // Sort servers by name. Backup servers must keep their order, because HAProxy uses the first healthy
+            // backup. They all get the key `None`, and the sort is stable.
             let sort_key =
                 |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
             self.servers.sort_by_cached_key(sort_key);
         }
     }
 
-    /// Merges binds with equal options, so that their distribution over lines does not matter.
+    /// Merges binds with equal options, so that `bind :80,:81` equals two separate `bind` lines.
     fn merge_binds(&mut self) {
         let mut merged: Vec<ParsedBind> = Vec::new();
         for bind in self.binds.drain(..) {
@@ -247,8 +246,8 @@ impl NormalizedSection {
         self.binds = merged;
     }
 
-    /// Divides weights by their greatest common divisor, because only their ratio matters. Consistent hashing is the
-    /// exception: there a weight sets the number of points on the ring.
+    /// Divides weights by their greatest common divisor, because only their ratio matters. Does nothing with consistent
+    /// hashing, where a server's absolute weight sets its number of points on the hash ring.
     fn normalize_weights(&mut self) {
         if self
             .other_lines

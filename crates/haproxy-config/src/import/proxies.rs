@@ -15,8 +15,8 @@ use crate::render::algorithm;
 use crate::render::is_capture_line;
 use crate::text::Section;
 
-/// The settings that affect a proxy's conversion and that it can inherit. In the conversion functions, `inherited`
-/// holds the settings of the `defaults` section, and `settings` those of the proxy itself.
+/// The inheritable settings that affect how a proxy is converted. In this file, a variable named `inherited` holds the
+/// settings of the `defaults` section, and `settings` holds the proxy's own.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InheritedSettings {
     /// `None` means HAProxy's default, `tcp`.
@@ -62,7 +62,6 @@ impl InheritedSettings {
     }
 }
 
-/// Returns the text and the words of each line.
 fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
     let lines = section.lines.iter();
     lines
@@ -70,8 +69,8 @@ fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
         .collect()
 }
 
-/// Returns a frontend's spec value, and a note for the user if binds stay raw or lose their names. An error is the
-/// reason why the whole section stays raw.
+/// Converts a frontend. Returns its fields, and a note for the user if binds stay raw or lose their names. Fails with
+/// the reason if the whole section must stay raw.
 pub(super) fn convert_frontend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -95,7 +94,6 @@ pub(super) fn convert_frontend(
     let mut binds = Vec::new();
     let mut bind_names = Vec::new();
     let mut note = None;
-    // A line that stays raw keeps the comments before it. The comments before a converted line are discarded.
     for (line, owned_words) in &lines {
         let words = as_strs(owned_words);
         let is_converted = match words.as_slice() {
@@ -163,7 +161,8 @@ pub(super) fn convert_backend(
     inherited: &InheritedSettings,
     tls: &TlsContext<'_>,
 ) -> Result<(Value, Option<String>), String> {
-    // `balance`, `cookie` and `has_http_check` start empty, to tell the backend's own lines from inherited ones.
+    // Do not copy `balance`, `cookie` or `has_http_check` from `inherited`. The code below must know whether the
+    // backend sets them itself.
     let mut settings = InheritedSettings {
         default_server: inherited.default_server.clone(),
         mode: inherited.mode.clone(),
@@ -262,8 +261,8 @@ fn effective_balance(
 
 /// The spec fields that are derived from a backend's `server` lines.
 struct ServerFields {
-    /// Whether to write weights even if all are equal. Consistent hashing needs this: it depends on absolute weights,
-    /// and the spec's default weight differs from HAProxy's.
+    /// Whether to write weights even if all are equal. An omitted weight gets the spec's default, which differs from
+    /// HAProxy's. That matters for consistent hashing, which depends on absolute weights.
     always_write_weights: bool,
     /// The `health_check` fields that come from server options, or `None` if the servers have no `check`.
     check: Option<Map<String, Value>>,
@@ -273,7 +272,7 @@ struct ServerFields {
 }
 
 impl ServerFields {
-    /// Fills in the fields from `servers`, or returns why the servers must be kept as raw lines.
+    /// Fills in the fields from `servers`. Fails with the reason if the servers must stay raw.
     fn convert(
         &mut self,
         servers: &[ParsedServer],
@@ -299,7 +298,7 @@ impl ServerFields {
                 return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
             }
             let server_cookie = server.options.get("cookie");
-            // A structured server's cookie value is always its name. Without a backend cookie, it has no value.
+            // If the backend has a cookie, a structured server's cookie value is its name. Otherwise it has no value.
             if server_cookie != cookie.map(|_| &server.name) {
                 return Err(format!(
                     "the `cookie` of server {} differs from its name, so its sticky sessions would be lost",
@@ -308,7 +307,7 @@ impl ServerFields {
             }
         }
         self.cookie = cookie.and_then(|line| cookie_field(&split_literal(line)));
-        // Equal weights can be left out, unless they are 0, which stops traffic.
+        // Equal weights can be omitted. Weight 0 is the exception, because it stops traffic.
         let write_weights = self.always_write_weights
             || first.weight() == 0
             || servers
@@ -369,7 +368,6 @@ fn cookie_field(words: &[String]) -> Option<Value> {
         .then_some(Value::Object(fields))
 }
 
-/// Returns the initial fields of a proxy, which hold only its name.
 fn initial_fields(section: &Section<'_>) -> Map<String, Value> {
     Map::from_iter([("name".to_owned(), json!(section.name().unwrap_or_default()))])
 }

@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-/// The lines that have no spec field. Comments are buffered in `comments` until their line is known to stay raw.
+/// The lines that have no spec field. A comment is kept only if the line that follows it is kept, so comments are
+/// buffered until then.
 #[derive(Debug, Default)]
 pub(super) struct RawLines {
     lines: Vec<String>,
@@ -16,7 +17,7 @@ impl RawLines {
         self.lines.push(line);
     }
 
-    /// Takes a line of the original: buffers a comment, drops a blank line, or appends a directive after its comments.
+    /// Appends a line of the original, together with the comments that precede it. Blank lines are dropped.
     pub(super) fn keep(&mut self, line: &str) {
         let line = line.trim();
         match line.chars().next() {

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{TlsContext, as_strs};
 use crate::text::Server;
 
-/// The PROXY protocol options, and their spec fields.
+/// Pairs of an HAProxy option and its spec field.
 const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
     ("send-proxy", "send_proxy"),
     ("send-proxy-v2", "send_proxy_v2"),
@@ -18,10 +18,10 @@ const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
 pub(super) struct ParsedServer {
     pub(super) name: String,
     pub(super) address: String,
-    /// The options that the Runtime API's `add server` also accepts. Flags have an empty value. If an option is
-    /// repeated, its last value wins.
+    /// The options that the parser recognises, which are those that the Runtime API's `add server` accepts. Flags have
+    /// an empty value. If an option is repeated, its last value wins.
     pub(super) options: BTreeMap<String, String>,
-    /// The words of all remaining options, none of which has a spec field.
+    /// The words of all other options. These options have no spec field.
     pub(super) other_words: Vec<String>,
 }
 
@@ -77,12 +77,12 @@ impl ParsedServer {
                 .entry("verify".into())
                 .or_insert_with(|| "required".into());
         }
-        // HAProxy verifies the server's certificate against the SNI by default, so an equal `verifyhost` is redundant.
+        // By default, HAProxy verifies the certificate against the SNI. A `verifyhost` with the same name is redundant.
         let sni_name = options.get("sni").and_then(|sni| literal_sni(sni));
         if sni_name.is_some() && sni_name == options.get("verifyhost").map(String::as_str) {
             options.remove("verifyhost");
         }
-        // hafleet adds this option so that HAProxy starts even if a host name does not resolve.
+        // Ignore this option. hafleet adds it itself, so that HAProxy starts even if a host name does not resolve.
         if as_strs(&self.other_words) == ["init-addr", "last,libc,none"] {
             self.other_words.clear();
         }
@@ -127,10 +127,10 @@ impl ParsedServer {
             }
         }
         let has_option = |option| self.options.contains_key(option);
-        // HAProxy checks an `ssl` server over TLS anyway, unless the check has its own port.
+        // By default, health checks of an `ssl` server use TLS, unless the check has its own port.
         let is_tls_by_default = has_option("ssl") && !has_option("port");
         let verify = self.options.get("verify").map(String::as_str);
-        // A TLS check of a plain-text server is converted only if it does not verify the certificate.
+        // For a server without `ssl`, the spec can express a TLS health check only with `verify none`.
         let is_expressible = has_option("ssl") || verify == Some("none");
         if has_option("check-ssl") && !is_tls_by_default && is_expressible {
             fields.insert("tls".into(), json!(true));
@@ -138,7 +138,7 @@ impl ParsedServer {
         fields
     }
 
-    /// Converts the server to a spec entry, with a `weight` if `write_weight`. The error names an unsupported option.
+    /// Converts the server to a spec entry. Fails if the spec cannot express its address or one of its options.
     pub(super) fn to_spec(
         &self,
         write_weight: bool,
@@ -175,7 +175,7 @@ impl ParsedServer {
         {
             return Err(unsupported_error(word));
         }
-        // The spec's `slow_start` is a field of the health check.
+        // In the spec, `slow_start` belongs to `health_check`, so an unchecked server cannot have it.
         if self.options.contains_key("slowstart") && !self.is_checked() {
             return Err(unsupported_error("slowstart"));
         }
@@ -230,8 +230,8 @@ impl ParsedServer {
             Some(sni) => Some(literal_sni(sni)?),
             None => None,
         };
-        // The spec has one `server_name` for the SNI, certificate verification and health checks. `normalize` has
-        // removed a `verifyhost` that equals the SNI, so a remaining one differs.
+        // The spec's `server_name` sets `sni`, `verifyhost` and `check-sni`, so all three must agree. Any `verifyhost`
+        // here disagrees, because `normalize` has removed one that equals the SNI.
         if value("verifyhost").is_some() || (self.is_checked() && value("check-sni") != sni_name) {
             return None;
         }
@@ -256,9 +256,8 @@ fn literal_sni(sni: &str) -> Option<&str> {
     sni.strip_prefix("str(")?.strip_suffix(')')
 }
 
-/// The `unit_ms` of [`parse_duration`] for settings whose default unit is milliseconds.
+// Values for the `unit_ms` argument of `parse_duration`.
 pub(super) const MILLISECONDS: u64 = 1;
-/// The `unit_ms` of [`parse_duration`] for settings whose default unit is seconds.
 pub(super) const SECONDS: u64 = 1_000;
 
 /// Parses an HAProxy duration, such as `5s`. A number without a suffix is in units of `unit_ms` milliseconds.

@@ -25,7 +25,7 @@ fn value_at<'s>(import: &'s Import, path: &str) -> &'s Value {
     value.unwrap_or_else(|| panic!("no {path} in {import:#?}"))
 }
 
-/// A `defaults` section with tabs and mixed duration units. It sets everything for which hafleet has its own default.
+/// A `defaults` section with tabs and mixed duration units. It sets every value that hafleet would otherwise default.
 const DEFAULTS: &str = "\
 defaults
 \tmode\thttp
@@ -149,8 +149,8 @@ fn unsupported_parts_are_kept_raw_and_reported() {
     // - frontend agent: the same name as a backend;
     // - frontend socket: no TCP bind;
     // - backend asked: an HTTP check that fields cannot express, which stays raw without a note;
-    // - listen all: the kind of section;
-    // - backend last: another `defaults` section.
+    // - listen all: a spec has no `listen` sections;
+    // - backend last: it inherits from a different `defaults` section.
     let import = imported(&format!(
         "{DEFAULTS}\
          frontend web\n bind :80\n bind :443 ssl crt /else/a.pem\n default_backend hashed\n\
@@ -216,7 +216,7 @@ fn unsupported_parts_are_kept_raw_and_reported() {
 }
 
 #[test]
-fn settings_that_the_file_leaves_unset_do_not_get_hafleet_defaults() {
+fn unset_settings_do_not_get_hafleet_defaults() {
     let import = imported(
         "defaults\n timeout connect 1s\nfrontend a\n bind :80\n default_backend b\nbackend b\n server a 192.0.2.1:80\n",
     );
@@ -256,7 +256,7 @@ fn consistent_hashing_keeps_explicit_weights() {
 }
 
 #[test]
-fn backups_keep_their_order() {
+fn backup_servers_keep_their_order() {
     let import = imported(&format!(
         "{DEFAULTS}backend shop\n server web 192.0.2.1:80\n server standby 192.0.2.2:80 backup\n server sorry 192.0.2.3:80 backup\n"
     ));
@@ -279,7 +279,7 @@ fn last_httpchk_wins() {
 }
 
 #[test]
-fn unusual_file_is_kept_whole_or_converted_without_notes() {
+fn unusual_files_are_never_partly_converted() {
     for text in [
         "",
         "\u{0}",
@@ -296,7 +296,7 @@ fn unusual_file_is_kept_whole_or_converted_without_notes() {
         );
     }
 
-    // Fields cannot express a `defaults` section that inherits from the main one. A note says that the file is kept.
+    // A spec cannot express one `defaults` section that inherits from another, so the whole file stays raw.
     let import = imported("defaults a\ndefaults b from a\nfrontend x from a\n bind :80\n");
     assert!(
         import.notes[0]

@@ -47,16 +47,16 @@ impl fmt::Display for PatternEdit {
     }
 }
 
-/// The most entries that are edited one by one; a larger change replaces the whole file. Up to version 2.8, HAProxy
-/// scans the whole file for each changed entry, which takes a millisecond with 100,000 entries.
+/// The maximum number of entries to edit individually. A larger change replaces the whole file, because each edit is
+/// slow: up to version 2.8, HAProxy scans all entries per edit, which takes a millisecond with 100,000 entries.
 const MAX_INCREMENTAL_ENTRIES: usize = 1_000;
 
-/// The most edited keys for which a substring search is tried, to avoid parsing unchanged text that lacks them.
-const MAX_SUBSTRING_SEARCHES: usize = 16;
+/// With at most this many edited keys, searching a text for each key is cheaper than parsing the text.
+const MAX_KEYS_FOR_SUBSTRING_SEARCH: usize = 16;
 
 impl PatternEdit {
-    /// Returns the update from `old` to `new`, or `None` if no lookup result would change. Only the text between the
-    /// first and last difference is diffed; the rest is scanned once.
+    /// Returns the update from `old` to `new`, or `None` if no lookup result would change. For speed, the common prefix
+    /// and suffix of the two texts are excluded from the diff.
     pub fn between(old: &str, new: &Arc<str>, usage: PatternUsage) -> Option<Self> {
         let regions = DiffRegions::new(old, new);
         let parse = |text| entries(text, usage.has_values);
@@ -69,11 +69,11 @@ impl PatternEdit {
         let Some(diff) = EntryDiff::compute(&old_entries, &new_entries, usage, is_at_end) else {
             return Some(Self::Replace(Arc::clone(new)));
         };
-        // The entries were only reordered, in a file whose order does not matter.
+        // An empty diff means that entries were only reordered, and that order does not matter in this file.
         if diff.len() == 0 {
             return None;
         }
-        // `set map` rejects an empty value, which only `add map` accepts.
+        // `set map` rejects an empty value, so such a change must replace the file.
         let sets_empty_value = diff.changed.iter().any(|(_, value)| value.is_empty());
         // Edit incrementally only if that is cheap and gives the same result as replacing the file.
         let can_edit = diff.len() <= MAX_INCREMENTAL_ENTRIES
@@ -101,7 +101,7 @@ impl<'t> DiffRegions<'t> {
             new.as_bytes().chunks(COMPARISON_CHUNK_BYTES),
             |left, right| left.iter().zip(right).take_while(|(a, b)| a == b).count(),
         );
-        // Shrink the common prefix, and then the common suffix, to whole lines. This also splits on UTF-8 boundaries.
+        // Shrink the common prefix to whole lines, so that no entry or UTF-8 character is split. Likewise the suffix.
         let prefix_bytes = old.as_bytes().get(..prefix_len).unwrap_or_default();
         let last_newline = prefix_bytes.iter().rposition(|byte| *byte == b'\n');
         let (prefix, old_rest) = old.split_at(last_newline.map_or(0, |newline| newline + 1));
@@ -136,8 +136,8 @@ impl<'t> DiffRegions<'t> {
 /// Texts are compared in chunks of this size, which is faster than comparing single bytes.
 const COMPARISON_CHUNK_BYTES: usize = 4096;
 
-/// Returns the number of equal bytes at the start of two chunk sequences. `count_in_chunk` counts them within the first
-/// differing pair.
+/// Returns the number of equal bytes at the start of two chunk sequences. `count_in_chunk` is called on the first two
+/// chunks that differ, and counts their equal bytes.
 fn common_len<'t>(
     left: impl Iterator<Item = &'t [u8]>,
     right: impl Iterator<Item = &'t [u8]>,
@@ -161,10 +161,10 @@ struct EntryDiff<'t> {
 }
 
 impl<'t> EntryDiff<'t> {
-    /// Diffs `before` and `after`. `is_at_end` means that no entries follow `after`.
+    /// Diffs the old entries `before` against the new entries `after`. `is_at_end` means that they end the file.
     ///
-    /// Returns `None` if a key is duplicated, or if order matters and the Runtime API cannot produce the new order,
-    /// because it can only append entries.
+    /// Returns `None` if a key is duplicated. Also returns `None` if order matters and the Runtime API cannot produce
+    /// the new order. That API can add entries only at the end.
     fn compute(
         before: &[Entry<'t>],
         after: &[Entry<'t>],
@@ -191,7 +191,7 @@ impl<'t> EntryDiff<'t> {
                 None => diff.added.push((key, value)),
             }
         }
-        // The loop has taken every key of `after` out of `old_values`.
+        // Only the keys that `after` lacks are left in `old_values`.
         diff.removed = old_values.into_keys().collect();
         diff.removed.sort_unstable();
 
@@ -209,8 +209,9 @@ impl<'t> EntryDiff<'t> {
         self.added.len() + self.changed.len() + self.removed.len()
     }
 
-    /// Returns whether an edited key also occurs in `unchanged`, the text before and after the edit. A Runtime API
-    /// command for that key would affect both entries, or the earlier entry would win.
+    /// Returns whether an edited key also occurs in `unchanged`, the text before and after the edit. Such a key cannot
+    /// be edited individually: a change or removal would affect both entries, and an added entry would lose to the old
+    /// one.
     fn conflicts_with(&self, unchanged: [&str; 2], usage: PatternUsage) -> bool {
         let keys = self.added.iter().chain(&self.changed).map(|(key, _)| *key);
         let keys: HashSet<_> = keys.chain(self.removed.iter().copied()).collect();
@@ -231,9 +232,10 @@ impl<'t> EntryDiff<'t> {
         };
         let is_conflict = |key: &str| keys.contains(key) || is_added_network(key);
 
-        // With few keys, a substring search quickly rules out a text.
+        // Avoid parsing a text that contains none of the keys as a substring.
         let may_contain = |text: &&str| {
-            let can_search = added_networks.is_empty() && keys.len() <= MAX_SUBSTRING_SEARCHES;
+            let can_search =
+                added_networks.is_empty() && keys.len() <= MAX_KEYS_FOR_SUBSTRING_SEARCH;
             !can_search || keys.iter().any(|key| text.contains(key))
         };
         let mut unchanged = unchanged.into_iter().filter(may_contain);

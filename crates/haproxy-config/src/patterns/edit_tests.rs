@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Describes the edit from `old` to `new`. `line_prefix`, such as `map(`, sets how the configuration uses the file.
+/// Describes the edit from `old` to `new`. `line_prefix` is the text before the file name, such as `map(`.
 fn describe_edit(old: &str, new: &str, line_prefix: &str) -> String {
     let edit = PatternEdit::between(
         old,
@@ -114,7 +114,7 @@ proptest! {
         if usage.is_ordered {
             prop_assert_eq!(actual, expected);
         } else {
-            // Order is irrelevant, so compare each key's first value, which lookups return, and its number of entries.
+            // Order is irrelevant. For each key, compare the entry count and the first value, which lookups return.
             let first_value_and_count = |all: &[(String, String)]| {
                 let mut by_key = std::collections::BTreeMap::new();
                 for (key, value) in all {

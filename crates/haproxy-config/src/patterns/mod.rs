@@ -1,9 +1,9 @@
 //! Pattern files that are distributed with a spec: maps and ACL lists. HAProxy reads them at startup, and later changes
 //! are applied through the Runtime API.
 //!
-//! A change is computed against the text that was last applied. HAProxy is not queried, because reading 100,000 entries
-//! would take longer than the rest of the change. A separate, periodic drift check compares the loaded entries with the
-//! text, unless traffic writes to them ([`PatternUsage::is_written_by_traffic`]).
+//! A change is computed against the last applied text, because reading 100,000 entries from HAProxy would take longer
+//! than applying the change. A periodic drift check compares HAProxy's entries with that text. The check skips files
+//! that HAProxy's own rules modify ([`PatternUsage::is_written_by_traffic`]).
 
 mod edit;
 mod usage;
@@ -14,8 +14,9 @@ pub use usage::{PatternType, PatternUsage};
 /// A key and its value. In an ACL list, the key is the pattern and the value is empty.
 pub type Entry<'t> = (&'t str, &'t str);
 
-/// Parses `text` as a map if `has_values`, and otherwise as an ACL list, as HAProxy's `pat_ref_read_from_file` and
-/// `…_smp` do (`pattern.c`). `#` starts a comment line. Blanks are trimmed, except at the end of a list pattern.
+/// Parses `text` as a map if `has_values`, and otherwise as an ACL list. `#` starts a comment line. Blanks are trimmed,
+/// except at the end of an ACL pattern. This matches `pat_ref_read_from_file` and `pat_ref_read_from_file_smp` in
+/// HAProxy's `pattern.c`.
 pub fn entries(text: &str, has_values: bool) -> impl Iterator<Item = Entry<'_>> {
     text.split('\n')
         .filter_map(move |line| parse_entry(line, has_values))

@@ -5,7 +5,7 @@ use hafleet_model::spec::Network;
 
 use super::entries;
 
-/// The type that HAProxy expects for a key or value, ordered from the easiest to the hardest to validate.
+/// The type that HAProxy expects for a key or value. Later variants are harder to validate, and win when usages merge.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PatternType {
     #[default]
@@ -23,7 +23,8 @@ pub struct PatternUsage {
     pub has_values: bool,
     /// Whether the first matching key wins, rather than the best match.
     pub is_ordered: bool,
-    /// Whether a rule such as `set-map`, or a Lua script, may change entries. Such changes are not drift.
+    /// Whether a rule such as `set-map`, or a Lua script, may change entries. If so, HAProxy's entries may legitimately
+    /// differ from the file.
     pub is_written_by_traffic: bool,
     pub keys: PatternType,
     pub values: PatternType,
@@ -56,8 +57,9 @@ impl PatternUsage {
         }
     }
 
-    /// Returns the usage of a converter such as `map_dom_int` (Configuration Manual, section 7.3.1, `map`), or of an
-    /// action such as `set-map`, which imposes no types.
+    /// Infers the usage from the name of a converter, such as `map_dom_int` (Configuration Manual, section 7.3.1,
+    /// `map`). Any other `name` is treated as an action such as `set-map`, which writes to the file and imposes no
+    /// types.
     fn for_converter(name: &str) -> Self {
         let Some(type_names) = name.strip_prefix("map") else {
             return Self {
@@ -88,11 +90,12 @@ impl PatternUsage {
         }
     }
 
-    /// Returns the usage of an ACL such as `{ src -f`. Order is irrelevant, because any match gives the same result.
+    /// Infers the usage from the start of an ACL, such as `{ src -f`. Order is irrelevant in an ACL, because all
+    /// matches give the same result.
     fn for_acl(prefix: &str) -> Self {
         let words: Vec<_> = prefix.split_whitespace().collect();
         let last_brace = words.iter().rposition(|word| word.ends_with('{'));
-        // The sample follows the last `{`, or else the two words `acl NAME`.
+        // The sample starts after the last `{` of an inline ACL, or after the two words `acl NAME`.
         let sample_start = last_brace.map_or(2, |brace| brace + 1);
         let sample = words.get(sample_start..).unwrap_or_default();
         let match_flag = sample.windows(2).find(|pair| pair[0] == "-m");
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn doubtful_content_is_not_known_valid() {
+    fn malformed_networks_and_regexes_need_validation_by_haproxy() {
         let networks = PatternUsage::from_line_prefix("src,map_ip(");
         assert!(networks.is_known_valid("# x\n192.0.2.1 a\n2001:db8::/32 b c\n"));
         assert!(!networks.is_known_valid("192.0.2.1 a\n192.0.2 b\n"));

@@ -1,5 +1,5 @@
-//! Access control for frontends: CIDR allow and deny lists, and basic authentication. Errors are reported at `path`, a
-//! location in the spec such as `frontends[0]`. CIDR lists go into HAProxy map files (`maps`).
+//! Renders access control for frontends: CIDR allow and deny lists, and basic authentication. CIDR lists are stored in
+//! HAProxy map files. Each `path` parameter is a location in the spec, such as `frontends[0]`, for error messages.
 
 use hafleet_model::spec::{Access, Frontend, Mode};
 
@@ -102,7 +102,6 @@ pub(super) fn write_auth_rules(
     }
 }
 
-/// Writes the `userlist` sections that the authentication rules refer to.
 pub(super) fn write_user_lists(lines: &mut Lines, path: &str, frontend: &Frontend) {
     for (index, access) in frontend.access.iter().enumerate() {
         if access.users.is_empty() {

@@ -12,11 +12,11 @@ use super::condition::{HostPattern, normalize_host};
 use super::routes::RenderedMap;
 use crate::certificates::InstalledCertificates;
 
-/// The map from each name that uses HTTP-01 to the thumbprint of the account key.
+/// The name of the HAProxy map from each domain that uses HTTP-01 to the thumbprint of the account key.
 pub(super) const MAP_NAME: &str = "acme";
 
-/// The frontend rules that respond to challenges. Challenges for other names reach the applications, which may order
-/// their own certificates.
+/// The frontend rules that respond to challenges for the domains in the map. Challenges for other domains are forwarded
+/// to the backends, because applications may order their own certificates.
 pub const ACME_CHALLENGE_RULES: [&str; 2] = [
     r#"http-request set-var(txn.hafleet_acme) "req.hdr(host),lower,regsub(:[0-9]*\$,),rtrim(.),map_str('${HAFLEET_MAPS}/acme.map')" if { path -m reg ^/[.]well-known/acme-challenge/[A-Za-z0-9_-]+$ }"#,
     "http-request return status 200 content-type text/plain lf-string %[path,field(4,/)].%[var(txn.hafleet_acme)] if { var(txn.hafleet_acme) -m found }",
@@ -49,7 +49,7 @@ pub(super) fn thumbprint_map(spec: &Spec, certificates: &InstalledCertificates) 
     }
 }
 
-/// Returns an error if no rule in `config` uses the map, because no challenge could then succeed.
+/// Returns an error if no rule in `config` uses the thumbprint map. Without such a rule, every challenge would fail.
 pub(super) fn missing_rules_error(config: &str) -> Option<Diagnostic> {
     let has_rules = config.contains(&format!("/{MAP_NAME}.map"));
     let message = format!(

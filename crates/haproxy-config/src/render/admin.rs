@@ -5,8 +5,8 @@ use super::lines::Origin;
 /// The keyword that ends the line of a server in maintenance (Configuration Manual, section 5.2, `disabled`).
 const DISABLED: &str = " disabled";
 
-/// Adds or removes `disabled` on the line of `server` in `backend`. `origins` has the origin of each line of `body`,
-/// and is used to skip `server` lines that come from `raw` fields.
+/// Adds or removes `disabled` on the line of `server` in `backend`. `origins` records which part of the spec produced
+/// each line of `body`. A `server` line from a `raw` field is never changed.
 pub(super) fn set_disabled(
     body: &mut String,
     origins: &[Origin],

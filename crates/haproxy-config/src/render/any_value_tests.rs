@@ -67,7 +67,7 @@ fn set_field(spec: &mut Spec, field: usize, value: &str) {
         16 => backend.balance = format!("uri {}", value()),
         17 => backend.cookie.as_mut().unwrap().name = value(),
         18 => server_mut(backend, 0).name = value(),
-        // A leading slash would make it a socket path.
+        // Remove slashes, because an address that starts with one is a Unix socket path.
         19 => server_mut(backend, 2).address = value().replace('/', ""),
         20 => server_mut(backend, 2).tls.as_mut().unwrap().server_name = Some(value()),
         21 => server_mut(backend, 2).tls.as_mut().unwrap().ca = Some(value()),
@@ -76,8 +76,8 @@ fn set_field(spec: &mut Spec, field: usize, value: &str) {
     }
 }
 
-/// Returns a spec whose backend `app` is checked every `interval` seconds. `servers` maps the number in each server's
-/// name to the last octet of its address and its weight.
+/// Returns a spec whose backend `app` is checked every `interval` seconds. Each entry `N: (HOST, WEIGHT)` of `servers`
+/// becomes the server `sN` at `192.0.2.HOST`.
 fn with_servers(servers: &BTreeMap<u8, (u8, u16)>, interval: u8) -> Spec {
     let servers = servers.iter().map(|(name, (host, weight))| {
         format!("{{name: s{name}, address: 192.0.2.{host}, port: 80, weight: {weight}}}")
@@ -127,7 +127,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
     #[test]
-    fn no_value_changes_the_structure(field in 0..24_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
+    fn spec_values_cannot_inject_words_or_lines(field in 0..24_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
         static FULL_SPEC: std::sync::LazyLock<Spec> = std::sync::LazyLock::new(|| load(FULL).unwrap().spec);
         let (mut baseline, mut spec) = (FULL_SPEC.clone(), FULL_SPEC.clone());
         set_field(&mut baseline, field, "x");
@@ -144,7 +144,7 @@ proptest! {
                 prop_assert!(!key.starts_with('#'));
             }
         } else {
-            // These `set_field` indices accept any text. The others must be valid names, hosts or paths.
+            // These fields of `set_field` accept any printable text. The others need names, hosts or paths.
             let accepts_any_text = matches!(field, 0..=8 | 21..);
             prop_assert!(!accepts_any_text || value.chars().any(char::is_control), "a valid value was rejected");
         }

@@ -12,7 +12,7 @@ use hafleet_model::spec::ErrorPages;
 use super::lines::Lines;
 use super::routes::RenderedMap;
 
-/// The most certificates that are written on a `bind` line. More go into a crt-list.
+/// The maximum number of certificates on a `bind` line. A bind with more certificates uses a crt-list.
 pub(super) const MAX_INLINE_CERTIFICATES: usize = 16;
 const CRT_LIST_SUFFIX: &str = ".crt-list";
 
@@ -22,7 +22,6 @@ pub(super) struct AuxFiles {
     /// The maps that hold routes, CIDR lists and numeric settings such as rate limits.
     pub(super) maps: Vec<RenderedMap>,
     pub(super) files: Vec<AuxFile>,
-    /// The crt-lists that can be updated at runtime.
     pub(super) certificate_lists: Vec<CertificateList>,
     /// The frontends that count requests from blocked clients.
     pub(super) block_counting_frontends: Vec<String>,
@@ -73,9 +72,9 @@ impl AuxFile {
         Self::new(&format!("{name}.{status}"), ".html", page.to_owned())
     }
 
-    /// Creates the crt-list for the bind `name`, or fails with the first path that has a character which crt-lists
-    /// forbid. The first certificate is the default for clients without SNI (Configuration Manual, section 5.1,
-    /// `crt-list`).
+    /// Creates the crt-list for the bind `name`. The first certificate is the default for clients without SNI
+    /// (Configuration Manual, section 5.1, `crt-list`). If a path has a character that crt-lists forbid, returns that
+    /// path as the error.
     pub(super) fn crt_list(name: &str, files: &[String]) -> Result<Self, String> {
         let is_special = |c: char| c.is_whitespace() || c.is_control() || "[]#\\".contains(c);
         if let Some(file) = files.iter().find(|file| file.contains(is_special)) {

@@ -18,8 +18,9 @@ use super::server_keys::{ServerHashKey, derive_server_ids};
 use super::{HaproxyPlatform, global_defaults, strip, validate_name};
 use crate::render::AdminState;
 
-/// In backends with at least this many servers, each server line has the ID that HAProxy would assign anyway. Without
-/// IDs, HAProxy compares all pairs of names, and takes seconds to start with 10,000 servers.
+/// Backends with at least this many servers get an explicit `id` on each server line. Without IDs, HAProxy compares all
+/// pairs of server names, and takes seconds to start with 10,000 servers. The IDs equal those that HAProxy would
+/// assign.
 const EXPLICIT_IDS_THRESHOLD: usize = 500;
 
 /// A rendered backend from the spec's `backends`, with the details needed to plan runtime changes to it.
@@ -28,21 +29,22 @@ pub struct RenderedBackend {
     pub name: String,
     /// Whether servers can be added and removed at runtime.
     pub is_dynamic: bool,
-    /// The digest of the health check, or `None` if the backend has none.
     pub check_digest: Option<Digest>,
     /// Whether health checks that HAProxy has loaded can be enabled and disabled at runtime.
     pub can_toggle_checks: bool,
     /// The servers, sorted by name.
     pub servers: Vec<Arc<RenderedServer>>,
-    /// The names of the backup servers in failover order, which the planner enforces even if that takes a reload. Empty with
-    /// discovery, where the spec alone does not determine the backups, and with `prefer_own_zone`, which uses `allbackups`.
+    /// The names of the backup servers, in failover order. The planner enforces this order, with a reload if necessary.
+    ///
+    /// Empty if the backend uses discovery, because the spec alone then does not determine the backups. Also empty with
+    /// `prefer_own_zone`, because `allbackups` makes the order irrelevant.
     pub backups: Vec<Arc<str>>,
-    /// How long connections to a removed server may stay open, if the backend sets it.
+    /// How long connections to a removed server may stay open.
     pub drain_timeout: Option<Duration>,
-    /// The name of the backend template (a `defaults` section) from which such backends can be created at runtime.
+    /// The name of the backend template from which HAProxy can create this backend at runtime, if there is one.
     pub template: Option<Arc<str>>,
-    /// Whether clients get errors while the backend has no server: a frontend routes to it, and it has no raw line that
-    /// could respond instead.
+    /// Whether clients get errors while the backend has no server. True if a frontend routes to the backend, unless the
+    /// backend has raw lines, which might respond without a server.
     pub needs_servers: bool,
     /// For each entry of `servers`, its index in the spec.
     spec_indices: Vec<usize>,
@@ -50,8 +52,8 @@ pub struct RenderedBackend {
 }
 
 impl RenderedBackend {
-    /// Returns the number of servers that should be able to receive requests. Unlike HAProxy's counts, it includes
-    /// [`Self::last_resorts`].
+    /// Returns the number of servers that should be able to receive requests. The number includes
+    /// [`Self::last_resorts`], which HAProxy does not count as usable.
     pub fn expected_servers(&self) -> u64 {
         let servers = self.servers.iter();
         let serving =
@@ -59,8 +61,8 @@ impl RenderedBackend {
         u64::try_from(serving.count()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the names of the *last resorts*, or `None` without `prefer_own_zone`. These are the servers that the
-    /// spec marks as backups. They get requests only while no other server in any zone is usable.
+    /// Returns the names of the *last resorts*, or `None` if the backend does not use `prefer_own_zone`. A last resort
+    /// is a server that the spec marks as a backup. It gets requests only while no other server in any zone is usable.
     pub fn last_resorts(&self) -> Option<Vec<Arc<str>>> {
         let servers = self.servers.iter().filter(|server| server.is_last_resort());
         let names = servers.map(|server| Arc::clone(&server.name));
@@ -69,8 +71,8 @@ impl RenderedBackend {
             .then(|| names.collect())
     }
 
-    /// Returns whether this backend is dynamic and has the same server settings as `other`, ignoring the backend name.
-    /// No other backend setting affects whether HAProxy accepts a server.
+    /// Returns whether HAProxy would accept the servers of `other` in this backend. This backend must be dynamic, and
+    /// both must have the same server settings apart from the backend name. No other setting matters.
     pub fn accepts_same_servers(&self, other: &Self) -> bool {
         let settings = ServerSettings {
             backend: Arc::clone(&other.server_settings.backend),
@@ -79,7 +81,7 @@ impl RenderedBackend {
         self.is_dynamic && settings == other.server_settings
     }
 
-    /// Returns the servers' options that cannot change at runtime. Only consecutive duplicates are skipped.
+    /// Returns each server's fixed options, which cannot change at runtime. Consecutive duplicates are skipped.
     pub fn options(&self) -> impl Iterator<Item = &Arc<str>> {
         let mut previous: Option<&Arc<str>> = None;
         let options = self.servers.iter().map(|server| &server.fixed_options);
@@ -102,7 +104,7 @@ pub(super) struct BackendContext<'a> {
     pub(super) has_default_server: bool,
     /// Whether a raw `default-server` line, in `defaults` or the backend, limits connections.
     pub(super) has_default_maxconn: bool,
-    /// The lengths of the path prefixes that routes strip, by backend.
+    /// For each backend, the lengths of the path prefixes that its routes strip from requests.
     pub(super) strip_lengths: &'a BTreeMap<&'a str, BTreeSet<usize>>,
     /// The names of the backends to which a frontend sends requests.
     pub(super) routed_backends: &'a BTreeSet<&'a str>,
@@ -146,7 +148,7 @@ pub(super) fn write_backend(
         ca_files: Arc::clone(context.ca_files),
     };
 
-    // A template is a `defaults` section, which cannot contain `use-server`.
+    // Last resorts need `use-server` rules. A backend template is a `defaults` section, which cannot contain those.
     let can_add_at_runtime =
         server_settings.is_dynamic && backend.raw.is_empty() && !has_last_resort;
     let template = if can_add_at_runtime {
@@ -175,7 +177,6 @@ pub(super) fn write_backend(
     } else {
         servers.backup_names()
     };
-    // Reuse the digest of an unchanged health check.
     let check_digest = match context.previous {
         Some(previous) if previous.server_settings.health_check == backend.health_check => {
             previous.check_digest
@@ -198,7 +199,7 @@ pub(super) fn write_backend(
     }
 }
 
-/// Writes the lines from `mode` to the backend's `raw` lines, which all precede the servers.
+/// Writes all lines that precede the servers, including the backend's `raw` lines.
 fn write_settings(
     lines: &mut Lines,
     path: &str,
@@ -224,7 +225,8 @@ fn write_settings(
         .end();
     }
     global_defaults::write_timeouts(lines, path, &backend.timeouts);
-    // Error page files are named after their owner. A common owner lets backends with equal pages share a template.
+    // Error page files are named after `page_owner`. Backends can share a template only if their lines are equal, so
+    // all backends use the same name if HAProxy supports templates.
     let page_owner = match context.platform.supports_dynamic_backends {
         true => "backends",
         false => &backend.name,
@@ -253,12 +255,12 @@ fn write_settings(
     global_defaults::write_raw(lines, path, &backend.raw);
 }
 
-/// Writes the rules for `prefer_own_zone`, which needs three tiers of servers although HAProxy has only two:
+/// Writes the rules for `prefer_own_zone`. HAProxy has only active and backup servers, but this needs three tiers:
 ///
 /// 1. The servers in this node's zone are HAProxy's active servers.
 /// 2. The servers in other zones are HAProxy's backups, and share the load.
 /// 3. The spec's explicit backups are *last resorts*. They have weight 0, so that load balancing and `nbsrv` ignore
-///    them. A `use-server` rule selects each of them once `nbsrv` is 0. HAProxy skips the rule if its server is down.
+///    them. Each has a `use-server` rule that applies when `nbsrv` is 0. HAProxy skips the rule of a down server.
 ///
 /// Returns whether there is a last resort.
 fn write_zone_failover(lines: &mut Lines, path: &str, backend: &Backend) -> bool {
@@ -276,18 +278,19 @@ fn write_zone_failover(lines: &mut Lines, path: &str, backend: &Backend) -> bool
     has_last_resort
 }
 
-/// Returns the spec indices of the servers, sorted by name. Skips the sort if only one server was appended.
+/// Returns the spec indices of the servers, sorted by server name. Avoids a full sort if the only change since
+/// `previous` is one appended server.
 fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
     let servers = &backend.servers;
     let sort_key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
-    // Start from the previous order, unless servers were removed and its indices are out of range.
+    // Start from the previous order. That is impossible if servers were removed, because some indices are out of range.
     let previous = previous.filter(|previous| previous.spec_indices.len() <= servers.len());
     let mut order = previous
         .map(|previous| previous.spec_indices.clone())
         .unwrap_or_default();
     let appended = order.len()..servers.len();
     let is_unchanged = |(rendered, index): (&Arc<RenderedServer>, &usize)| {
-        // Compare by value, not by pointer: appending a server to the spec also reparses the preceding server.
+        // Compare by value, because appending a server to the spec gives the preceding server a new pointer.
         servers.get(*index) == Some(&rendered.source)
     };
     let is_single_append = appended.len() == 1
@@ -304,7 +307,7 @@ fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec
 
 /// The `id` options of a backend's servers.
 enum ServerIds {
-    /// The IDs by which consistent hashing identifies servers, by spec index.
+    /// The IDs that place servers on the consistent hashing ring, in spec order.
     Hashed(Vec<u32>),
     /// Each server's position in the section. See [`EXPLICIT_IDS_THRESHOLD`].
     Positional,
@@ -358,7 +361,7 @@ fn reusable_servers<'a>(
     ids: &ServerIds,
     settings: &ServerSettings,
 ) -> &'a [Arc<RenderedServer>] {
-    // IDs for consistent hashing depend on all other servers, so lines with such IDs cannot be reused.
+    // With consistent hashing, a server's ID depends on the other servers, so cached lines may have stale IDs.
     if matches!(ids, ServerIds::Hashed(_)) {
         return &[];
     }
@@ -388,7 +391,7 @@ fn render_servers(
         let Some(server_spec) = backend.servers.get(spec_index) else {
             continue;
         };
-        // Both lists are sorted by name, so cached servers before this one no longer exist.
+        // Both lists are sorted by name. A cached server that sorts before the current one has therefore been removed.
         let was_removed = |cached: &&Arc<RenderedServer>| {
             !Arc::ptr_eq(&cached.source, server_spec) && *cached.name < *server_spec.name
         };
@@ -425,8 +428,8 @@ fn render_servers(
     }
 }
 
-/// Writes the servers in name order, except that each backup's position is filled with the next backup in spec order,
-/// because HAProxy uses the first healthy backup.
+/// Writes the servers in name order. Backups must keep their spec order, because HAProxy uses the first healthy backup.
+/// The lines that backups would occupy are therefore filled with the backups in spec order.
 fn write_server_lines(
     lines: &mut Lines,
     backend_path: &Arc<str>,
@@ -451,7 +454,8 @@ fn write_server_lines(
 /// Returns whether servers can be added and removed at runtime. This requires that:
 ///
 /// - the algorithm is dynamic and, unlike `first`, ignores server order;
-/// - no setting applies that `add server` does not inherit (`default-server`) or that older versions reject (`cookie`);
+/// - there is no agent check, and no `default-server` line, whose options `add server` does not inherit;
+/// - there is no `cookie`, unless this HAProxy version accepts it in `add server`;
 /// - no raw line defines servers.
 ///
 /// See Configuration Manual, section 5.2, and Management Guide, section 9.3, `add server`.
@@ -470,8 +474,8 @@ pub(super) fn has_cookie(backend: &Backend) -> bool {
     backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie "))
 }
 
-/// Returns whether health checks can be enabled and disabled at runtime. This requires that there is no agent check and
-/// no raw line that defines or configures servers. Lines such as `option httpchk` have no effect on unchecked servers.
+/// Returns whether health checks can be enabled and disabled at runtime. Agent checks and raw server lines prevent
+/// that. Lines such as `option httpchk` do not, because they have no effect on unchecked servers.
 fn can_toggle_checks(backend: &Backend, context: BackendContext<'_>) -> bool {
     !has_raw_servers(backend) && !context.has_agent_check && !context.has_default_server
 }
@@ -499,8 +503,8 @@ pub fn algorithm(balance: &str) -> &str {
     balance.split([' ', '(']).next().unwrap_or_default()
 }
 
-/// Returns whether the algorithm supports weight changes at runtime, and no raw line may override it. Unlisted
-/// algorithms need a reload, unless hashing is consistent (Configuration Manual, section 4.2, `balance`).
+/// Returns whether weights can change at runtime. That requires a dynamic algorithm or consistent hashing
+/// (Configuration Manual, section 4.2, `balance`). Returns `false` if a raw line may override the algorithm.
 fn has_dynamic_weights(backend: &Backend) -> bool {
     let algorithm = algorithm(&backend.balance);
     let is_overridden = backend
@@ -524,8 +528,8 @@ fn write_cookie(lines: &mut Lines, path: &str, cookie: &Cookie) {
         .end();
 }
 
-/// Returns the digest of a health check. Earlier releases had no `user` and `tls` fields, so these are omitted when
-/// unset to keep stored digests valid.
+/// Hashes a health check. The fields `user` and `tls` are omitted when unset, so that digests stored by releases
+/// without these fields still match.
 fn health_check_digest(check: &HealthCheck) -> Digest {
     let text = format!("{check:?}").replace(", user: None", "");
     let text = text.replace(", tls: None", "");

@@ -39,11 +39,11 @@ impl Recorder for MemoryRecorder {
     }
 }
 
-/// An agent that accepts every configuration that does not contain `bad`.
+/// An agent that rejects a configuration only if it contains the word `bad`.
 #[derive(Default)]
 struct MockAgent {
     accepted_configs: Mutex<Vec<PostedConfig>>,
-    /// Each node's ID and statistics rows, without the header that `server_stats` adds. The first is the local node.
+    /// Each node's ID and CSV statistics, without the header line. The first entry is the local node.
     stats_by_node: Vec<(&'static str, &'static str)>,
     /// The nodes that do not respond.
     missing: Vec<Missing>,
@@ -90,7 +90,7 @@ impl LbAgent for MockAgent {
     }
 }
 
-/// The listener of node lb1, which tests call without a network.
+/// The lb-agent API of node lb1. Tests call its router directly, without a socket.
 struct Fixture {
     root_ca: RootCa,
     agent: Arc<MockAgent>,
@@ -127,7 +127,7 @@ impl Fixture {
         }
     }
 
-    /// Returns the PEM certificate of a user with `role`, whose name is `a-ROLE`.
+    /// Returns the PEM certificate of a user with `role`. The user is named after the role, for example `a-admin`.
     fn issue_certificate(&self, role: Role) -> String {
         let name = UserName::new(format!("a-{role}")).unwrap();
         let request = IssueRequest::new(Principal::User { name, role });
@@ -165,7 +165,6 @@ impl Fixture {
         }
     }
 
-    /// Sends `request` from loopback, without a client certificate.
     async fn send(
         &self,
         auth_config: AuthConfig,
@@ -365,7 +364,6 @@ async fn token_has_role_of_its_user() {
         "the request is authorized, but there are no nodes"
     );
 
-    // A wrong, empty or missing token is rejected.
     let wrong = "0123456789abcdef0123456789abcdeF";
     for request in [
         reload_with_token(wrong),
@@ -406,7 +404,6 @@ async fn token_with_invalid_certificate_is_rejected() {
         .await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
 
-    // The certificate file is missing.
     std::fs::remove_file(fixture.files.path().join("token.pem")).unwrap();
     let (status, response) = fixture.send(auth_config, reload_with_token(TOKEN)).await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
@@ -454,14 +451,14 @@ async fn user_cert_is_accepted_and_node_cert_is_rejected() {
 }
 
 #[tokio::test]
-async fn node_identity_can_only_change_local_config() {
+async fn caller_acting_as_node_can_change_only_local_config() {
     let mut fixture = Fixture::new(MockAgent::default());
     let auth_config = || AuthConfig {
         tokens: Vec::new(),
         loopback_identity: LoopbackIdentity::Node,
         users: LocalUsers::default(),
     };
-    // The default scope is the whole fleet.
+    // By default, a reload applies to the whole fleet, so it is denied.
     let (status, response) = fixture
         .send(auth_config(), post("/reload", "global\n"))
         .await;
@@ -485,7 +482,7 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         users: LocalUsers::resolve(&["deploy".to_owned()], &accounts).0,
         ..fixture.loopback_auth(Role::Admin)
     };
-    // An unlisted user, the overflow UID, and a caller whose UID is unknown.
+    // Three callers are denied: an unlisted user, a user from another user namespace (65534), and an unknown user.
     for (uid, expected_message) in [
         (
             Some(1002),
@@ -558,7 +555,7 @@ async fn web_pages_cannot_call_loopback() {
 }
 
 #[tokio::test]
-async fn unknown_path_method_or_scope_lists_alternatives() {
+async fn routing_errors_list_valid_alternatives() {
     let fixture = Fixture::new(MockAgent::default());
     let request = |method: Method, path: &str| {
         Request::builder()

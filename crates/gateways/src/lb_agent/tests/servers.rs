@@ -1,4 +1,4 @@
-//! Tests of the lb-agent API's `/getBackends`, which lists the servers of the backend `app`, for one node or the fleet.
+//! Tests of `/getBackends` in the lb-agent API. In these tests, it lists the servers of the backend `app`.
 
 use super::*;
 
@@ -6,7 +6,7 @@ use super::*;
 const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
-/// Posts to `path` as a viewer. The response lists only servers whose names start with `prefix`, with HAProxy's states.
+/// Posts to `path` as a viewer, with `only_prefix` set to `prefix` and with HAProxy's state names.
 async fn get_backends_as_viewer(
     agent: MockAgent,
     prefix: &str,
@@ -89,7 +89,7 @@ async fn response_matches_lb_agent_format_and_order() {
     let expected = serde_json::json!({"success": true, "message": [first, second]});
     assert_eq!((status, response), (StatusCode::OK, expected));
 
-    // `only_prefix` hides the servers with other names.
+    // With `only_prefix = "i-"`, the server `web` is omitted.
     let (_, response) = get_backends_as_viewer(agent(), "i-", "/getBackends").await;
     assert_eq!(response["message"], serde_json::json!([first]));
 }

@@ -1,6 +1,6 @@
 //! Maps the attributes that haproxy-autoscale's Mako templates use to hafleet's Jinja template variables.
 //!
-//! That script passed objects of boto, the Python AWS SDK, to its templates, so they use boto's attribute names.
+//! haproxy-autoscale passed objects of boto, the Python AWS SDK, to its templates. They therefore use boto's names.
 
 use super::expression::{Expr, ValueType};
 
@@ -20,7 +20,7 @@ const INSTANCE_ATTRIBUTES: [AttributeMapping; 14] = [
     ("region", "region", ValueType::Region),
     ("vpc_id", "vpc", ValueType::Text),
     ("tags", "tags", ValueType::Tags),
-    // The names used in native templates are also accepted.
+    // The names from hafleet's own Jinja templates are also accepted.
     ("private_ip", "private_ip", ValueType::Text),
     ("public_ip", "public_ip", ValueType::Text),
     ("zone", "zone", ValueType::Text),
@@ -30,7 +30,7 @@ const INSTANCE_ATTRIBUTES: [AttributeMapping; 14] = [
 /// The number of leading entries in `INSTANCE_ATTRIBUTES` that are boto's names. Error messages list only these.
 const BOTO_ATTRIBUTE_COUNT: usize = 10;
 
-/// The attributes of `loop` and their translations. The index starts at 0 (Mako, "The Loop Context").
+/// Each attribute of Mako's `loop` variable, with its Jinja equivalent. Mako counts from 0 (Mako, "The Loop Context").
 const LOOP_ATTRIBUTES: [(&str, &str); 6] = [
     ("index", "loop.index0"),
     ("reverse_index", "loop.revindex0"),
@@ -61,7 +61,7 @@ pub(super) fn translate_attribute_access(base: &Expr, name: &str) -> Result<Expr
             };
             Ok(Expr::new(format!("{text}.{field}"), *kind))
         }
-        // A region is an object in boto, but already its name in hafleet.
+        // In hafleet, a region is a plain string, so boto's `region.name` becomes `region`.
         ValueType::Region if name == "name" => Ok(Expr::new(text.clone(), ValueType::Text)),
         ValueType::Loop => match LOOP_ATTRIBUTES
             .iter()

@@ -1,8 +1,7 @@
 //! Translates the Python expressions in a haproxy-autoscale Mako template to Jinja, the syntax of hafleet's template
 //! engine.
 //!
-//! Such a template lists EC2 instances by security group. The recursive-descent parser accepts only a subset of Python,
-//! and never executes it.
+//! The parser uses recursive descent and accepts only a subset of Python. No Python code is executed.
 
 use super::attributes;
 use super::lexer::Token;
@@ -55,7 +54,6 @@ impl ValueType {
     }
 }
 
-/// The names that are visible to an expression.
 pub(super) struct Scope<'a> {
     /// The template's variables, in order of definition.
     pub(super) variables: &'a [(String, ValueType)],
@@ -97,7 +95,7 @@ pub(super) fn parse(tokens: &[Token], scope: &Scope<'_>) -> Result<Expr, String>
     }
 }
 
-/// The limit on nested expressions, which bounds the parser's recursion.
+/// The maximum nesting of expressions. It bounds the parser's recursion.
 const MAX_DEPTH: usize = 32;
 
 /// A parser with one method per precedence level, from `expression` (loosest) to `atom` (tightest).
@@ -131,14 +129,12 @@ impl Parser<'_> {
         self.tokens.get(self.position - 1)
     }
 
-    /// Consumes the next token if it is `punct`, and returns whether it did.
     fn eat_punct(&mut self, punct: &str) -> bool {
         let is_match = matches!(self.peek(), Some(Token::Punct(actual)) if *actual == punct);
         self.position += usize::from(is_match);
         is_match
     }
 
-    /// Consumes the next token if it is the keyword `name`, and returns whether it did.
     fn eat_keyword(&mut self, name: &str) -> bool {
         let is_match = matches!(self.peek(), Some(Token::Name(actual)) if actual == name);
         self.position += usize::from(is_match);
@@ -205,7 +201,7 @@ impl Parser<'_> {
             negations += 1;
         }
         let expr = self.comparison()?;
-        // An even number of negations does not cancel out, because it converts the value to a boolean.
+        // `not not x` converts `x` to a boolean, so it cannot be simplified to `x`.
         Ok(match negations {
             0 => expr,
             count if count % 2 == 1 => Expr::new(format!("(not {})", expr.text), ValueType::Other),
@@ -219,7 +215,6 @@ impl Parser<'_> {
             return Ok(left);
         };
         let right = self.sum()?;
-        // A second operator makes a chained comparison, such as `a < b < c`.
         if self.eat_comparison_operator().is_some() {
             return Err(
                 "chained comparisons are not supported; join separate comparisons with `and`"
@@ -276,7 +271,7 @@ impl Parser<'_> {
         let mut left = self.unary()?;
         loop {
             if self.eat_punct("%") {
-                // In Python, `%` formats a string if its left operand is one, and is the remainder otherwise.
+                // In Python, `%` is string formatting if the left operand is a string. Otherwise it is the remainder.
                 if starts_with_string_literal || left.kind == ValueType::Text {
                     let values = self.format_arguments()?;
                     left = Expr::new(
@@ -361,8 +356,8 @@ impl Parser<'_> {
         Ok(Expr::new(format!("{}[{}]", base.text, index.text), kind))
     }
 
-    /// Checks that a literal group name was given on the command line. `index` is the translated subscript, in which a
-    /// literal is a JSON string (see [`quoted`]). Computed names are not checked.
+    /// Checks that the group in `instances['GROUP']` was given on the command line. Only string literals can be
+    /// checked. `index` is already translated, so a string literal is in JSON syntax (see [`quoted`]).
     fn check_group(&self, index: &str) -> Result<(), String> {
         let Ok(name) = serde_json::from_str::<String>(index) else {
             return Ok(());
@@ -514,7 +509,6 @@ fn comma_separated(exprs: &[Expr]) -> String {
     texts.join(", ")
 }
 
-/// Translates the method call `base.name(arguments)`.
 fn translate_method_call(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
     let text = &base.text;
     // A value of unknown type may be a mapping too.

@@ -10,7 +10,7 @@ pub(super) enum Token {
     Punct(&'static str),
 }
 
-/// Operators and delimiters, longest first so that the first match is the longest.
+/// Operators and delimiters. Longer entries come first, so that `<=` is not read as `<` and `=`.
 const PUNCTUATION: [&str; 27] = [
     "**", "//", "==", "!=", "<>", "<=", ">=", "<<", ">>", "(", ")", "[", "]", "{", "}", ",", ":",
     ".", "<", ">", "=", "+", "-", "*", "/", "%", "|",

@@ -32,7 +32,7 @@ fn detects_mako_syntax() {
 
 #[test]
 fn unsupported_syntax_reports_line_and_alternative() {
-    // The template, the line of the error, and a part of its message.
+    // Each case has a template, the line number of its error, and a substring of the error message.
     for (text, line, expected) in [
         (
             "<%\nfrom haproxy_autoscale import Backends\n%>\n",
@@ -145,7 +145,7 @@ fn arbitrary_template() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn translate_never_panics_and_errors_have_valid_lines(text in arbitrary_template()) {
+    fn translate_never_panics_and_reports_valid_line_numbers(text in arbitrary_template()) {
         is_mako(&text);
         if let Err(error) = translate(&text, &["web"]) {
             let lines = text.matches('\n').count() + 1;

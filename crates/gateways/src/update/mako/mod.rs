@@ -3,8 +3,9 @@
 //! No Python is executed: [`lexer`] and [`expression`] parse the small subset that templates use, and the translation
 //! runs in the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion.
 //!
-//! Input that produces no output becomes an empty `{% if true %}` block, which preserves line numbers for the engine's
-//! errors. A `+` in a tag stops the engine from trimming whitespace on that side.
+//! The translation preserves line numbers, so that the engine's errors point to the right line of the Mako template.
+//! For that reason, comments and other input that renders as nothing become empty `{% if true %}` blocks. In the
+//! generated tags, `{%+` and `+%}` stop the engine from trimming adjacent whitespace.
 
 mod attributes;
 mod expression;
@@ -20,15 +21,15 @@ pub(super) struct TranslateError {
     pub(super) message: String,
 }
 
-/// The keywords that can follow `%` on a control line.
 const CONTROL_KEYWORDS: [&str; 12] = [
     "for", "endfor", "if", "elif", "else", "endif", "while", "endwhile", "try", "endtry", "with",
     "endwith",
 ];
 
-/// Returns whether `text` is a Mako template rather than a native (Jinja) template or an HAProxy configuration. Only
-/// Mako has control lines such as `% for`, `<%` tags, or `${…}` around anything but an environment variable. The last
-/// two count only if the text has no Jinja tags.
+/// Returns whether `text` is a Mako template rather than a Jinja template or a plain HAProxy configuration.
+///
+/// A control line such as `% for` always indicates Mako. In a text without Jinja tags, so does a `<%` tag or a `${…}`
+/// that is not an environment variable.
 pub(super) fn is_mako(text: &str) -> bool {
     if text.lines().any(is_control_line) {
         return true;
@@ -39,7 +40,6 @@ pub(super) fn is_mako(text: &str) -> bool {
     !has_jinja_tags && (text.contains("<%") || text.split("${").skip(1).any(is_mako_expression))
 }
 
-/// Returns whether `line` starts with `%` and one of the [`CONTROL_KEYWORDS`].
 fn is_control_line(line: &str) -> bool {
     let Some(statement) = line.trim_start().strip_prefix('%') else {
         return false;
@@ -93,7 +93,7 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Translate
 struct Block {
     keyword: &'static str,
     line: usize,
-    /// The number of variables defined before the block. Later ones go out of scope at the end of a `for` block.
+    /// The number of variables defined before the block. Variables defined in a `for` block go out of scope at its end.
     outer_variable_count: usize,
 }
 
@@ -146,7 +146,8 @@ impl<'a> Translator<'a> {
         self.remaining_input = rest;
     }
 
-    /// Emits literal text. Escapes the engine's delimiters, and a final `{`, which could merge with the next tag.
+    /// Emits literal text, escaping Jinja's delimiters. A trailing `{` is escaped too, because it could form a
+    /// delimiter with the output that follows.
     fn emit_text(&mut self, text: &str) {
         let mut chars = text.chars().peekable();
         while let Some(c) = chars.next() {
@@ -164,12 +165,11 @@ impl<'a> Translator<'a> {
             .push_str(&format!("{{%+ if true{newlines} %}}{{% endif +%}}"));
     }
 
-    /// Translates a control line (`%`) or comment line (`##`), including the lines that a trailing backslash joins to
-    /// it. Returns `false` for a line of ordinary text. If such a line starts with `%%`, this method emits the `%` that
-    /// it stands for, and leaves the rest of the line to the caller.
+    /// Translates a control line (`%`) or comment line (`##`), with its continuation lines. Returns `false` if the line
+    /// is ordinary text, which the caller must then translate.
     fn consume_control_line(&mut self) -> Result<bool, String> {
         let trimmed = self.remaining_input.trim_start_matches([' ', '\t']);
-        // `%%` is an escaped percent sign, and the rest of the line is ordinary text.
+        // `%%` is an escaped percent sign. Emit it here, and leave the rest of the line to the caller.
         if let Some(after_percent) = trimmed.strip_prefix("%%") {
             let indent_len = self.remaining_input.len() - trimmed.len();
             let indent = &self.remaining_input[..indent_len];
@@ -188,8 +188,8 @@ impl<'a> Translator<'a> {
             true => "{% if true %}{% endif %}".to_owned(),
             false => self.control_statement(&logical_line.replace("\\\n", " "))?,
         };
-        // The engine drops a line that contains only block tags. The newlines of continuation lines go inside the last
-        // tag, to preserve line numbers.
+        // To preserve line numbers, emit as many newlines as the input had. The engine trims only one newline after a
+        // block tag, so the other newlines go inside the tag, where they produce no output.
         let newlines = logical_line.matches('\n').count();
         let (newlines_in_tag, newlines_after_tag) = (newlines.saturating_sub(1), newlines.min(1));
         self.output.push_str(tag.trim_end_matches(" %}"));
@@ -265,7 +265,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Checks that the innermost open block is an `expected` block, which `keyword` continues or ends.
+    /// Checks that the innermost open block is of the kind `expected`. The statement `keyword` requires such a block.
     fn expect_open(&self, expected: &str, keyword: &str) -> Result<(), String> {
         match self.open_blocks.last() {
             Some(block) if block.keyword == expected => Ok(()),
@@ -332,7 +332,6 @@ impl<'a> Translator<'a> {
                 Ok(format!("{{% for {} in {} %}}", prefixed(name), expr.text))
             }
             (names, None) => {
-                // The two names unpack a pair.
                 let kinds = match expr.kind {
                     ValueType::Pairs => [ValueType::GroupName, ValueType::Instances],
                     _ => [ValueType::Other, ValueType::Other],
@@ -344,13 +343,13 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Translates `${…}`. `inner` is the input after `${`.
+    /// Translates a `${…}` substitution. `inner` is the input after `${`.
     fn translate_substitution(&mut self, inner: &'a str) -> Result<(), String> {
         let (tokens, terminator, mut length) = lexer::tokenize(inner, &["|", "}"])?;
         let Expr { mut text, .. } = expression::parse(&tokens, &self.scope())?;
         match terminator {
             Some("}") => {}
-            // The terminator is `|`, which a list of filters follows. Only the filter `trim` changes the output.
+            // The terminator is `|`, so a list of filters comes next. Only the filter `trim` changes the output.
             Some(_) => {
                 let close = inner[length..].find('}').ok_or("`${` has no closing }")?;
                 let mut has_trim = false;
@@ -464,6 +463,7 @@ fn literal_text_len(input: &str) -> usize {
     next_delimiter.min(next_line)
 }
 
+/// Returns the length of the first line of `input`, including any lines that trailing backslashes join to it.
 fn logical_line_len(input: &str) -> usize {
     let mut length = 0;
     for line in input.split_inclusive('\n') {
