@@ -1,17 +1,15 @@
-//! The X.509 extension that records the provider and teams of a user who signed in with `hafleet login`.
-//!
-//! The certificate's SPIFFE ID has no place for either.
+//! The X.509 extension that records the OIDC provider and the teams of a user who signed in with `hafleet login`.
+//! An extension is needed because the certificate's SPIFFE ID has no field for a provider or for teams.
 
 use yasna::{ASN1Result, BERReader, DERWriter};
 
-/// The origin and the teams of a certificate from `hafleet login`. Encoded as
-/// `SEQUENCE { provider UTF8String, teams SEQUENCE OF UTF8String }`.
+/// The extension's value, encoded as `SEQUENCE { provider UTF8String, teams SEQUENCE OF UTF8String }`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignInGrant {
     /// The provider's name in the spec.
     pub provider: String,
-    /// All teams that the user belongs to. A team's `members` list is ignored for signed-in users, because they may
-    /// be able to choose their own name at the provider.
+    /// All teams that the user belongs to. A team's `members` list is ignored for signed-in users, because the
+    /// provider may let users choose their own names.
     pub teams: Vec<String>,
 }
 
@@ -83,13 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn signed_in_user_is_never_a_team_member_by_name() {
+    fn team_members_list_is_ignored_for_signed_in_users() {
         let teams = [("blog", "ada"), ("shop", "bob")].map(|(name, member)| {
             let team = json!({"name": name, "frontend": "web", "hosts": [], "members": [member]});
             serde_json::from_value::<Team>(team).unwrap()
         });
 
-        // `expected` is whether `ada` is a member of `blog`, which lists her name, and of `shop`, which does not.
+        // `expected` is `ada`'s membership of `[blog, shop]`. Only `blog` lists her name in `members`.
         for (sign_in, expected) in [
             (None, [true, false]),
             (grant(&[]), [false, false]),

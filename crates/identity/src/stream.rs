@@ -17,11 +17,11 @@ use crate::live::RevocationGuard;
 pub struct PeerStream<S, P> {
     stream: S,
     peer: P,
-    /// Bytes that were already read from `stream`, and are returned before any others.
+    /// Bytes that were already read from `stream`. Reads return these bytes first.
     buffered: Vec<u8>,
     guard: Option<RevocationGuard>,
     read_deadline: Option<ReadDeadline>,
-    /// Released when the connection is dropped.
+    /// This connection's slot under the listener's connection limits. Dropping the connection frees the slot.
     _permit: Option<ConnectionPermit>,
 }
 

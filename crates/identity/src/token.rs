@@ -34,14 +34,14 @@ pub enum TokenError {
 pub struct JoinToken {
     /// The public ID under which the creating node stores the token.
     pub id: String,
-    /// Authorises the certificate request.
+    /// The credential that authorises the new node's certificate request.
     pub secret: Confidential,
     pub fleet: FleetName,
     /// The node that may join. `None` allows any node that the fleet does not know yet.
     pub node: Option<NodeId>,
-    /// The SHA-256 digest of the root CA certificate (DER) that authenticates the join listener.
+    /// The SHA-256 digest of the root CA certificate (DER). The new node uses it to authenticate the creating node.
     pub root_ca_digest: Digest,
-    /// The address of the creating node's join listener.
+    /// The address at which the creating node accepts join requests.
     pub join_address: SocketAddr,
     pub expires_at: Timestamp,
 }
@@ -71,7 +71,7 @@ impl JoinToken {
             aws_lc_rs::rand::fill(&mut bytes).map_err(|_| TokenError::NoRandomness)?;
             Ok(URL_SAFE_NO_PAD.encode(bytes))
         };
-        // Keep the ID alphanumeric.
+        // Replace the two symbols of URL-safe base64, so that the ID is alphanumeric.
         let id = random(ID_BYTES)?.replace(['-', '_'], "x");
         Ok((id, Confidential::new(random(SECRET_BYTES)?)))
     }

@@ -1,8 +1,8 @@
 //! The trust anchors: the root CAs in `ca.pem`, and the *fleet-wide* intermediate CAs, which all nodes share.
 //!
-//! A root CA signs each fleet-wide CA, with a subject reserved for that purpose. The fleet-wide CA is itself a trust
-//! anchor, so the certificates that it signed verify without a chain. RPCs forwarded to the leader need this, because
-//! they carry only the caller's leaf certificate. The trust ends when a root CA revokes the fleet-wide CA.
+//! A root CA signs each fleet-wide CA, which is recognised by a reserved subject name. A fleet-wide CA is itself a
+//! trust anchor until a root CA revokes it. The certificates that it signed therefore verify without a chain. This
+//! matters because an RPC that is forwarded to the leader carries only the caller's leaf certificate.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ struct KnownIntermediate {
 #[derive(Debug)]
 pub(crate) struct TrustStore {
     trusted_intermediates: Vec<CertificateDer<'static>>,
-    /// All intermediate CAs, including revoked ones, so that [`Self::revocation_keys`] can link a certificate to its
-    /// revoked issuer even if the chain omits that issuer.
+    /// All fleet-wide CAs, including revoked ones. With these, [`Self::revocation_keys`] finds a certificate's revoked
+    /// issuer even if the peer's chain omits that issuer.
     known_intermediates: Vec<KnownIntermediate>,
     /// All trust anchors: the root CAs and also `trusted_intermediates`. rustls calls every trust anchor a root.
     roots: Arc<RootCertStore>,
@@ -43,16 +43,15 @@ impl TrustStore {
     /// Trusts the root CAs of `material`, and each unrevoked fleet-wide intermediate CA in `candidates` or in the local
     /// certificate chain.
     ///
-    /// `candidates` are certificates that claim to be intermediate CAs. They need no prior verification: any that is
-    /// not a fleet-wide intermediate CA signed by a trusted root CA is ignored.
+    /// `candidates` need no prior verification. A candidate is ignored unless it is a fleet-wide intermediate CA that a
+    /// trusted root CA signed.
     pub(crate) fn new(
         fleet: &FleetName,
         material: &KeyMaterial,
         candidates: &[CertificateDer<'static>],
         revocations: &Revocations,
     ) -> Self {
-        // Collect the valid intermediate CAs without duplicates. The local chain starts with this node's leaf
-        // certificate, which is skipped.
+        // Skip the first certificate of the local chain, which is this node's leaf certificate.
         let local_chain = material.certified.cert.iter().skip(1);
         let mut known: Vec<KnownIntermediate> = Vec::new();
         for candidate in candidates.iter().chain(local_chain) {
@@ -102,8 +101,8 @@ impl TrustStore {
         &*self.verifier
     }
 
-    /// Returns the keys under which revocations are looked up for each certificate in `chain`, and for each known
-    /// intermediate CA that signed one of these certificates but is not itself in the chain.
+    /// Returns the keys with which to look up whether `chain` is revoked. Each certificate in `chain` has a key.
+    /// If `chain` omits a known intermediate CA that signed one of its certificates, that CA's key is included too.
     pub(crate) fn revocation_keys(&self, chain: &[CertificateDer<'_>]) -> Vec<RevocationKey> {
         let omitted = self.known_intermediates.iter().filter(|ca| {
             let issuer = std::slice::from_ref(&ca.certificate);

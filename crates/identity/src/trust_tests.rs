@@ -1,5 +1,5 @@
-//! Tests of trusting and revoking the *fleet-wide* intermediate CA, which can certify any node or user, unlike a
-//! per-node CA. `shop` is the root CA, `ada` is an admin user, and `local` holds the verifying node's credentials.
+//! Tests of trusting and revoking the *fleet-wide* intermediate CA. Unlike a per-node CA, it can certify any node or
+//! user. `shop` is the root CA, `ada` is an admin user, and `local` holds the verifying node's credentials.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -29,7 +29,6 @@ fn der(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
-/// Returns credentials that `intermediate` signed, and that present their full chain.
 fn credentials_with_chain(
     shop: &RootCa,
     intermediate: &IntermediateCa,
@@ -39,7 +38,7 @@ fn credentials_with_chain(
     credentials_from(shop, intermediate, principal, sends_chain)
 }
 
-/// Returns credentials that `intermediate` signed. With `sends_chain`, they also present the CA's own certificate.
+/// Returns credentials that `intermediate` signed. With `sends_chain`, they also present the intermediate certificate.
 fn credentials_from(
     shop: &RootCa,
     intermediate: &IntermediateCa,
@@ -51,7 +50,7 @@ fn credentials_from(
     let chain = intermediate.sign_csr(key.csr(), &request, SystemTime::now());
     let (chain, intermediate_pem) = (chain.unwrap(), intermediate.to_pem().certificate_pem);
     let leaf = chain.strip_suffix(&*intermediate_pem).unwrap();
-    // Without the chain, the client needs the intermediate CA in its CA file to load its own certificate.
+    // Loading verifies the client's own certificate. Without a chain, the CA file must contain the intermediate CA.
     let (ca, presented) = match sends_chain {
         true => (shop.certificate_pem().to_owned(), &*chain),
         false => (
@@ -166,10 +165,10 @@ fn user_leaf_verifies_without_its_chain_once_its_ca_is_known() {
     );
 }
 
-/// The owner of an API token or access key remains valid after their certificate expires, because the intermediate
-/// CA issues a short-lived substitute certificate.
+/// An API token or access key acts with the certificate of the user who owns it. It keeps working after that
+/// certificate expires, because the intermediate CA then issues a short-lived substitute certificate.
 #[test]
-fn token_owner_stays_valid_until_revoked() {
+fn token_owner_with_expired_certificate_is_accepted_until_revoked() {
     let shop = root_ca("shop");
     let local = issue(&shop, node("lb1"));
     let long_ago = SystemTime::now() - std::time::Duration::from_secs(900 * 86_400);
@@ -228,7 +227,6 @@ fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
             .map(|issued| der(&issued.certificate_pem))
             .collect(),
     );
-    // Only the root CA is trusted.
     assert_eq!(local.ca_ids().len(), 1);
     assert_eq!(local.live().trust().trusted_intermediates().len(), 0);
 }

@@ -5,9 +5,9 @@
 //! 1. chains to a trusted CA, is currently valid and has the right key usage;
 //! 2. has a SPIFFE ID (a `spiffe://` URI that identifies the holder) that names this fleet;
 //! 3. is not revoked;
-//! 4. is not a user certificate signed by a *per-node* intermediate CA, a kind of CA that may certify only nodes.
+//! 4. is not a user certificate signed by a *per-node* intermediate CA. Such a CA may certify only nodes.
 //!
-//! A client also requires the server to be a node, or one specific node. Host names are not checked, because a load
+//! A client also checks the server's identity against an [`ExpectedPeer`]. Host names are not checked, because a load
 //! balancer's address can change while its identity does not.
 
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub enum TlsRejection {
     /// A trusted CA signed the certificate, but its SPIFFE ID names another fleet.
     #[error("the certificate belongs to another fleet, {found}")]
     OtherFleet { found: FleetName },
-    /// The certificate is malformed, or has no identity or the wrong key usage.
+    /// The certificate is malformed, has no SPIFFE ID, or has the wrong key usage.
     #[error("the certificate is not usable: {reason}")]
     Unusable { reason: String },
     #[error("the certificate belongs to user {found}, but only a node can act as a server")]
@@ -60,7 +60,7 @@ pub enum TlsRejection {
     #[error("no certificate was presented")]
     Missing,
     /// The peer rejected the local certificate with a generic TLS alert. This happens if the certificate names another
-    /// fleet or has no identity.
+    /// fleet or has no SPIFFE ID.
     #[error("the certificate was not accepted; it probably belongs to another fleet")]
     NotAccepted,
     /// A TLS failure that is unrelated to certificates.
@@ -190,7 +190,6 @@ pub(crate) struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    /// Creates a verifier that rejects clients without a certificate.
     pub(crate) fn mandatory(live: Arc<LiveCredentials>) -> Self {
         Self {
             live,
@@ -198,7 +197,7 @@ impl ClientVerifier {
         }
     }
 
-    /// Creates a verifier that accepts clients without a certificate, but verifies any that is presented.
+    /// Creates a verifier that accepts clients without a certificate. A certificate that a client sends must be valid.
     pub(crate) fn optional(live: Arc<LiveCredentials>) -> Self {
         Self {
             live,
@@ -213,8 +212,8 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Send no hints. A client whose certificate matches no hint would send no certificate, and would then get a
-        // "certificate required" alert instead of the real reason.
+        // Do not list the accepted CAs. A client with a certificate from another CA would then send no certificate. It
+        // would get a "certificate required" alert instead of the real reason, "unknown CA".
         &[]
     }
 
@@ -243,7 +242,7 @@ impl ServerVerifier {
         Self { live, expected }
     }
 
-    /// Performs checks 2 to 4 of the module documentation, and checks that the server is the expected node.
+    /// Checks the SPIFFE ID, revocation and the issuer (checks 2 to 4 above), and that the server is the expected node.
     fn check_identity(
         &self,
         certificate: &CertificateDer<'_>,
@@ -286,7 +285,8 @@ impl ServerCertVerifier for ServerVerifier {
             algorithms,
         );
         match chain_result {
-            // A user certificate lacks the server key usage. Check the identity first, to report `NotANode` instead.
+            // A wrong key usage can mean that the server sent a user certificate. `check_identity` reports that case
+            // with the clearer error `NotANode`.
             Err(rustls::Error::InvalidCertificate(
                 TlsCertificateError::InvalidPurpose
                 | TlsCertificateError::InvalidPurposeContext { .. },

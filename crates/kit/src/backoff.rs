@@ -29,8 +29,7 @@ impl Backoff {
         delay
     }
 
-    /// Returns the initial delay doubled `doublings` times, up to the maximum, for callers that count their own
-    /// attempts.
+    /// Returns the initial delay times `2^doublings`, up to the maximum. Use it if the caller counts the failures.
     pub fn delay(&self, doublings: u32) -> Duration {
         let factor = 1 << doublings.min(MAX_DOUBLINGS);
         self.initial.saturating_mul(factor).min(self.max)
@@ -42,8 +41,8 @@ impl Backoff {
     }
 }
 
-/// Scales `delay` to between 50% and 100%, so that clients that failed together do not retry together. `random` is
-/// between 0 and 1.
+/// Scales `delay` to between 50% and 100%, so that clients that failed together do not retry together.
+/// `random` must be between 0 and 1.
 #[must_use]
 pub fn with_jitter(delay: Duration, random: f64) -> Duration {
     delay.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)

@@ -23,7 +23,6 @@ pub const PRIVATE: u32 = 0o600;
 #[derive(Debug)]
 pub struct StagedFile {
     file: File,
-    /// The open directory and the file's name in it.
     location: Location,
     path: PathBuf,
 }
@@ -39,8 +38,8 @@ impl StagedFile {
     }
 
     fn create_unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
-        // Open the directory, with "new" as a placeholder file name. `tempfile` only chooses the real name: the file is
-        // created through the open directory.
+        // `Location` needs a file name, so "new" is a placeholder. `tempfile` then picks a unique name, but does not
+        // create the file. The closure creates it through the open directory.
         let mut location = Location::no_follow(&directory.join("new"))?;
         let created = tempfile::Builder::new().make_in(directory, |path| {
             location.name = path.file_name().unwrap_or_default().to_owned();
@@ -146,7 +145,7 @@ pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<Unsy
     })
 }
 
-/// Like [`write()`], but copies the owner, group and permissions from the metadata of another file.
+/// Like [`write()`], but the file gets the owner, group and permissions of `other`.
 pub fn write_like(path: &Path, content: &[u8], other: &Metadata) -> io::Result<()> {
     block_in_place(|| {
         let staged = StagedFile::in_directory(parent_directory(path), content, PRIVATE)?;
@@ -207,8 +206,8 @@ fn open_or_create_with_flags(path: &Path, flags: OFlags, mode: u32) -> io::Resul
     }
 }
 
-/// Creates a directory and its missing parents. A directory that root creates inside another user's directory belongs
-/// to that user.
+/// Creates a directory and its missing parents. If the process runs as root, each new directory gets the owner of its
+/// parent.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     create_dir_all_with_mode(path, 0o777)
 }
@@ -256,7 +255,7 @@ pub fn rename(path: &Path, destination: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.rename(&Location::no_follow(destination)?))
 }
 
-/// Removes the file at `path`, which must exist.
+/// Removes the file at `path`. A missing file is an error.
 pub fn remove(path: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.remove())
 }
@@ -269,8 +268,8 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.remove_all())
 }
 
-/// Returns the first of `path` and its ancestors that a non-root user can modify. That user could replace the file.
-/// `path` must be absolute and free of symlinks. An unreadable path counts as modifiable.
+/// Walks up from `path`, and returns the first file or directory that a non-root user can modify. Such a user could
+/// replace the file at `path`. `path` must be absolute and free of symlinks. An unreadable path counts as modifiable.
 pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
     let is_protected = |ancestor: &Path| {
         std::fs::metadata(ancestor).is_ok_and(|metadata| is_writable_only_by_root(&metadata))

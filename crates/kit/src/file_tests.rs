@@ -7,8 +7,8 @@ use std::os::unix::fs::symlink;
 
 const OTHER_UID: u32 = 99;
 
-/// Creates the directories `home` and `home/own`, which belong to another user, and root's file `etc/victim` with the
-/// text `root's`. Returns (temporary directory, `home`, `etc`), or `None` to skip the test if it does not run as root.
+/// Returns `(temporary directory, home, etc)`, or `None` if the test does not run as root and must be skipped.
+/// `home` and its subdirectory `own` belong to `OTHER_UID`. `etc` and its file `victim` belong to root.
 fn untrusted_home() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     let root = tempfile::tempdir().unwrap();
     if fs::metadata(root.path()).unwrap().uid() != 0 {
@@ -24,7 +24,7 @@ fn untrusted_home() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     Some((root, home, etc))
 }
 
-/// Creates a symlink that belongs to the other user.
+/// Creates a symlink that belongs to `OTHER_UID`.
 fn untrusted_symlink(target: &Path, path: &Path) {
     symlink(target, path).unwrap();
     std::os::unix::fs::lchown(path, Some(OTHER_UID), Some(OTHER_UID)).unwrap();
@@ -86,12 +86,12 @@ fn symlink_race_does_not_affect_target() {
     let user_metadata = fs::metadata(&user_directory).unwrap();
     let staged = StagedFile::in_directory(&user_directory, b"new", PRIVATE).unwrap();
 
-    // The user replaces the staged file with a symlink to root's file before its owner changes.
+    // Before root changes the staged file's owner, the user replaces the staged file with a symlink to `victim`.
     fs::remove_file(staged.path()).unwrap();
     untrusted_symlink(&victim, staged.path());
     staged.copy_owner_and_mode(&user_metadata).unwrap();
 
-    // The user replaces the whole directory with a symlink to root's directory before the final rename.
+    // Before the final rename, the user replaces the whole directory with a symlink to `etc`.
     fs::rename(&user_directory, home.join("moved")).unwrap();
     untrusted_symlink(&etc, &user_directory);
     staged.replace(&user_directory.join("victim")).unwrap();
@@ -103,7 +103,7 @@ fn symlink_race_does_not_affect_target() {
 }
 
 #[test]
-fn root_rejects_user_symlinks_to_foreign_files() {
+fn root_does_not_follow_user_symlinks_to_root_files() {
     let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
@@ -139,7 +139,7 @@ fn root_rejects_user_symlinks_to_foreign_files() {
 }
 
 #[test]
-fn hard_link_to_root_file_is_rejected() {
+fn hard_link_to_root_file_in_user_directory_is_rejected() {
     let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
@@ -160,7 +160,7 @@ fn trusted_symlinks_are_followed() {
     symlink("../home/own", etc.join("configs")).unwrap();
     write(&etc.join("configs/a"), b"a", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/a")).unwrap(), b"a");
-    // So is a user's symlink that stays within that user's directories.
+    // A user's symlink is trusted if it leads to a directory of that user.
     untrusted_symlink(Path::new("own"), &home.join("current"));
     write(&home.join("current/b"), b"b", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/b")).unwrap(), b"b");

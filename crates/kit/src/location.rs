@@ -49,13 +49,13 @@ impl Location {
         Ok(std::fs::read_link(fd_path)?.join(&self.name))
     }
 
-    /// Resolves `path` one component at a time, like the kernel. When running as root, one more rule applies: a
-    /// non-root user's symlink is followed only if the path ends up in a directory of that user.
+    /// Resolves `path` one component at a time, like the kernel. If this process runs as root, it follows a non-root
+    /// user's symlink only if that user also owns the final directory.
     fn resolve(path: &Path, follow_last: bool) -> io::Result<Self> {
         let is_root = rustix::process::geteuid().is_root();
         let mut directory = open_start_directory(path)?;
         let mut remaining = reversed_components(path);
-        // The non-root owners of the symlinks followed. Stays empty unless this process runs as root.
+        // The non-root users whose symlinks were followed. The list stays empty unless this process runs as root.
         let mut restricted_link_owners = Vec::new();
         let mut symlinks_followed = 0;
         let name = loop {
@@ -120,7 +120,8 @@ impl Location {
     pub(crate) fn create_directory(&self, mode: u32) -> io::Result<()> {
         rustix::fs::mkdirat(&self.directory, &self.name, Mode::from_raw_mode(mode))?;
         let created = self.open(OFlags::RDONLY | OFlags::DIRECTORY)?;
-        // Another directory may have been moved to this name in the meantime, so change the owner only if it is empty.
+        // An attacker may have moved another directory to this name since `mkdirat`. The new directory is empty, so
+        // change the owner only of an empty directory.
         let mut entries = Dir::read_from(&created)?;
         let is_empty =
             entries.all(|entry| entry.is_ok_and(|entry| is_dot_entry(entry.file_name())));
@@ -173,7 +174,6 @@ impl Location {
         Ok(rustix::fs::unlinkat(&self.directory, &self.name, flags)?)
     }
 
-    /// Removes the entry and, if it is a directory, all its contents.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
         match self.remove() {
             Err(error) if error.kind() == io::ErrorKind::IsADirectory => {}
@@ -214,14 +214,14 @@ impl Location {
             Some(directory_stat.st_uid),
             Some(directory_stat.st_gid),
         ) {
-            // Root may lack `CAP_CHOWN`.
+            // Root may lack `CAP_CHOWN`. The file then remains root's.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
             result => result,
         }
     }
 
-    /// Rejects a hard-linked file in a non-root user's directory unless that user owns it. The user could have linked a
-    /// sensitive file there.
+    /// Rejects a hard-linked file if a non-root user owns the directory but not the file. That user could have created
+    /// the link to make root modify a sensitive file.
     fn reject_foreign_hard_link(&self, file: &File) -> io::Result<()> {
         let (metadata, directory_owner) =
             (file.metadata()?, rustix::fs::fstat(&self.directory)?.st_uid);
@@ -237,7 +237,7 @@ impl Location {
     }
 }
 
-/// Checks that each of the `link_owners` also owns `directory`, to which their symlinks led.
+/// Checks that the owner of each followed symlink also owns `directory`, the final directory of the path.
 fn check_symlink_owners(directory: &OwnedFd, link_owners: &[u32]) -> io::Result<()> {
     let owner = rustix::fs::fstat(directory)?.st_uid;
     match link_owners.iter().find(|link_owner| **link_owner != owner) {
@@ -252,7 +252,6 @@ fn check_symlink_owners(directory: &OwnedFd, link_owners: &[u32]) -> io::Result<
     }
 }
 
-/// Opens the directory in which the resolution of `path` starts: the root or the working directory.
 fn open_start_directory(path: &Path) -> io::Result<OwnedFd> {
     let start = if path.is_absolute() { "/" } else { "." };
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

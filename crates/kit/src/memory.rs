@@ -1,11 +1,11 @@
 //! Tunes glibc's allocator to retain less unused memory.
 //!
-//! glibc creates per-thread arenas, and each one retains its peak allocation. An agent occasionally handles large data,
-//! such as a statistics page or a spec with thousands of servers, on arbitrary threads. The number of arenas is
-//! therefore limited, which is done through the environment before the process starts.
+//! glibc creates per-thread arenas, and each arena retains its peak allocation. Any thread of an agent may handle large
+//! data, such as a statistics page or a spec with thousands of servers, so every arena grows. This module limits the
+//! number of arenas through an environment variable, which glibc reads when the process starts.
 //!
-//! With a single arena, threads contend for it, and a change to a large spec takes up to twice as long. Each additional
-//! arena costs about 10 MB.
+//! The limit is two. With a single arena, threads contend for it, and a change to a large spec takes up to twice as
+//! long. Each additional arena costs about 10 MB.
 
 use std::env;
 use std::ffi::OsStr;
@@ -18,8 +18,8 @@ const TUNABLES_VALUE: &str = "glibc.malloc.arena_max=2:glibc.malloc.mmap_thresho
 
 /// Re-executes the current process with a limit of two arenas.
 ///
-/// Does nothing if `GLIBC_TUNABLES` is already set, by the user or before the re-execution. A failure of `exec` is
-/// ignored, because the only consequence is higher memory use.
+/// Does nothing if `GLIBC_TUNABLES` is already set, either by the user or by this function in the original process.
+/// A failure of `exec` is ignored, because the only consequence is higher memory use.
 pub fn reexec_with_tuned_malloc() {
     let (Ok(program), None) = (env::current_exe(), env::var_os(TUNABLES_VARIABLE)) else {
         return;
@@ -35,8 +35,7 @@ pub fn reexec_with_tuned_malloc() {
         .exec();
 }
 
-/// Returns whether [`reexec_with_tuned_malloc`] set this environment variable, in which case child processes should not
-/// inherit it.
+/// Returns whether [`reexec_with_tuned_malloc`] set this environment variable. Child processes should not inherit it.
 pub fn is_malloc_tuning(name: &OsStr, value: &OsStr) -> bool {
     name == TUNABLES_VARIABLE && value == TUNABLES_VALUE
 }

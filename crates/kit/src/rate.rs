@@ -23,7 +23,7 @@ pub struct RateQuota {
 }
 
 impl RateQuota {
-    /// Creates a quota of one event per `interval`. `burst` is also a duration: it allows `burst / interval` events.
+    /// Creates a quota of one event per `interval`, with bursts of up to `burst / interval` events.
     pub const fn new(interval: Duration, burst: Duration) -> Self {
         Self { interval, burst }
     }

@@ -7,7 +7,6 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     pub name: &'static str,
-    /// The wall-clock start time.
     pub started_at: SystemTime,
     pub duration: Duration,
 }
@@ -36,7 +35,7 @@ impl Stopwatch {
         });
     }
 
-    /// Finishes the current step, and records a step `name` that ended just now after `duration`.
+    /// Finishes the current step. Then records a step `name` that the caller has timed, and that ended just now.
     pub fn record(&mut self, name: &'static str, duration: Duration) {
         self.finish_current();
         if let Some(started_at) = SystemTime::now().checked_sub(duration) {
@@ -73,7 +72,7 @@ impl Stopwatch {
 pub fn block_in_place<T>(body: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(body),
-        // There is no other worker to take over the tasks. Agents always use a multi-threaded runtime.
+        // No other worker thread can take over the tasks. Agents never get here: their runtime is multi-threaded.
         _ => body(),
     }
 }

@@ -1,7 +1,7 @@
 //! One Kubernetes cluster, and the reflectors that its discovery sources share.
 //!
-//! A *reflector* is a task that watches one kind of resource (Services, EndpointSlices or Nodes) and caches the objects. Because
-//! sources share reflectors, the number of watches depends on the number of namespaces, not on the number of Services.
+//! A *reflector* is a task that watches one kind of resource (Services, EndpointSlices or Nodes) and caches the
+//! objects. Sources share reflectors, so the number of watches grows with the namespaces, not with the Services.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -64,7 +64,6 @@ impl Cluster {
         Collection::new(Arc::clone(&self.connection), namespace)
     }
 
-    /// Returns the reflector for `namespace`, and starts it if necessary.
     fn get_or_start<P: Projection>(
         &self,
         running: &Reflectors<P>,

@@ -19,12 +19,12 @@ use tokio::time::{Instant, timeout};
 use crate::error;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time limit for building a client, which runs the kubeconfig's credential plugin.
+/// The time limit for building a client. Building runs the kubeconfig's credential plugin, which may hang.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(15);
-/// The minimum age of a client before a failure replaces it. This limits the runs of a credential plugin.
+/// A failed client is replaced only once it is this old. This limits how often the credential plugin runs.
 const MIN_CLIENT_AGE: Duration = Duration::from_secs(5);
 
-/// A client that may still be under construction. All callers await the same build, and each gets a clone of its result.
+/// A client that may still be under construction. All callers await the same build, and get clones of its result.
 type PendingClient = Shared<BoxFuture<'static, Result<Client, String>>>;
 
 pub(crate) struct Connection {
@@ -36,7 +36,7 @@ pub(crate) struct Connection {
 
 struct CachedClient {
     client: PendingClient,
-    /// The digest of the file's content when the build started.
+    /// The digest of the kubeconfig when the build started.
     kubeconfig_digest: Digest,
     created_at: Instant,
     /// Whether a request has failed since the client was created.
@@ -44,7 +44,7 @@ struct CachedClient {
 }
 
 impl CachedClient {
-    /// Returns whether the client should be rebuilt. A build that is still running is not repeated for the same file.
+    /// Returns whether the client should be rebuilt. A running build is replaced only if the kubeconfig has changed.
     fn is_stale(&self, kubeconfig_digest: Digest) -> bool {
         // `peek` returns `None` while the build is running.
         let is_broken = self
@@ -86,8 +86,8 @@ impl Connection {
         })
     }
 
-    /// Records a failed request, so that the client is replaced once it is [`MIN_CLIENT_AGE`] old. The new client rereads
-    /// certificates and tokens, and opens new connections.
+    /// Records a failed request, so that the client is replaced once it is [`MIN_CLIENT_AGE`] old. The new client
+    /// rereads certificates and tokens, and opens new connections.
     pub(crate) fn record_failure(&self) {
         if let Some(cached) = &mut *self.cached.lock() {
             cached.has_failed = true;
@@ -127,7 +127,7 @@ fn build_client(settings: &ClusterSettings) -> Result<Client, String> {
     let config = Handle::current().block_on(Config::from_custom_kubeconfig(kubeconfig, &options));
     let mut config = config.map_err(error::describe_kubeconfig)?;
     config.connect_timeout = Some(CONNECT_TIMEOUT);
-    // The client's own retries would hide the status of a throttled or failing API server behind a timeout.
+    // With retries, a throttled or failing request would end in a timeout, which hides the API server's status code.
     config.default_retry = false;
     if let Some(plugin) = &mut config.auth_info.exec {
         plugin.interactive_mode = Some(ExecInteractiveMode::Never);

@@ -1,5 +1,5 @@
-//! Converts the client's errors to messages for users. Viewers can read these messages, so they never quote a
-//! kubeconfig or the output of a credential plugin.
+//! Converts the Kubernetes client's errors to messages for users. Viewers can read these messages, so the messages
+//! never quote text that may contain credentials: a kubeconfig, or the standard output of a credential plugin.
 
 use hafleet_aws::cause::format_error_chain;
 use hafleet_discovery::SourceError;
@@ -8,7 +8,7 @@ use kube::Error;
 use kube::client::AuthError;
 use kube::config::KubeconfigError;
 
-/// The number of characters that are quoted from an error response or from a plugin's standard error.
+/// The maximum length of a quotation from an error response or from a credential plugin's standard error.
 const MAX_QUOTED_CHARS: usize = 300;
 
 pub(crate) fn denied(cluster: &str, reason: String) -> SourceError {
@@ -20,7 +20,7 @@ pub(crate) fn unreachable(cluster: &str, reason: String) -> SourceError {
     SourceError::unreachable(format!("cluster {cluster}"), reason)
 }
 
-/// Classifies a failed request for `collection`, such as `services in namespace shop`.
+/// Classifies a failed request. `collection` names the requested objects, such as `services in namespace shop`.
 pub(crate) fn classify(cluster: &str, collection: &str, error: &Error) -> SourceError {
     let (what, reason) = (format!("cluster {cluster}"), describe(error));
     match error {
@@ -47,7 +47,7 @@ pub(crate) fn describe(error: &Error) -> String {
     match error {
         Error::Api(status) => format!("{}: {}", status.code, quote(&status.message)),
         Error::Auth(error) => describe_auth(error),
-        // A plugin that fails to refresh a token is reported as a service error.
+        // If a credential plugin fails to refresh a token, `kube` wraps the `AuthError` in `Error::Service`.
         Error::Service(error) => match error.downcast_ref() {
             Some(error) => describe_auth(error),
             None => format_error_chain(&**error),

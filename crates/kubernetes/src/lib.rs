@@ -2,8 +2,9 @@
 //!
 //! - `connection` builds a cluster's client from its kubeconfig, and `error` explains failed requests.
 //! - `reflector` lists and watches one kind of resource, and caches the fields that `resources` selects.
-//! - `cluster` shares the reflectors among sources.
-//! - `source` follows the caches of one Service, from which `servers` computes the response without I/O.
+//! - `cluster` shares the reflectors among discovery sources.
+//! - `source` is the discovery source for one Service. It watches the reflectors' caches.
+//! - `servers` computes the Service's servers from those caches, without I/O.
 
 mod cluster;
 mod connection;
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 use crate::cluster::Cluster;
 use crate::source::ServiceSource;
 
-/// Creates the client for `clusters`. A cluster is contacted only when a source or a check needs it.
+/// Creates the client for `clusters`. A cluster is contacted only when a source or an access check needs it.
 pub fn connect(clusters: BTreeMap<String, ClusterSettings>) -> Arc<dyn KubernetesApi> {
     let clusters = clusters.into_iter().map(|(name, settings)| {
         let cluster = Cluster::new(name.clone(), settings);
@@ -60,7 +61,7 @@ impl KubernetesApi for Clusters {
             cluster: self.get(&query.cluster),
             query,
             interval: settings.interval,
-            epoch: self.created_at,
+            timer_origin: self.created_at,
         })
     }
 

@@ -1,5 +1,5 @@
-//! A *reflector* keeps a local cache of one kind of Kubernetes resource current. It lists all objects, and then applies the changes
-//! from a series of short watches. Each watch resumes at the *resource version* of the list or of the last event.
+//! A *reflector* maintains a local cache of one kind of Kubernetes resource. It lists all objects, and then applies the
+//! changes from a series of short watches. Each watch resumes at the *resource version* of the list or the last event.
 //!
 //! The cache holds only each object's [`Projection`], the type parameter `P`: the few fields that discovery needs.
 //!
@@ -26,14 +26,14 @@ use crate::connection::Connection;
 use crate::error;
 use crate::resources::Projection;
 
-/// The number of objects per page of a list. It bounds the memory for complete, unprojected objects.
+/// The number of objects per page of a list. At most one page of complete objects is in memory at a time.
 const PAGE_SIZE: u32 = 100;
 /// The time limit for one page of a list, or for the start of a watch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time after which the API server ends a watch. Each regular end shows that the server is still responding.
+/// The time after which the API server ends a watch. A watch that ends on time shows that the server still responds.
 const WATCH_SECONDS: u32 = 15;
 const WATCH_DURATION: Duration = Duration::from_secs(WATCH_SECONDS as u64);
-/// The age at which a watch that has not ended counts as dead.
+/// The client's time limit for a watch. If a watch is still open after this time, the server counts as unreachable.
 const WATCH_DEADLINE: Duration = Duration::from_secs(20);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
 /// The HTTP status for a resource version that the API server no longer has.
@@ -93,7 +93,7 @@ impl<P: Projection> Collection<P> {
         self.open_watch(&version, watch_seconds).await.map(drop)
     }
 
-    /// Keeps `cache` current indefinitely. After a failure, the cache holds the error until a new list and watch succeed.
+    /// Updates `cache` indefinitely. After a failure, the cache holds the error until a new list and watch succeed.
     async fn reflect(&self, cache: &watch::Sender<Cache<P>>) {
         let mut backoff = BACKOFF;
         loop {
@@ -116,8 +116,8 @@ impl<P: Projection> Collection<P> {
         loop {
             let started_at = Instant::now();
             let events = self.open_watch(&version, WATCH_SECONDS).await?;
-            // Publish the list only once a watch has opened. Otherwise, without the `watch` permission, the cache would alternate
-            // between a successful list and an error.
+            // Publish the list only once a watch has opened. If the credentials allow `list` but not `watch`, the cache
+            // would otherwise alternate between the list and an error.
             if let Some(objects) = unpublished_list.take() {
                 cache.send_replace(Some(Ok(objects)));
             }
@@ -128,7 +128,8 @@ impl<P: Projection> Collection<P> {
             match watch_result {
                 Err(kube::Error::Api(status)) if status.code == GONE => return Ok(()),
                 Err(error) => return Err(self.record_error(&error)),
-                // The watch ended early. The server may have restarted with other data, or a proxy may be dropping events.
+                // The watch ended early, so list again. The server may have restarted with different data, or a proxy
+                // may be dropping events.
                 Ok(()) if started_at.elapsed() < WATCH_DURATION.mul_f64(0.9) => return Ok(()),
                 // The watch ended on schedule, so the next watch can resume at `version`.
                 Ok(()) => backoff.reset(),
@@ -136,7 +137,7 @@ impl<P: Projection> Collection<P> {
         }
     }
 
-    /// Returns all objects and their resource version. Fails unless every page is received.
+    /// Returns all objects and the resource version of the list. Fails unless every page is received.
     async fn list(&self) -> Result<(Objects<P>, String), SourceError> {
         let mut params = ListParams::default().limit(PAGE_SIZE);
         let mut objects = Objects::new();
@@ -240,7 +241,7 @@ async fn apply_events<P: Projection>(
         })?;
         let name = object.name_any();
         let new = exists.then(|| P::project(object));
-        // Many events, such as Node heartbeats, change no projected field, and do not wake the sources.
+        // Many events, such as Node heartbeats, change no cached field. Do not wake the cache's readers for those.
         cache.send_if_modified(|cache| {
             let Some(Ok(objects)) = cache else {
                 return false;

@@ -14,7 +14,7 @@ const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balan
 /// The taint with which the Cluster Autoscaler announces that it will delete a Node (KEP-3836).
 const SCALE_DOWN_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
-/// The relevant part of a Kubernetes resource.
+/// A reduced form of a Kubernetes resource, with only the fields that discovery needs.
 pub(crate) trait Projection: PartialEq + Send + Sync + 'static {
     type Resource: kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + Send + 'static;
 
@@ -26,7 +26,7 @@ pub(crate) struct Service {
     pub(crate) is_external_name: bool,
     /// Whether a Node forwards traffic only to its own pods (`externalTrafficPolicy: Local`).
     pub(crate) is_local: bool,
-    /// Whether the primary IP family is IPv6. The other family of a dual-stack Service would list each pod again.
+    /// Whether the primary IP family is IPv6. Only that family is used, so that a dual-stack pod is listed only once.
     pub(crate) is_ipv6: bool,
     /// The TCP ports.
     pub(crate) ports: Vec<Port>,
@@ -69,7 +69,7 @@ impl Projection for Service {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Slice {
     pub(crate) service: Option<String>,
-    /// The name of each Service port, with the number of its target port. The number can differ between slices.
+    /// Pairs of a Service port's name and its target port number. The number can differ between slices.
     pub(crate) ports: Vec<(String, u16)>,
     /// The endpoints that are ready or terminating.
     pub(crate) pods: Vec<Pod>,
@@ -98,7 +98,7 @@ impl Projection for Slice {
             .into_iter()
             .filter_map(project_endpoint)
             .collect();
-        // `collect` reuses the allocation of the much larger endpoints.
+        // `collect` reuses the much larger allocation of `slice.endpoints`, so free the excess.
         pods.shrink_to_fit();
         Self {
             service,
@@ -110,8 +110,8 @@ impl Projection for Slice {
 
 /// Returns `None` for an endpoint that is not ready, or whose address is an FQDN.
 ///
-/// An unready pod is omitted instead of drained, so that the removal guard applies if a faulty control plane marks all
-/// pods as unready.
+/// An unready pod is omitted instead of drained. A faulty control plane may mark all pods as unready, and the spec's
+/// `max_shrink` limits how many servers are removed, but not how many are drained.
 fn project_endpoint(endpoint: discovery::Endpoint) -> Option<Pod> {
     // The API defines no meaning for additional addresses.
     let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;

@@ -1,7 +1,9 @@
 //! Computes the servers of a Kubernetes Service from the cached resources. This module does no I/O.
 //!
-//! With `via: pods` in the spec, the servers are the pods in the Service's EndpointSlices (*slices*). With `via: nodes`, they are
-//! the Kubernetes Nodes, at the Service's NodePort. [`Readiness`] is ordered from best to worst, so the best value is the minimum.
+//! With `via: pods` in the spec, the servers are the pods in the Service's EndpointSlices (*slices*). With
+//! `via: nodes`, the servers are the Kubernetes Nodes, at the Service's NodePort.
+//!
+//! [`Readiness`] is ordered from best to worst, so the best value is the minimum.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,13 +18,13 @@ use hafleet_model::spec::ServicePort;
 use crate::reflector::Objects;
 use crate::resources::{Node, Pod, Port, Service, Slice};
 
-/// The maximum number of existing Services that the warning about a missing Service lists.
+/// The warning about a missing Service names at most this many of the namespace's other Services.
 const MAX_LISTED_SERVICES: usize = 8;
 
 /// Returns the response to `query`. `nodes` is `None` for `via: pods`.
 ///
-/// A missing Service is an empty result, like NXDOMAIN. A Service that does not match the spec is an error, so that the
-/// last known servers are kept.
+/// A missing Service is an empty result, like NXDOMAIN. A Service that does not match the spec, for example because it
+/// lacks the port, is an error. After an error, discovery keeps the last known servers.
 pub(crate) fn response(
     query: &KubernetesQuery,
     services: &Objects<Service>,
@@ -115,8 +117,8 @@ fn port_mismatch_reason(service: &Service, selector: Option<&ServicePort>) -> St
     }
 }
 
-/// Merges the slices of the Service. An address can be in several slices, or belong to both a terminating pod and its
-/// successor. The entry with the best readiness wins.
+/// Returns the pods of all slices of the Service, by address. If an address is repeated, the best readiness wins.
+/// An address can be in several slices, and a new pod can reuse the address of a terminating pod.
 fn pods<'a>(
     query: &KubernetesQuery,
     service: &Service,
@@ -157,8 +159,8 @@ fn pod_servers(
     servers.collect()
 }
 
-/// Returns the eligible Nodes. Each has the best readiness of the pods that it forwards to. A Node without such pods
-/// would reject or drop connections, and is omitted.
+/// Returns one server per eligible Node. A Node's readiness is the best readiness of the pods that it forwards to.
+/// A Node that forwards to no pod is omitted, because it would reject or drop connections.
 fn node_servers(
     query: &KubernetesQuery,
     service: &Service,
@@ -193,7 +195,7 @@ fn node_servers(
     servers.collect()
 }
 
-/// Returns a server whose ID includes the cluster, because pods and Nodes of different clusters can have equal names.
+/// Builds a server. Its ID includes the cluster, because pods or Nodes in different clusters can have the same name.
 fn server(query: &KubernetesQuery, name: &str, ip: IpAddr, port: u16) -> DiscoveredServer {
     DiscoveredServer {
         id: format!("{}.{name}", query.cluster),

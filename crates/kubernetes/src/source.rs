@@ -1,7 +1,7 @@
 //! The discovery source for one port of a Kubernetes Service.
 //!
-//! The source makes no API requests itself. It reads the caches of Services, EndpointSlices and Nodes, which shared background
-//! tasks (*reflectors*) keep current. It sends its result when that result changes, and repeats it once per interval.
+//! The source makes no API requests itself. It reads the caches of Services, EndpointSlices and Nodes, which shared
+//! background tasks (*reflectors*) update. The source sends its result on every change, and also once per interval.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,16 +24,20 @@ pub(crate) struct ServiceSource {
     pub(crate) cluster: Result<Arc<Cluster>, SourceError>,
     pub(crate) query: KubernetesQuery,
     pub(crate) interval: Duration,
-    /// The time from which all sources count their intervals.
-    pub(crate) epoch: Instant,
+    /// The start of the first interval. It is the same for all sources, so their repeat timers fire together.
+    pub(crate) timer_origin: Instant,
 }
 
 impl ServiceSource {
-    /// Returns the timer for repeating an unchanged result. All sources repeat theirs at the same moment, so that
-    /// hundreds of Services cause the leader to recompute the fleet's endpoints only a few times per interval.
+    /// Returns the timer for repeating an unchanged result. The timers of all sources fire together. The leader thus
+    /// recomputes the fleet's endpoints only a few times per interval, even with hundreds of Services.
     fn repeat_timer(&self) -> Interval {
-        let elapsed_intervals = self.epoch.elapsed().div_duration_f64(self.interval).floor();
-        let start = self.epoch + self.interval.mul_f64(elapsed_intervals + 1.0);
+        let elapsed_intervals = self
+            .timer_origin
+            .elapsed()
+            .div_duration_f64(self.interval)
+            .floor();
+        let start = self.timer_origin + self.interval.mul_f64(elapsed_intervals + 1.0);
         let mut timer = interval_at(start, self.interval);
         timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
         timer
@@ -75,10 +79,9 @@ impl ServiceSource {
         }
     }
 
-    /// Returns the first error of any cache, or else the response. Returns `None` while a cache is still waiting for its first list.
+    /// Computes the response from the caches. `nodes` is `None` for `via: pods`.
     ///
-    /// A [`Cache`] is an `Option<Result<_>>` that is `None` during that wait. `nodes` is wrapped in a further `Option`, which is
-    /// `None` for `via: pods`.
+    /// If any cache holds an error, returns that error. Otherwise returns `None` until every cache has been filled.
     fn evaluate(
         &self,
         services: &Cache<Service>,

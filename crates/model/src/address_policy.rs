@@ -1,7 +1,7 @@
 //! The policy for server addresses that come from discovery or an API rather than from a user's spec.
 //!
-//! HAProxy connects from the node itself. A service that trusts local or fleet-internal connections, such as the agent,
-//! would therefore extend that trust to any client whose traffic HAProxy forwards to it.
+//! Some services, such as the agent, trust connections that come from a node. HAProxy's connections come from a node.
+//! If such a service became a backend server, it would therefore trust every client that HAProxy forwards to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,7 +12,7 @@ use crate::name::NodeId;
 use crate::report::NodeReport;
 use crate::spec::{Diagnostic, Spec};
 
-/// The ports assumed for agents of version 0.2.0 and earlier, which report only their agent and join addresses.
+/// The default ports of an agent's listeners. They are assumed for agents up to 0.2.0, which do not report all ports.
 const DEFAULT_AGENT_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
 
 /// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.
@@ -23,7 +23,7 @@ pub struct AgentPorts(BTreeMap<u16, BTreeMap<IpAddr, NodeId>>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressVerdict {
     Allowed,
-    /// A loopback address, which is a different machine for each node. It is allowed only if a user has opted in.
+    /// A loopback address, at which each node would reach its own machine. It is allowed only if a user has opted in.
     Loopback,
     /// The address is never allowed. The message gives the reason and the remedy.
     Forbidden(String),
@@ -73,12 +73,11 @@ impl AgentPorts {
         }
     }
 
-    /// Returns a node whose agent listens on `port` at any address, which prevents a wildcard bind on that port.
+    /// Returns a node whose agent listens on `port`, at whichever address. HAProxy cannot bind `*:port` on that node.
     pub fn node_on_port(&self, port: u16) -> Option<&NodeId> {
         self.0.get(&port)?.values().next()
     }
 
-    /// Returns whether `address` belongs to a node.
     pub(crate) fn has_address(&self, address: IpAddr) -> bool {
         self.0.values().any(|nodes| nodes.contains_key(&address))
     }
@@ -99,7 +98,8 @@ impl AgentPorts {
         warnings
     }
 
-    /// Returns the spec path and address of each server that might point to an agent, from fields and raw configuration.
+    /// Returns the spec path and address of the static servers that need no DNS lookup, including those in raw
+    /// configuration. Servers on ports that no agent uses may be omitted.
     fn literal_server_addresses(&self, spec: &Spec) -> Vec<(String, SocketAddr)> {
         let mut targets = Vec::new();
         for (backend_index, backend) in spec.backends.iter().enumerate() {
@@ -148,7 +148,6 @@ impl AgentPorts {
     }
 }
 
-/// Returns every IP address that `report` lists for its node.
 fn node_addresses(report: &NodeReport) -> BTreeSet<IpAddr> {
     let mut addresses = BTreeSet::from([report.address.ip(), report.data_address]);
     addresses.extend(report.join_address.map(|socket| socket.ip()));
@@ -157,7 +156,6 @@ fn node_addresses(report: &NodeReport) -> BTreeSet<IpAddr> {
     addresses
 }
 
-/// Returns every port on which the agent of `report` listens.
 fn agent_ports(report: &NodeReport) -> BTreeSet<u16> {
     let mut ports = match &report.ports {
         Some(reported_ports) => reported_ports.clone(),
@@ -206,8 +204,8 @@ fn reserved_kind(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// Returns the IPv4 address that an IPv6 address embeds, or else `address` itself. This prevents bypassing the policy
-/// with a mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056) address.
+/// Returns the IPv4 address that `address` embeds, or else `address` itself. Without this step, an IPv6 form could
+/// bypass the policy: mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056).
 pub(crate) fn canonical_ip(address: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = address else {
         return address;

@@ -68,7 +68,7 @@ fn reserved_addresses_are_forbidden() {
 }
 
 #[test]
-fn applications_are_allowed_and_loopback_needs_opt_in() {
+fn non_agent_sockets_are_allowed_and_loopback_needs_opt_in() {
     for socket in [
         "192.0.2.11:8080",
         "192.0.2.12:7440",

@@ -33,7 +33,7 @@ impl Attachments {
         self.0.get(&digest)
     }
 
-    /// If `self` lacks `digest`, shares the text from `source` without copying. Returns whether `self` now has it.
+    /// Adds the text with `digest` from `source`, without copying it. Returns whether `self` now contains that text.
     pub fn share_from(&mut self, digest: Digest, source: &Self) -> bool {
         if let Some(text) = source.get(digest) {
             self.0.entry(digest).or_insert_with(|| Arc::clone(text));

@@ -1,6 +1,6 @@
 //! The file format of `hafleet backup`.
 //!
-//! A backup has two lines of JSON: a header with the format version and the checksum of the second line, and the
+//! A backup has two lines of JSON. The first is a header with the format version and a checksum, and the second is the
 //! [`Backup`]. Only the secrets are encrypted, so the rest can be inspected and restored without a key.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,13 +31,13 @@ pub struct Backup {
     pub endpoints: Endpoints,
     /// The fingerprints of the root CAs that the fleet trusted.
     pub root_cas: BTreeSet<String>,
-    /// The certificate of the fleet's intermediate CA as base64-encoded DER, which verifies that CA's revocation lists.
+    /// The certificate of the fleet's intermediate CA (base64 DER). It is needed to verify that CA's revocation lists.
     pub intermediate_ca: Option<String>,
     /// The revocation lists, as PEM.
     pub revocation_lists: Vec<String>,
     /// The names of the fleet's TLS certificates, even if `secrets` is omitted.
     pub certificates: Vec<String>,
-    /// The body of the secrets document as an ASCII-armored age file. `None` if the spec lists no recipient.
+    /// The secrets document, encrypted with `age` and ASCII-armored. `None` if the spec lists no backup recipient.
     pub secrets: Option<String>,
 }
 
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn converted_line_endings_are_accepted() {
+    fn crlf_line_endings_are_accepted() {
         assert!(Backup::parse(VERSION_1.replace('\n', "\r\n").as_bytes()).is_ok());
     }
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_and_versions_are_identified() {
+    fn non_backup_and_unsupported_version_have_distinct_errors() {
         assert_eq!(Backup::parse(b"version: 1\n"), Err(BackupError::NotABackup));
         assert_eq!(
             Backup::parse(b"{\"hafleet_backup\":2}\n"),

@@ -3,9 +3,10 @@
 //! The body is versioned JSON: `{"version":1,"networks":{"203.0.113.7":{"author":"ada (operator)","since_ms":1,…}}}`.
 //! Readers ignore expired blocks, and the next write deletes them.
 //!
-//! A CIDR has one block per *owner*, an optional label of the program that added the block. The *longest* block, which
-//! expires last, is stored inline, and the others in `shorter`. Agents before 0.4.0 read only the inline block, and
-//! drop the others when they write. Dropping them neither unblocks a CIDR early nor restores a removed block.
+//! A CIDR has one block per *owner*. The owner is an optional label for the program that added the block. The block
+//! that expires last is the *longest*, and its fields are stored directly in the CIDR's JSON object. The other blocks
+//! are stored in the list `shorter`. Agents before 0.4.0 ignore `shorter`, and drop it when they write. Losing
+//! `shorter` neither unblocks a CIDR early nor restores a removed block.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +50,6 @@ pub struct BlockEntry {
 }
 
 impl BlockEntry {
-    /// Returns `None` if `blocks` is empty.
     fn new(mut blocks: Vec<Block>) -> Option<Self> {
         blocks.sort_by_key(|block| Reverse(block.end_ms()));
         let mut blocks = blocks.into_iter();
@@ -59,7 +59,6 @@ impl BlockEntry {
         })
     }
 
-    /// Returns the blocks, longest first.
     pub fn blocks(&self) -> impl Iterator<Item = &Block> {
         once(&self.longest).chain(&self.shorter)
     }
@@ -107,8 +106,8 @@ impl Blocklist {
         }
     }
 
-    /// Adds `block`, replacing its owner's previous block of `network`. If the previous block expires later, changes
-    /// nothing and returns `false`.
+    /// Adds `block`, replacing its owner's previous block of `network`. Returns `false` and changes nothing if the
+    /// previous block expires later.
     pub fn add(&mut self, network: Network, block: Block) -> bool {
         let existing = self.networks.get(&network).into_iter();
         let (own, mut blocks): (Vec<_>, Vec<_>) = existing

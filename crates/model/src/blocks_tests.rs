@@ -4,7 +4,7 @@ fn network(text: &str) -> Network {
     text.parse().unwrap()
 }
 
-/// Returns a block that expires at `until_ms`, if at all. `owner` labels the program that added it, and may be empty.
+/// Returns a block, which is permanent if `until_ms` is `None`. `owner` labels the program that added the block.
 fn block(owner: &str, until_ms: Option<i64>) -> Block {
     Block {
         provenance: Provenance {
@@ -34,7 +34,7 @@ fn blocklist_round_trips_and_expires() {
     blocks.add(network("2001:db8::/64"), block("jail", Some(10)));
     assert_eq!(Blocklist::parse(&blocks.body()).unwrap(), blocks);
 
-    // The first block expires at 10 ms. On a clock that is 5 ms ahead, it is still active at 14 ms.
+    // The earliest expiry is at 10 ms. On a clock that is 5 ms ahead, no block has expired at 14 ms.
     assert_eq!(blocks.next_expiry(), Some(10));
     let shifted = blocks.clone().with_clock_offset(5);
     assert_eq!(shifted.clone().without_expired(14), shifted);
@@ -71,18 +71,21 @@ fn each_owner_keeps_its_longest_block() {
 }
 
 #[test]
-fn released_agents_read_the_longest_block() {
+fn old_agents_read_only_the_longest_block() {
     /// The blocklist as agents before 0.4.0 parse it, with one block per CIDR.
     #[derive(Deserialize)]
-    struct Released {
+    struct OldBlocklist {
         networks: BTreeMap<Network, Provenance>,
     }
     let mut blocks = Blocklist::default();
     let client = network("203.0.113.7");
     blocks.add(client, block("a", Some(10)));
     blocks.add(client, block("b", Some(20)));
-    let released: Released = parse_body(DocumentKind::Blocks, 1, &blocks.body()).unwrap();
-    assert_eq!(released.networks[&client], block("", Some(20)).provenance);
+    let old_blocklist: OldBlocklist = parse_body(DocumentKind::Blocks, 1, &blocks.body()).unwrap();
+    assert_eq!(
+        old_blocklist.networks[&client],
+        block("", Some(20)).provenance
+    );
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub fn truncate(diff: &str, max_lines: usize) -> String {
     }
     let shown = diff.split_inclusive('\n').take(max_lines);
     let shown: String = shown.collect();
-    // In a unified diff, a line that starts with a backslash is not content.
+    // The backslash marks the last line as a note, as in `\ No newline at end of file`.
     format!("{shown}\\ and {omitted} more lines\n")
 }
 
@@ -56,7 +56,7 @@ mod tests {
     fn long_diff_is_truncated() {
         let new: String = (0..100).map(|n| format!("{n}\n")).collect();
         let text = truncate(&unified("a", "", "b", &new), 10);
-        // The diff has 3 header lines and 100 added lines. 10 are shown, followed by the line that counts the rest.
+        // The diff has 3 header lines and 100 added lines. The output has 10 of them, plus a line that counts the rest.
         assert_eq!(text.lines().count(), 11);
         assert!(text.ends_with("\\ and 93 more lines\n"), "{text}");
         assert_eq!(truncate("a\n", 10), "a\n");

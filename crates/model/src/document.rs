@@ -50,9 +50,8 @@ impl DocumentKind {
         }
     }
 
-    /// Returns whether the document records what agents observe, rather than what users write. Lost content is simply
-    /// rediscovered, so such a document is written without a quorum, and its losing revisions are not reported as
-    /// conflicts.
+    /// Returns whether the document records what agents observe, rather than what users write. Agents can rediscover
+    /// such content if it is lost. Writes therefore need no quorum, and a fork is not reported as a conflict.
     pub fn is_observed(self) -> bool {
         matches!(self, Self::Endpoints)
     }
@@ -115,7 +114,7 @@ pub struct DigestMismatchError {
 
 /// One revision of a document.
 ///
-/// The body is stored verbatim, which preserves the user's comments and ordering. `Debug` omits it because it may
+/// The body is stored verbatim, which preserves the user's comments and ordering. `Debug` omits the body, which may
 /// contain private keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Document {
@@ -208,7 +207,6 @@ impl Document {
         &self.attachments
     }
 
-    /// Returns the digests of the attachments that are not available locally.
     pub fn missing_attachments(&self) -> Vec<Digest> {
         let digests = self.header.attachments.iter().copied();
         digests
@@ -216,7 +214,6 @@ impl Document {
             .collect()
     }
 
-    /// Returns the body without copying it.
     pub fn shared_body(&self) -> Arc<str> {
         Arc::clone(&self.body)
     }

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-/// Joins the messages of `error` and its sources with colons, skipping any that the result already contains.
+/// Joins the messages of `error` and its sources with colons. Skips a message that an earlier message already quotes.
 pub fn with_causes(error: &dyn Error) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();

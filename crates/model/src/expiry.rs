@@ -4,10 +4,10 @@ use std::time::Duration;
 
 const DAY: u64 = 86_400;
 
-/// The longest period before expiry during which a certificate causes a warning.
+/// The warning about a certificate starts at most this long before the certificate expires.
 pub const MAX_EXPIRY_WARNING: Duration = Duration::from_secs(21 * DAY);
 
-/// The longest warning period for user certificates. It is longer because users may be away for weeks.
+/// Like [`MAX_EXPIRY_WARNING`], for user certificates. The period is longer because users may be away for weeks.
 pub const MAX_USER_EXPIRY_WARNING: Duration = Duration::from_secs(30 * DAY);
 
 /// Returns whether a TLS certificate is within its warning period at `now`. All times are in Unix seconds.
@@ -19,8 +19,8 @@ pub fn is_near_expiry(not_before: i64, not_after: i64, now: i64) -> bool {
     remaining_at(now) < warning_period.as_secs()
 }
 
-/// Returns how long before expiry to warn: a quarter of `lifetime`, capped at `max`. Automatic renewal has normally
-/// happened by then.
+/// Returns how long before expiry the warning starts: a quarter of `lifetime`, capped at `max`. A certificate that is
+/// renewed automatically is normally replaced before the warning starts.
 pub fn expiry_warning_period(lifetime: Duration, max: Duration) -> Duration {
     max.min(lifetime / 4)
 }

@@ -3,8 +3,8 @@
 //! A *feed* is a job that regularly replaces one of the spec's files, such as a deny list. A *part change* is a team's
 //! change to one of its parts.
 //!
-//! The label starts the revision's comment, as in `[feed blocklist.txt] …` or `[part shop/cart] …`. Agents of every
-//! version replicate and show comments, whereas older agents would drop a new header field.
+//! The label is a prefix of the revision's comment, as in `[feed blocklist.txt] …` or `[part shop/cart] …`. It is not
+//! a header field, because older agents would drop an unknown field. All agents replicate and show comments.
 
 use crate::Header;
 
@@ -13,9 +13,9 @@ const PART_PREFIX: &str = "[part ";
 
 #[derive(Debug, Clone, Copy)]
 pub enum RevisionLabel<'a> {
-    /// A feed update of this file.
+    /// A feed update, with the name of the replaced file.
     Feed(&'a str),
-    /// A change of only this part.
+    /// A change to a single part, with the name of that part.
     Part(&'a str),
 }
 

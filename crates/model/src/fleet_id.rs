@@ -10,7 +10,7 @@ crate::serde_as_text!(FleetId);
 /// A random ID that a fleet generates once.
 ///
 /// It distinguishes the fleet's documents from those of any other fleet, regardless of fleet names and revision
-/// numbers. The high 16 bits hold the node count when the ID was generated, so a larger fleet has a greater ID.
+/// numbers. The high 16 bits hold the fleet's node count at the time of generation, so a larger fleet has a greater ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FleetId(u128);
 
@@ -20,7 +20,6 @@ impl FleetId {
     /// The placeholder for a fleet that has not generated an ID.
     pub const NONE: Self = Self(0);
 
-    /// Builds the ID of a fleet of `node_count` nodes from a random number.
     pub fn generate(node_count: usize, random: u128) -> Self {
         // A count of at least one ensures that the result is never `NONE`.
         let node_count = u16::try_from(node_count).unwrap_or(u16::MAX).max(1);

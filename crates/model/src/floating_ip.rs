@@ -1,7 +1,7 @@
 //! The assignment of floating IPs (VIPs and Elastic IPs) to nodes. The node that has an address is its *holder*.
 //!
-//! [`plan`] spreads the addresses evenly, so that no node holds two more than another. A holder in service loses an
-//! address only to restore that balance. If a fleet has a single address, it therefore never fails back automatically.
+//! [`plan`] spreads the addresses evenly, so that the nodes' address counts differ by at most one. An address leaves a
+//! healthy holder only to restore that balance. A fleet's only address therefore never fails back automatically.
 
 mod fence;
 
@@ -24,7 +24,7 @@ pub enum Eligibility {
     Unreachable,
 }
 
-/// A node that can hold floating IPs of type `A`.
+/// A node that can hold floating IPs. Throughout this module, `A` identifies an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailoverHost<A> {
     pub eligibility: Eligibility,
@@ -45,7 +45,7 @@ pub struct FailoverOrder {
 }
 
 impl FailoverOrder {
-    /// The maximum length of `nodes`, which is the number of distinct failover priorities.
+    /// The maximum length of `nodes`. Each position in the list needs its own failover priority, and there are four.
     pub const MAX_NODES: usize = 4;
 
     fn unchanged() -> Self {
@@ -82,8 +82,8 @@ impl fmt::Display for MoveReason {
 
 /// Computes the failover order of each address, given the current `holders`.
 ///
-/// Each standby is the node that would be chosen if the nodes before it failed. An address therefore ends up on the
-/// same node whether it fails over to its standby or moves under a new plan.
+/// Each standby is the node that this function would choose if all earlier nodes in the order failed. A failover to the
+/// standby therefore agrees with the next plan.
 pub fn plan<A: Ord + Clone>(
     hosts: &BTreeMap<NodeId, FailoverHost<A>>,
     holders: &BTreeMap<A, NodeId>,
@@ -108,7 +108,6 @@ pub fn plan<A: Ord + Clone>(
     orders.collect()
 }
 
-/// Returns why `address` moves from its `holder` to `new_holder`, or `None` if it does not move.
 fn move_reason<A: Ord>(
     hosts: &BTreeMap<NodeId, FailoverHost<A>>,
     address: &A,
@@ -135,7 +134,7 @@ fn move_reason<A: Ord>(
 /// An *assignment*: the holder of each address.
 type Holders<A> = BTreeMap<A, NodeId>;
 
-/// Assignments memoized by the set of failed nodes, because many addresses simulate the same failures.
+/// Assignments, cached by the set of failed nodes. Finding the standbys simulates the same failures for many addresses.
 struct AssignmentCache<'h, A> {
     hosts: &'h BTreeMap<NodeId, FailoverHost<A>>,
     by_failed_nodes: BTreeMap<BTreeSet<NodeId>, Holders<A>>,
@@ -158,8 +157,8 @@ impl<A: Ord + Clone> AssignmentCache<'_, A> {
         nodes
     }
 
-    /// Returns the assignment that follows from `holders` when the `failed` nodes are excluded. Only the first call for
-    /// each `failed` set uses `holders`; later calls return that call's result.
+    /// Returns the new assignment after the `failed` nodes fail, starting from `holders`. The cache key is `failed`
+    /// alone, so a later call with the same `failed` ignores `holders`.
     fn excluding(&mut self, failed: &BTreeSet<NodeId>, holders: &Holders<A>) -> Holders<A> {
         if let Some(cached) = self.by_failed_nodes.get(failed) {
             return cached.clone();
@@ -202,7 +201,7 @@ fn assign<A: Ord + Clone>(
             assigner.set_holder(address, node);
         }
     }
-    // Each move narrows the gap between two nodes, so the loop terminates.
+    // The loop terminates, because each move brings the address counts of two nodes closer together.
     while let Some((address, node)) = assigner.next_rebalancing_move(&addresses) {
         assigner.set_holder(address, node);
     }
@@ -232,8 +231,8 @@ impl<'h, A: Ord + Clone> Assigner<'h, A> {
         *self.held_counts.entry(node).or_default() += 1;
     }
 
-    /// Returns the in-service nodes that have room for `address`. Falls back to failing nodes if no in-service node can
-    /// hold the address at all, but not if those nodes are merely full.
+    /// Returns the nodes that can take `address` and are below their capacity. `Failing` nodes are considered only if
+    /// no `InService` node could ever hold the address. An `InService` node that is merely full still excludes them.
     fn available_hosts(&self, address: &A) -> Vec<&'h NodeId> {
         let eligible = self.hosts.iter().filter(|(id, host)| {
             !self.failed.contains(*id)
@@ -257,7 +256,7 @@ impl<'h, A: Ord + Clone> Assigner<'h, A> {
             .min_by_key(|node| self.held_count(node))
     }
 
-    /// Returns an address and its new holder, which has at least two addresses fewer than the current holder.
+    /// Returns an address to move, and its new holder. The new holder has at least two fewer addresses than the old.
     fn next_rebalancing_move(&self, addresses: &BTreeSet<&'h A>) -> Option<(&'h A, &'h NodeId)> {
         for &address in addresses {
             if let Some(holder) = self.assignment.get(address)

@@ -22,7 +22,6 @@ fn hosts(eligibility: &[Eligibility], address_count: u8) -> Hosts {
     hosts.collect()
 }
 
-/// Returns the desired holder of each address.
 fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
     let holders = plan.iter();
     let holders =
@@ -30,7 +29,7 @@ fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
     holders.collect()
 }
 
-/// Returns the failover order of `address` (`"312"` is lb3, lb1, lb2), and why it moves (empty if it stays).
+/// Returns `(order, cause)` for `address`. The order `"312"` means lb3, lb1, lb2. The cause is empty if nothing moves.
 fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String) {
     let order = &plan[&address];
     let nodes: String = order.nodes.iter().map(|id| &id.as_str()[2..]).collect();
@@ -112,7 +111,8 @@ fn addresses_are_balanced_across_nodes() {
 
 #[test]
 fn capacity_and_assignable_addresses_are_respected() {
-    // lb1 has room for one address, and already holds address 1. lb2 can hold only address 1, so 0 and 2 get no holder.
+    // lb1 has room for one address, and already holds address 1. Only address 1 is assignable to lb2.
+    // Addresses 0 and 2 therefore get no holder.
     let mut nodes = hosts(&[InService; 2], 3);
     nodes.get_mut(&id(1)).unwrap().capacity = 1;
     nodes.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
@@ -155,7 +155,7 @@ proptest! {
         let counts = addresses_per_best_node(&holders);
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
 
-        // The first standby gets the address, whether or not the plan is recomputed.
+        // After a holder fails, the new plan gives each of its addresses to the first standby of the old plan.
         if let Some(dead) = nodes.get_mut(&id(failed_node)) {
             dead.eligibility = Unreachable;
             let after_failure = holders_of(&plan(&nodes, &holders));

@@ -2,8 +2,8 @@
 //! nodes gossip.
 //!
 //! This crate contains only values and pure functions. It does no I/O, and callers pass in the current time. Input is
-//! parsed and validated once, at the boundary, so other crates can rely on these types being valid. Rendering the
-//! HAProxy configuration is the job of `hafleet-haproxy-config`, and replication that of `hafleet-cluster`.
+//! parsed and validated once, at the boundary, so other crates can rely on these types being valid.
+//! `hafleet-haproxy-config` renders the HAProxy configuration, and `hafleet-cluster` replicates the documents.
 //!
 //! The fleet's state consists of five replicated [`Document`]s, each versioned by a [`Revision`]:
 //!

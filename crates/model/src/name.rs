@@ -85,8 +85,8 @@ macro_rules! name {
 }
 
 name!(
-    /// A fleet name, shared by all load balancers in the fleet, which also share one root CA. It is lowercase because it is also
-    /// the trust domain of the fleet's SPIFFE IDs.
+    /// The name of a fleet, a group of load balancers that share one root CA. The name is lowercase because it is also
+    /// the trust domain of the SPIFFE IDs in the fleet's certificates.
     FleetName,
     "fleet name",
     "a-z, 0-9, '.', '_' and '-'",
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instance_ids_and_hostnames_are_valid() {
+    fn instance_ids_and_hostnames_are_valid_node_ids() {
         for text in ["i-0123456789abcdef0", "lb1.example.com", "LB_1", "1"] {
             assert_eq!(NodeId::new(text).unwrap().as_str(), text);
         }

@@ -24,8 +24,8 @@ crate::serde_as_text!(ServerPath);
 
 pub const MAX_OVERRIDES: usize = 10_000;
 
-/// The maximum length of both `Overrides::removed` and `Overrides::dismissed`. The oldest entries are evicted first. If
-/// a node returns after its entry was evicted, it counts as a new node.
+/// The maximum number of entries in each of `Overrides::removed` and `Overrides::dismissed`. The oldest entries are
+/// evicted first. If a removed node returns after its entry was evicted, it counts as a new node.
 pub const MAX_RETAINED: usize = 1_000;
 
 // The JSON keys of `Overrides::promotion`, `Overrides::rollout` and `Overrides::rollback`.
@@ -94,14 +94,13 @@ pub struct Provenance {
     pub comment: String,
     /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.
     pub since_ms: i64,
-    /// The expiry time by the leader's clock, or `None` for no expiry. Clocks may differ, so each node counts the
-    /// remaining time from the moment at which it stored the document.
+    /// The expiry time by the leader's clock, or `None` for no expiry. A node's clock may differ from the leader's.
+    /// Each node therefore takes only the remaining duration, and counts it down from when it stored the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
 }
 
 impl Provenance {
-    /// Returns whether the entry has not yet expired at `now_ms`.
     pub fn is_active(&self, now_ms: i64) -> bool {
         self.until_ms.is_none_or(|until| now_ms < until)
     }
@@ -160,7 +159,7 @@ pub struct Removal {
     pub provenance: Provenance,
 }
 
-/// The record of a dismissed conflict. The losing revision remains in the store.
+/// A conflict that a user has dismissed, so that `hafleet status` omits it. The losing revision remains in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dismissal {
     pub kind: DocumentKind,
@@ -181,12 +180,12 @@ pub struct Overrides {
     pub removed: BTreeMap<NodeId, Removal>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dismissed: Vec<Dismissal>,
-    /// The hold that restoring a backup has set. While on hold, the fleet must not manage its DNS records, floating IPs
-    /// and ACME certificates, because the original fleet may still be using them.
+    /// Set when the fleet is restored from a backup. While on hold, the fleet must not manage its DNS records, floating
+    /// IPs and ACME certificates, because the original fleet may still be using them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hold: Option<Provenance>,
-    /// The current rollout. This field and the next two are parsed separately, so that a value from a newer version
-    /// cannot make the whole document invalid. Such a value is treated as absent, and is preserved in `others`.
+    /// The current rollout. `rollout`, `rollback` and `promotion` are parsed separately, so that a newer version's
+    /// format cannot invalidate the whole document. An unparsable value leaves the field `None` and stays in `others`.
     #[serde(skip)]
     pub rollout: Option<Arc<Rollout>>,
     /// The record of the last rollout that was rolled back. Its JSON key is `tried`.
@@ -216,7 +215,7 @@ impl Overrides {
     /// Fails if the body is malformed, has an unsupported version, or has too many entries.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut overrides: Self = parse_body(DocumentKind::Overrides, Self::VERSION, body)?;
-        // `others` has collected the version too, which `serialize_body` would then write twice.
+        // `#[serde(flatten)]` also put the version in `others`. Remove it, or `serialize_body` would write it twice.
         overrides.others.remove("version");
         overrides.rollout = take_field(&mut overrides.others, ROLLOUT_KEY);
         overrides.rollback = take_field(&mut overrides.others, ROLLBACK_KEY);
@@ -277,21 +276,20 @@ impl Overrides {
         }
     }
 
-    /// Records a dismissed conflict, and evicts the oldest records beyond [`MAX_RETAINED`].
     pub fn dismiss(&mut self, dismissal: Dismissal) {
         self.dismissed.push(dismissal);
         let excess = self.dismissed.len().saturating_sub(MAX_RETAINED);
         self.dismissed.drain(..excess);
     }
 
-    /// Returns the dismissal of the conflict whose losing revision is `id`, if there is one.
+    /// Returns the dismissal of the conflict whose losing revision is `id`.
     pub fn dismissal(&self, kind: DocumentKind, id: RevisionId) -> Option<&Dismissal> {
         let mut dismissed = self.dismissed.iter();
         dismissed.find(|dismissal| dismissal.kind == kind && dismissal.id == id)
     }
 
-    /// Ends the current rollout, so that all nodes run the spec again, and records the rollback. The record is marked
-    /// neither as a regression nor as an abort; the caller sets those flags if they apply.
+    /// Ends the current rollout, so that the canaries return to the current spec, and records the rollback. The
+    /// record's `is_regression` and `is_aborted` are `false`; the caller sets them if they apply.
     pub fn roll_back(&mut self, reason: String, now_ms: i64) {
         // A promoted candidate is already the spec, so there is no rollback to record.
         let current = self.rollout.clone();
@@ -333,7 +331,7 @@ impl Overrides {
         self
     }
 
-    /// Converts expiring entries to a clock that is `offset_ms` ahead, so that their remaining time stays the same.
+    /// Converts the times of expiring entries to a clock that is `offset_ms` ahead. Their remaining time is unchanged.
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let nodes = self.nodes.values_mut().map(|drain| &mut drain.provenance);
         let servers = self.servers.values_mut();
@@ -492,7 +490,7 @@ mod tests {
         let body = format!(r#"{{"version":1,"future":{{"of":[1,null]}},{rollout}}}"#);
         let mut overrides = Overrides::parse(&body).unwrap();
         assert_eq!(overrides.rollout, None);
-        // Both unknown values survive an unrelated change.
+        // Both `future` and the unparsable rollout survive an unrelated change.
         overrides.nodes = self::overrides().nodes;
         let rewritten = overrides.body();
         assert!(

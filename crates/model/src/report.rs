@@ -1,7 +1,7 @@
 //! The state that each node publishes about itself through gossip.
 //!
-//! A report must be small, because it travels by gossip, with each field under its own key. It describes only its own
-//! node, and never replaces a document: document bodies are always fetched and verified against their digests.
+//! Each field of a report is gossiped under its own key, and must be small. A report describes only its own node. It
+//! never carries a document's body; bodies are always fetched separately and verified against their digests.
 
 mod capability;
 mod traffic;
@@ -38,7 +38,7 @@ pub struct NodeReport {
     pub address: SocketAddr,
     /// The address at which clients reach HAProxy.
     pub data_address: IpAddr,
-    /// The configured addresses that may be published in DNS, by kind, such as public or private.
+    /// The node's addresses that may be published in DNS, by kind (such as public or private).
     #[serde(default)]
     pub addresses: BTreeMap<NodeAddress, IpAddr>,
     /// The node's weight in weighted DNS records, 0 to 255.
@@ -46,29 +46,27 @@ pub struct NodeReport {
     pub weight: u8,
     pub zone: Option<String>,
     pub version: String,
-    /// Whether the node is a witness: it runs no HAProxy and is never in service, but counts toward the quorum and can
-    /// lead.
+    /// Whether the node is a witness. A witness runs no HAProxy, but counts toward the quorum and can be the leader.
     #[serde(default)]
     pub is_witness: bool,
-    /// The EC2 instance that the node runs on, if known.
     #[serde(default)]
     pub instance: Option<InstanceName>,
-    /// The public key with which secrets are encrypted for this node; `None` for versions without one.
+    /// The public key with which secrets are encrypted for this node; `None` if the agent is too old to have a key.
     #[serde(default)]
     pub sealing_key: Option<String>,
-    /// Why the node cannot lead; `None` if it can.
+    /// Why the node is unable to do the leader's work; `None` if it is able.
     #[serde(rename = "unfit")]
     pub unfit_reason: Option<String>,
-    /// For each AWS or Kubernetes resource that the leader cannot access, whether this node can. The key is a digest
+    /// Whether this node can access each AWS or Kubernetes resource that the leader cannot access. The key is a digest
     /// that identifies the resource. `None` from agents older than 0.4.0.
     #[serde(rename = "access", default)]
     pub aws_access: Option<BTreeMap<String, bool>>,
-    /// Whether the node is still discovering its peers after a start or a stall. Until it has finished, the node does
-    /// not replace a lost leader.
+    /// Whether the node is still discovering its peers, after its agent started or was frozen for a while. During this
+    /// time, the node does not replace a lost leader.
     #[serde(default)]
     pub is_settling: bool,
-    /// Whether the node is not yet a confirmed member: it has not reached a majority of its seeds, and no established
-    /// leader has counted it in a quorum. A new node leads only if no other node can.
+    /// Whether the node's membership is still unconfirmed. It is confirmed once the node reaches a majority of its
+    /// configured seeds, or once a confirmed leader counts it in a quorum. A new node leads only if no other node can.
     #[serde(default)]
     pub is_new: bool,
     /// Whether HAProxy is about to stop together with the agent, so that clients must be sent to other nodes.
@@ -77,17 +75,15 @@ pub struct NodeReport {
     /// The ID of the fleet whose documents the node holds; `None` until a quorum has stored that ID.
     #[serde(rename = "origin", default)]
     pub fleet_id: Option<FleetId>,
-    /// Whether the agent supports fleet IDs.
     #[serde(rename = "knows_origins", default)]
     pub supports_fleet_ids: bool,
-    /// Whether the agent supports a fleet-wide intermediate CA.
     #[serde(rename = "knows_issuers", default)]
     pub supports_intermediate_ca: bool,
     /// Whether the agent supports `files` in specs.
     #[serde(rename = "knows_files", default)]
     pub supports_files: bool,
-    /// The agent's capabilities that were added since 0.3.0. Older ones have the `supports_*` flags, and
-    /// [`Self::supports`] covers both kinds.
+    /// The agent's capabilities, except for those of 0.3.0 and earlier, which have their own `supports_*` fields.
+    /// [`Self::supports`] checks both.
     #[serde(default)]
     pub capabilities: BTreeSet<Capability>,
     /// The term in which the node claims leadership.
@@ -97,15 +93,14 @@ pub struct NodeReport {
     pub stored_revisions: BTreeMap<DocumentKind, RevisionId>,
     /// The result of the last attempt to apply a spec to HAProxy.
     pub apply: ApplyState,
-    /// The configuration that only this node runs instead of the fleet's spec, such as an adopted haproxy.cfg. While it
-    /// is set, no revision of the spec counts as applied on this node.
+    /// Set if this node runs its own configuration instead of the fleet's spec, such as an existing haproxy.cfg after
+    /// `hafleet adopt`. While this field is set, no revision of the spec counts as applied on this node.
     #[serde(rename = "own_configuration", default)]
     pub local_config: Option<LocalConfiguration>,
     /// The candidate that the node runs, or should run, as a canary. A canary also sets `local_config`, because
     /// older agents do not know this field.
     #[serde(rename = "tries", default)]
     pub canary: Option<CanaryState>,
-    /// Whether the agent supports rollouts.
     #[serde(rename = "knows_rollouts", default)]
     pub supports_rollouts: bool,
     pub endpoints: EndpointsState,
@@ -122,17 +117,17 @@ pub struct NodeReport {
     /// The failures and latency of backends that look degraded on some node, so that nodes can compare them.
     #[serde(rename = "paces", default)]
     pub backend_performance: Vec<BackendPerformance>,
-    /// The traffic analysis of the running revision.
+    /// The node's analysis of whether the running spec revision made its traffic worse.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub analysis: Option<ChangeReport>,
     /// The agent's own certificate; `None` from agents that do not report it.
     #[serde(default)]
     pub certificate: Option<CertificateState>,
-    /// The number of the newest certificate revocation list that the node holds, by CA.
+    /// For each CA, the CRL number of the newest certificate revocation list that the node holds.
     #[serde(default)]
     pub revocations: BTreeMap<String, u64>,
-    /// A digest of all revocation lists that the node holds, by CA. Older agents, which report only `revocations`, keep
-    /// just the newest list of each CA.
+    /// For each CA, a digest of all revocation lists that the node holds. Older agents report only `revocations`,
+    /// because they keep only the newest list of each CA.
     #[serde(default)]
     pub revocation_digests: BTreeMap<String, Digest>,
     /// A digest of the node's record of the certificates issued to users and nodes. `None` if that record is empty, or
@@ -151,7 +146,7 @@ pub struct NodeReport {
     /// The addresses in the machine's subnets that cannot be VIPs.
     #[serde(default)]
     pub reserved_addresses: BTreeMap<IpAddr, ReservedAddress>,
-    /// The faults that the node observes, each with the affected VIP.
+    /// The VIP faults that the node observes, as pairs of VIP and fault.
     #[serde(default)]
     pub vip_faults: Vec<(IpAddr, VipFault)>,
     /// The VIPs that the node can hold. The value is `Some` for each VIP that the node currently holds.
@@ -166,16 +161,16 @@ pub struct NodeReport {
     /// The error that prevents sending metrics to StatsD, if any.
     #[serde(rename = "unsent_figures", default)]
     pub statsd_error: Option<String>,
-    /// The error that prevents sending traces to the collector, if any.
+    /// The error that prevents sending traces to the OpenTelemetry collector, if any.
     #[serde(rename = "unsent_traces", default)]
     pub otlp_error: Option<String>,
-    /// The conditions that the node has detected, each with its details.
+    /// The faults that the node has detected, each with a message that gives the details.
     #[serde(rename = "troubles", default)]
     pub conditions: BTreeMap<NodeCondition, String>,
 }
 
-/// A fault of a node's machine or, on the leader, a part of the spec that cannot be fulfilled. The serialized names are
-/// released and cannot change.
+/// A fault that a node reports. Every node reports faults of its own machine. The leader also reports settings in the
+/// spec that it cannot fulfil. The serialized names are released and cannot change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeCondition {
@@ -188,7 +183,7 @@ pub enum NodeCondition {
     /// The node cannot reach live nodes that others can reach.
     #[serde(rename = "path")]
     PeersUnreachable,
-    /// Another program is using one of the agent's additional ports.
+    /// The agent or HAProxy runs without one of its listeners, because another program is using the port.
     #[serde(rename = "port")]
     PortInUse,
     /// Another machine is using the same node ID.
@@ -206,7 +201,7 @@ pub enum NodeCondition {
     /// Discovery sources are failing.
     #[serde(rename = "sources")]
     SourcesFailing,
-    /// Discovery is deferring implausible server removals until a user approves them.
+    /// Discovery would remove implausibly many servers, and is deferring the removals until a user approves them.
     #[serde(rename = "held")]
     RemovalsDeferred,
     /// Discovered servers were rejected because of their addresses.
@@ -239,13 +234,14 @@ pub enum NodeCondition {
     /// Tokens for scraping metrics are being rejected.
     #[serde(rename = "tokens")]
     ScrapeTokensRejected,
-    /// A denylist shrank so much that the previous version is still in use.
+    /// An update of an address list file was rejected, for example because the list shrank too much. The previous
+    /// version is still in use.
     #[serde(rename = "lists")]
     DenyListShrank,
-    /// Denylists contain invalid lines.
+    /// Address list files, such as denylists, contain invalid or unsafe lines.
     #[serde(rename = "lines")]
     InvalidListLines,
-    /// Clients are blocked, but the node's HAProxy configuration has no rule that rejects them.
+    /// The blocklist has entries, but the node's HAProxy configuration has no rule that enforces them.
     #[serde(rename = "blocks")]
     BlocksNotEnforced,
     /// The node cannot read a Kubernetes cluster that the spec uses.
@@ -281,9 +277,9 @@ impl NodeCondition {
 pub struct ElasticIpPlacement {
     /// The holder; `None` if the address is not associated with any node of the fleet.
     pub node: Option<NodeId>,
-    /// When the address moved there or a leader first observed it, in Unix milliseconds by the leader's clock.
+    /// When the address moved to `node`, or when a leader first saw it there. Unix milliseconds by the leader's clock.
     pub since_ms: i64,
-    /// Why the address moved there; empty if unknown.
+    /// Why the address moved to `node`; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cause: String,
 }
@@ -297,16 +293,15 @@ pub struct ClockOffset {
 }
 
 impl ClockOffset {
-    /// The smallest offset that is reported. NTP keeps clocks within 0.1 s, but agents compare whole seconds, and a
-    /// busy agent responds a second or two late. AWS signatures and TSIG fail only at five minutes, which leaves time
-    /// to fix the clock.
+    /// The smallest offset that is reported. Smaller offsets can be measurement errors: agents compare whole seconds,
+    /// and a busy agent responds a second or two late. NTP keeps clocks within 0.1 s. AWS signatures and TSIG fail only
+    /// at an offset of five minutes, so the report comes in time to fix the clock.
     const THRESHOLD_SECS: u64 = 5;
 
     pub fn is_significant(ahead_s: i64) -> bool {
         ahead_s.unsigned_abs() >= Self::THRESHOLD_SECS
     }
 
-    /// Returns the offset if it is large enough to be reported.
     pub fn if_significant(leader: NodeId, ahead_s: i64) -> Option<Self> {
         Self::is_significant(ahead_s).then_some(Self { leader, ahead_s })
     }
@@ -317,7 +312,7 @@ impl ClockOffset {
 pub struct LocalConfiguration {
     /// The caller who installed the configuration.
     pub author: String,
-    /// How it was installed, such as the client's address. May be empty.
+    /// A note on how the configuration was installed, such as from which client address. May be empty.
     pub comment: String,
     /// When it was installed, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
@@ -341,11 +336,9 @@ pub struct CanaryState {
 pub struct CertificateState {
     /// The serial number, in hexadecimal.
     pub serial: String,
-    /// The start of the validity period, in Unix milliseconds.
     pub not_before_ms: i64,
-    /// The end of the validity period, in Unix milliseconds.
     pub not_after_ms: i64,
-    /// A problem with the certificate, or with the files that should replace it.
+    /// A problem with the certificate in use, or with the new certificate files that should replace it.
     pub error: Option<String>,
 }
 
@@ -365,7 +358,7 @@ impl NodeReport {
     /// The maximum number of entries in `aws_access`, so that the field fits into one gossip value.
     pub const MAX_ACCESS: usize = 32;
 
-    /// Returns the DNS weight of a node that does not configure one.
+    /// Returns the default for the DNS weight, [`Self::weight`].
     pub fn default_weight() -> u8 {
         100
     }
@@ -427,7 +420,6 @@ pub enum ApplyState {
     Applying { revision: Revision },
     Applied {
         revision: Revision,
-        /// How the revision was applied.
         change: ApplyMethod,
     },
     /// The revision could not be applied, and HAProxy keeps its previous configuration.
@@ -435,7 +427,6 @@ pub enum ApplyState {
         revision: Revision,
         /// A single-line error message of less than 1 kB.
         error: String,
-        /// The revision that is still running, if any.
         running: Option<Revision>,
     },
 }
@@ -456,7 +447,7 @@ impl ApplyState {
 pub struct EndpointsState {
     /// The endpoints revision that HAProxy is running; `None` if there is none or it is unknown.
     pub applied: Option<Revision>,
-    /// Why the newest revision could not be applied; `None` if it is applied or about to be.
+    /// Why applying the newest revision failed; `None` if it succeeded or is still pending.
     pub error: Option<String>,
 }
 
@@ -490,7 +481,7 @@ impl ApplyMethod {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPlane {
     pub health: DataPlaneHealth,
-    /// The ID of the listening process.
+    /// The PID of the HAProxy process that accepts new connections.
     pub pid: Option<u32>,
     /// The running HAProxy version, such as 2.6.12.
     pub version: Option<String>,
@@ -518,7 +509,7 @@ pub enum StallReason {
     /// The process does not respond.
     #[serde(rename = "silent")]
     Unresponsive,
-    /// The process responds but is not listening on its ports, or the reason is from a newer version.
+    /// The process responds but is not listening on its ports. A newer agent's unknown reason also parses as `Other`.
     #[serde(other)]
     Other,
 }
@@ -534,7 +525,7 @@ pub struct CrashLoop {
     pub last_exit_status: String,
 }
 
-/// The backends of one HAProxy that have servers which are not up, truncated to fit into gossip.
+/// The degraded backends of one HAProxy. The list is truncated to fit into gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DegradedBackends {
     /// The worst backends, starting with those that have no usable server.
@@ -599,7 +590,7 @@ pub struct CertificateWarnings {
     /// Certificates that have expired or expire soon, earliest first.
     #[serde(rename = "ending")]
     pub expiring: Vec<ExpiringCertificate>,
-    /// Frontends that route hosts which none of their certificates covers.
+    /// Frontends that have routes for some hosts, but no certificate for those hosts.
     #[serde(rename = "nameless")]
     pub uncovered: Vec<UncoveredHosts>,
 }
@@ -613,19 +604,18 @@ impl CertificateWarnings {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiringCertificate {
-    /// The name used in binds, or the file path.
+    /// The name by which binds refer to the certificate, or the path of its file.
     pub name: String,
-    /// Whether it is a fleet certificate rather than a file on the node.
+    /// Whether the certificate is in the fleet's secrets document, rather than in a file on the node.
     #[serde(rename = "is_fleets")]
     pub is_fleet_certificate: bool,
     /// Whether the fleet renews it automatically.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_renewed: bool,
-    /// The expiry time, in Unix milliseconds.
     pub not_after_ms: i64,
 }
 
-/// The hosts that a frontend routes, but that none of its certificates covers.
+/// The hosts for which a frontend has a route but no certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UncoveredHosts {
     pub frontend: String,
@@ -654,13 +644,13 @@ mod tests {
         // For a long-lived certificate, the warning covers the last 21 days.
         assert!(!valid_for(365).is_expiring(344 * DAY));
         assert!(valid_for(365).is_expiring(344 * DAY + 1));
-        // A 30-day certificate is renewed on day 20, before the warning starts.
+        // For a 30-day certificate, the warning covers the last 7.5 days. Renewal happens earlier, on day 20.
         assert!(!valid_for(30).is_expiring(22 * DAY));
         assert!(valid_for(30).is_expiring(23 * DAY));
         // A quarter of 8 days is 2 days.
         assert!(!valid_for(8).is_expiring(6 * DAY));
         assert!(valid_for(8).is_expiring(6 * DAY + 1));
-        // An expired certificate counts as expiring.
+        // A certificate that has already expired also causes the warning.
         assert!(valid_for(9).is_expiring(i64::MAX));
     }
 }

@@ -19,7 +19,6 @@ crate::serde_as_text!(Revision, Digest);
 pub struct Term(pub u64);
 
 impl Term {
-    /// Returns the term for a leadership claim that supersedes this one.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
@@ -36,12 +35,12 @@ impl fmt::Display for Term {
 pub struct Revision {
     /// The term of the leader that wrote the revision.
     pub term: Term,
-    /// The parent's sequence number plus one, starting at 1.
+    /// The previous revision's sequence number plus one. The first revision has 1.
     pub sequence: u64,
 }
 
 impl Revision {
-    /// The placeholder revision of a node that runs a local configuration. No document has it.
+    /// The placeholder for a node that runs its own configuration instead of the spec. No document has this revision.
     pub const LOCAL: Self = Self {
         term: Term(0),
         sequence: 0,
@@ -102,7 +101,7 @@ impl Digest {
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Use a single write, because some stored state contains thousands of digests.
+        // Encoding all bytes at once is faster than formatting each byte. Some stored state has thousands of digests.
         f.write_str(&HEXLOWER.encode(&self.0))
     }
 }
@@ -127,8 +126,8 @@ impl FromStr for Digest {
 
 /// A revision together with the digest of its body. Two nodes hold the same document exactly when their IDs are equal.
 ///
-/// IDs are ordered by revision and then by digest. Two digests for one revision indicate a conflict, in which the
-/// greater digest wins (invariant I3).
+/// IDs are ordered by revision and then by digest. If two IDs have the same revision but different digests, they
+/// conflict, and the greater digest wins (invariant I3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RevisionId {
     pub revision: Revision,

@@ -2,7 +2,8 @@
 //!
 //! During a rollout, the spec document keeps the current spec. A [`Rollout`] in the overrides describes the *candidate*
 //! spec, the *canary* nodes that run it, and its deadline. Each node derives what to run from its documents and its
-//! clock alone ([`desired_config`]). An *automatic* rollout has a [`RolloutPlan`]; a *manual canary* has none.
+//! clock alone ([`desired_config`]). An *automatic* rollout advances according to a [`RolloutPlan`]. A *manual canary*
+//! has no plan, and only a user can promote it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -81,8 +82,8 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate, each for a different spec text. A rollout starts with one patch, and has
-    /// up to two after an edit of the spec (see [`Self::with_edit`]). It has none if it skipped the canary.
+    /// The patches that produce the candidate. Each applies to a different spec text. A rollout starts with one patch,
+    /// and an edit of the spec can add a second (see [`Self::with_edit`]). Empty if [`Self::skipped_canary`] is true.
     #[serde(rename = "changes")]
     pub patches: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
@@ -106,7 +107,8 @@ pub struct RolloutPlan {
     /// Frontends and backends whose regressions do not cause a rollback.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<String>,
-    /// The critical problems (by ID and subject) that predate the rollout. A new one stops the rollout from advancing.
+    /// The critical problems that `hafleet status` reported before the rollout started, each identified by its ID and
+    /// subject. Any other critical problem stops the rollout from advancing.
     #[serde(rename = "known", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub preexisting_problems: BTreeSet<String>,
     /// The index of the current wave in `rules.waves`.
@@ -114,8 +116,8 @@ pub struct RolloutPlan {
     /// Why the rollout is waiting for a user; `None` while it advances automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<String>,
-    /// The spec revision that the candidate became. Once set, all nodes run that revision, and the rollout remains
-    /// only to monitor it.
+    /// The spec revision to which the candidate was promoted. All nodes then run that revision. The rollout continues
+    /// only so that the revision's traffic is monitored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
     /// The verdict and evidence of the wave that caused the pause or led to the promotion.
@@ -160,8 +162,8 @@ impl Conclusion {
     }
 }
 
-/// The record of the last rollout that completed. A command that waits for a rollout reports success only if this
-/// record matches the spec that the command submitted.
+/// The record of the last rollout that completed. A CLI command that waits for its rollout reports success only if
+/// `spec` matches the spec that the command submitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     /// The digest of the spec as it was submitted.
@@ -175,7 +177,7 @@ pub struct Promotion {
 
 /// How long a paused rollout waits for a user before it expires.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-/// The time by which a rollout's deadline exceeds the analysis time of a wave.
+/// Extra time that is added to a wave's analysis time to get the rollout's deadline.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(60);
 
 impl RolloutPlan {
@@ -191,8 +193,8 @@ impl RolloutPlan {
         }
     }
 
-    /// Returns how long the rollout stays active without a renewal. After a promotion, the new spec is analysed only
-    /// for the minimum time.
+    /// Returns how long after [`Rollout::renew`] the rollout expires. The TTL is shorter after a promotion, because the
+    /// new spec is then analysed only for the minimum time.
     fn ttl(&self) -> Duration {
         let min_analysis_time = self.rules.settle;
         let max_analysis_time = min_analysis_time.max(self.rules.patience);
@@ -213,7 +215,7 @@ impl Rollout {
         }
     }
 
-    /// Returns whether a renewal at `now_ms` would extend the deadline by more than half of `DEADLINE_MARGIN`.
+    /// Returns whether [`Self::renew`] would extend the deadline by more than half of `DEADLINE_MARGIN`.
     pub fn needs_renewal(&self, now_ms: i64) -> bool {
         let mut renewed = self.clone();
         renewed.renew(now_ms);
@@ -240,13 +242,12 @@ impl Rollout {
         self.patches.iter().any(|patch| patch.result == digest)
     }
 
-    /// Returns whether both rollouts were started with the same candidate.
     pub fn has_same_candidate(&self, other: &Self) -> bool {
         self.submitted == other.submitted
     }
 
-    /// Returns whether this automatic rollout's candidate was promoted to the spec revision `id`. Until the plan
-    /// records the promotion, the digests are compared instead.
+    /// Returns whether the candidate was promoted to the spec revision `id`. Always `false` for a manual canary.
+    /// The plan records a promotion only after the spec is written. Until then, `id` must have a candidate's digest.
     pub fn is_promoted_to(&self, id: RevisionId) -> bool {
         let Some(plan) = &self.plan else {
             return false;
@@ -257,7 +258,6 @@ impl Rollout {
         }
     }
 
-    /// Returns the revision that the candidate was promoted to, while that revision is being monitored.
     pub fn promoted(&self) -> Option<Revision> {
         self.plan.as_ref()?.promoted
     }
@@ -267,7 +267,7 @@ impl Rollout {
         self.patches.is_empty()
     }
 
-    /// Returns the patch for the spec text with `spec_digest`, if there is one and the candidate is not yet promoted.
+    /// Returns the patch that applies to the spec text with `spec_digest`. After a promotion, no patch applies.
     pub fn patch_for(&self, spec_digest: Digest) -> Option<&SpecPatch> {
         if self.promoted().is_some() {
             return None;
@@ -275,8 +275,8 @@ impl Rollout {
         self.patches.iter().find(|patch| patch.base == spec_digest)
     }
 
-    /// Returns the rollout after an edit has changed the spec text from `old_spec` to `new_spec`, and the candidate to
-    /// `candidate`. The patch for `old_spec` is kept for nodes that have not received the new spec yet (invariant I19).
+    /// Returns the rollout as it is after an edit. The edit turned `old_spec` into `new_spec`, and `candidate` is the
+    /// edited candidate. The patch for `old_spec` is kept for nodes that do not have `new_spec` yet (invariant I19).
     pub fn with_edit(&self, (old_spec, new_spec): (&str, &str), candidate: &str) -> Self {
         let old_patch = self.patch_for(Digest::of(old_spec.as_bytes())).cloned();
         let new_patch = SpecPatch::between(new_spec, candidate);
@@ -300,7 +300,7 @@ pub struct RollbackRecord {
     pub nodes: BTreeSet<NodeId>,
     /// When the rollback happened, in Unix milliseconds by the leader's clock.
     pub at_ms: i64,
-    /// The reason, phrased as the start of a sentence.
+    /// The reason, as a clause such as "the rollout was aborted".
     pub reason: String,
     /// Whether the fleet rolled back automatically because of a regression.
     #[serde(
@@ -320,7 +320,7 @@ pub struct RollbackRecord {
 /// The configuration that a node should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredConfig<'a> {
-    /// The node's *local configuration*, which it runs instead of the fleet's spec.
+    /// The node's own configuration, which it runs instead of the fleet's spec.
     Local,
     /// The candidate that this patch produces from the spec.
     Candidate(&'a SpecPatch),

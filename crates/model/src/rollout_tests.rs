@@ -36,7 +36,7 @@ fn canary_until(until_ms: i64) -> Overrides {
     }
 }
 
-/// Returns the spec text that a node without a local configuration should run.
+/// Returns the text that `node_id` should run, either `spec` or the candidate.
 fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
     match desired_config(false, digest(spec), overrides, now_ms, &node(node_id)) {
         DesiredConfig::Candidate(patch) => patch.apply(spec).unwrap(),
@@ -45,7 +45,7 @@ fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -
 }
 
 #[test]
-fn only_canary_without_local_config_runs_candidate_until_deadline() {
+fn canary_runs_candidate_until_deadline() {
     let overrides = canary_until(DEADLINE_MS);
     assert_eq!(
         desired_text("lb3", OLD, &overrides, BEFORE_DEADLINE_MS),
@@ -56,6 +56,7 @@ fn only_canary_without_local_config_runs_candidate_until_deadline() {
         desired_text("lb1", OLD, &overrides, BEFORE_DEADLINE_MS),
         OLD
     );
+    // A node's own configuration takes precedence over the candidate.
     let has_local_config = true;
     assert_eq!(
         desired_config(
@@ -90,7 +91,7 @@ fn spec_edit_is_applied_to_candidate() {
     };
     let before = canary_until(DEADLINE_MS).rollout.unwrap();
     let after = overrides_with(before.with_edit((OLD, &edited), &candidate));
-    // A node may store the overrides and the edited spec in either order.
+    // The new overrides may reach a node before the edited spec, so they must work with both spec texts.
     assert_eq!(desired_text("lb3", OLD, &after, BEFORE_DEADLINE_MS), NEW);
     assert_eq!(
         desired_text("lb3", &edited, &after, BEFORE_DEADLINE_MS),
@@ -126,7 +127,7 @@ fn spec_edit_is_applied_to_candidate() {
 }
 
 #[test]
-fn patch_rejects_other_text() {
+fn patch_applies_only_to_its_base_text() {
     let patch = SpecPatch::between(OLD, NEW);
     for other in ["", "version: 1\nbackends: [{name: web}]\n", "é"] {
         assert_eq!(patch.apply(other), None, "{other}");
@@ -179,8 +180,8 @@ struct Snapshot {
     started_by: Option<usize>,
 }
 
-/// Performs `operation` on the last snapshot, and appends one snapshot per write in the order in which a leader writes.
-/// `Start` and `Edit` add a line that contains `index` to the text, so that the test can trace them.
+/// Performs `operation` as the leader would, and appends a snapshot to `history` after each write. `Start` adds the
+/// line `candidate {index}` to the text, and `Edit` adds `edit {index}`. The checks below search for these lines.
 fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let mut snapshot = history.last().unwrap().clone();
     let spec_digest = digest(&snapshot.spec);
@@ -247,8 +248,8 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     }
 }
 
-/// Nodes may receive the revisions of the two documents in any order, and may miss some. A node's configuration depends
-/// only on the pair that it holds, so checking every pair covers every delivery order.
+/// A node may receive the revisions of the spec and of the overrides in any order, and may miss some. Its configuration
+/// depends only on which spec and which overrides it holds, so checking every such pair covers every delivery order.
 #[test]
 fn desired_config_is_correct_in_any_delivery_order() {
     // Each base-5 number with five digits encodes one sequence of five operations.
@@ -269,8 +270,7 @@ fn desired_config_is_correct_in_any_delivery_order() {
     }
 }
 
-/// Checks every pair of spec and overrides: the canary lb3 has all of that spec's edits, and lb1 runs the spec
-/// unchanged.
+/// For every pair of spec and overrides, checks that the canary lb3 has all of the spec's edits and lb1 runs the spec.
 fn assert_no_edit_is_lost(history: &[Snapshot], operations: &[Operation]) {
     for spec in history.iter().map(|snapshot| &snapshot.spec) {
         for snapshot in history {
@@ -287,7 +287,7 @@ fn assert_no_edit_is_lost(history: &[Snapshot], operations: &[Operation]) {
     }
 }
 
-/// Checks that a canary that misses no write runs the candidate exactly as long as the rollout is active.
+/// Checks that an up-to-date canary runs the candidate if and only if the rollout is active.
 fn assert_candidate_runs_only_during_rollout(history: &[Snapshot], operations: &[Operation]) {
     for snapshot in history {
         let text = desired_text(
@@ -297,7 +297,7 @@ fn assert_candidate_runs_only_during_rollout(history: &[Snapshot], operations: &
             BEFORE_DEADLINE_MS,
         );
         let last_candidate = text.lines().rfind(|line| line.starts_with("candidate "));
-        // A promoted candidate leaves its line in the spec, which does not count as running a candidate.
+        // After a promotion, the spec itself has a `candidate` line. A node that runs the spec runs no candidate.
         let running = if text == snapshot.spec {
             None
         } else {
@@ -311,13 +311,13 @@ fn assert_candidate_runs_only_during_rollout(history: &[Snapshot], operations: &
 }
 
 #[test]
-fn automatic_rollout_is_renewed_then_promoted_and_ends_without_rollback_record() {
+fn automatic_rollout_can_be_renewed_and_promoted() {
     let mut rollout = Rollout::clone(canary_until(DEADLINE_MS).rollout.as_deref().unwrap());
     let revision_id = |sequence, text: &str| RevisionId {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
     };
-    // A manual canary has no plan, and so never counts as promoted.
+    // Without a plan, the rollout is a manual canary, which never counts as promoted.
     assert!(!rollout.is_promoted_to(revision_id(2, NEW)));
 
     rollout.plan = Some(RolloutPlan::new(RolloutRules::default()));
@@ -327,7 +327,7 @@ fn automatic_rollout_is_renewed_then_promoted_and_ends_without_rollback_record()
     assert!(!rollout.needs_renewal(1_000));
     assert!(rollout.needs_renewal(60_000));
 
-    // A promotion is recognized by its digest until the plan records it, and by its revision afterwards.
+    // Until `plan.promoted` is set, `is_promoted_to` compares digests. Afterwards, it compares revisions.
     assert!(
         rollout.is_promoted_to(revision_id(2, NEW)) && !rollout.is_promoted_to(revision_id(2, OLD))
     );

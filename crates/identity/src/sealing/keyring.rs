@@ -65,7 +65,7 @@ impl Keyring {
         Ok(keyring)
     }
 
-    /// Returns the public key to which other nodes seal data for this node.
+    /// Returns this node's public key, with which other nodes encrypt fleet keys for this node.
     pub fn recipient(&self) -> Recipient {
         self.node_key.recipient()
     }
@@ -117,9 +117,9 @@ impl Keyring {
 
     /// Returns the fleet key that encrypted `sealed`.
     ///
-    /// A [`SealedText`] may carry a copy of its key, sealed to this node. If the keyring lacks the key, this method
-    /// decrypts that copy and stores it, because later texts may carry no copy. A failure to store the key is only
-    /// logged, because the key will arrive again.
+    /// A [`SealedText`] may carry a copy of its fleet key, sealed to this node. If the keyring lacks the key, this
+    /// method decrypts that copy. It also stores the key, because later texts may carry no copy. A failure to store
+    /// the key is only logged, because the node can get the key again from the text or from another node.
     ///
     /// # Errors
     /// Returns [`SealingError::UnknownKey`] if neither the keyring nor `sealed` has the key, or another error if the

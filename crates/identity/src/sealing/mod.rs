@@ -1,9 +1,9 @@
 //! Envelope encryption (*sealing*) of data that only the fleet's nodes may read, at rest or in transit.
 //!
-//! The data is encrypted with a [`FleetKey`] (AES-256-GCM). The resulting [`SealedText`] also contains the fleet key,
-//! sealed to the [`NodeKey`] of each node (HPKE, RFC 9180, with X25519, HKDF-SHA256 and AES-256-GCM), so a recipient
-//! needs nothing else. A node that joins later receives the fleet key from another node as a [`SealedKey`]. Each node
-//! stores its fleet keys in a [`Keyring`].
+//! The data is encrypted with a symmetric [`FleetKey`] (AES-256-GCM). The resulting [`SealedText`] also contains one
+//! copy of the fleet key per node, encrypted with the public half of that node's [`NodeKey`] (HPKE, RFC 9180, with
+//! X25519, HKDF-SHA256 and AES-256-GCM). A node that joins later has no such copy, so another node sends it the fleet
+//! key as a [`SealedKey`]. Each node stores its fleet keys in a [`Keyring`].
 
 pub mod fleet_key;
 pub mod keyring;
@@ -39,7 +39,7 @@ pub enum SealingError {
     DecryptionFailed { what: &'static str },
     #[error("the data is encrypted with fleet key {id}, which this node does not have yet")]
     UnknownKey { id: KeyId },
-    /// The cryptography library failed, which happens only without memory or randomness.
+    /// The cryptography library failed. This happens only if it runs out of memory or cannot get random numbers.
     #[error("cryptographic operation failed: {0}")]
     Failed(&'static str),
 }

@@ -1,4 +1,5 @@
-//! A node's X25519 key pair. Peers use its public key, the [`Recipient`], to send it the key to the fleet's secrets.
+//! A node's X25519 key pair. Peers use the public key, the [`Recipient`], to encrypt the fleet key for this node.
+//! The fleet key is the symmetric key that encrypts the fleet's secrets.
 
 use hafleet_kit::file;
 use std::fmt;

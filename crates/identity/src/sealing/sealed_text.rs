@@ -72,10 +72,10 @@ impl SealedText {
         })
     }
 
-    /// Parses the JSON envelope.
+    /// Parses the JSON that [`Self::to_json`] writes.
     ///
     /// # Errors
-    /// Fails if it is malformed or has another version.
+    /// Fails if `text` is malformed, or if its version is not [`Self::VERSION`].
     pub fn parse(text: &str) -> Result<Self, SealingError> {
         let envelope: Envelope<Self> =
             serde_json::from_str(text).map_err(|_| SealingError::Malformed {

@@ -77,7 +77,7 @@ fn tampering_is_detected() {
         let Ok(Some(fleet_key)) = changed.key_for(&node_key, &fleet()) else {
             continue;
         };
-        // Only the node name can change undetected, once per byte of "lb1", because decryption does not use it.
+        // Decryption does not use the node name, so a change to each byte of "lb1" may go undetected.
         if let Ok(text) = changed.open(&fleet_key, &fleet()) {
             assert_eq!(text.as_str(), TEXT);
             undetected_changes += 1;
@@ -143,7 +143,6 @@ fn fleet_key_can_be_shared_with_a_new_node() {
 fn invalid_key_files_are_rejected_with_a_remedy() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.key");
-    // Malformed node key files, then a node key that the group can read, then malformed keyring files.
     for text in ["", "x", "hafleet-node-key-1 ", "hafleet-node-key-1 AAAA\n"] {
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
@@ -179,7 +178,7 @@ fn debug_output_omits_keys() {
     let key = FleetKey::generate().unwrap();
     let output = format!("{node_key:?} {key:?}");
     assert!(output.contains(&key.id().to_string()), "{output}");
-    // The output is too short to contain the key bytes.
+    // Output that contained the key bytes would exceed this length.
     assert!(output.len() < 250, "{output}");
 }
 

@@ -1,4 +1,5 @@
 //! Computes the *effective* spec: the user's spec plus the discovered servers and services of the endpoints document.
+//! A *service* is an application that is defined in etcd.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,9 +11,10 @@ use crate::spec::{Backend, DiscoveredServers, Server, ServerPolicy, Spec};
 
 /// Returns `spec` with the discovered services and servers added, for a node in the availability zone `zone`.
 ///
-/// The spec takes precedence: conflicting services are skipped (see [`skipped_services`]), as are servers with the name
-/// of a static server. Servers that [`AgentPorts::check`] or a team's [`ServerPolicy`] forbids are skipped too.
-/// A spec that uses `haproxy_cfg` is returned unchanged.
+/// A spec that uses `haproxy_cfg` is returned unchanged. The following are skipped:
+/// - services that conflict with the spec (see [`skipped_services`]);
+/// - servers that have the name of a static server;
+/// - servers that [`AgentPorts::check`] or a team's [`ServerPolicy`] forbids.
 ///
 /// [`skipped_services`]: super::skipped_services
 pub fn effective_spec(
@@ -28,7 +30,7 @@ pub fn effective_spec(
     add_services(&mut spec, &endpoints.services);
     let mut backends = std::mem::take(&mut spec.backends);
     for (index, backend) in backends.iter_mut().enumerate() {
-        // `add_services` appended one backend for each service, which is an application defined in etcd.
+        // `add_services` appended one backend per service.
         let is_service = index >= static_backend_count;
         let discovered = match is_service || !backend.sources.is_empty() {
             true => endpoints.for_backend(&backend.name),
@@ -44,7 +46,7 @@ pub fn effective_spec(
     Spec { backends, ..spec }
 }
 
-/// Appends the usable `endpoints` to the servers of `backend`, and returns them.
+/// Appends the usable `endpoints` to the servers of `backend`. Returns the endpoints that were appended.
 fn add_servers<'a>(
     spec: &Spec,
     backend: &mut Backend,
@@ -65,7 +67,7 @@ fn add_servers<'a>(
         .filter(|endpoint| !static_names.contains(&endpoint.name))
         // Leaders running 0.2.0 or earlier do not filter out forbidden addresses.
         .filter(|endpoint| !agents.check(endpoint.socket_addr()).is_forbidden())
-        // If a new spec narrows a team's grant, the endpoints list the excluded servers until the leader updates them.
+        // After a team's grant shrinks, the endpoints still list servers outside it until the leader updates them.
         .filter(is_granted)
         .collect();
     let servers = added
@@ -79,7 +81,7 @@ fn add_servers<'a>(
 enum Locality {
     OwnZone,
     OtherZone,
-    /// A static server that has no zone, or is already a backup. It is left unchanged.
+    /// A static server that has no zone or is already a backup. Such a server is left unchanged.
     Exempt,
 }
 
@@ -91,8 +93,10 @@ fn locality_of(server_zone: Option<&str>, own_zone: &str) -> Locality {
     }
 }
 
-/// Turns the servers outside `zone` into backups, provided that `zone` has a server. The last servers of `backend` are the
-/// `discovered` ones. A static server without a zone stays active, whereas a discovered one counts as outside.
+/// Turns the servers outside `zone` into backups, provided that `zone` has a server. A discovered server without a zone
+/// counts as outside, but a static server without a zone is left unchanged.
+///
+/// `backend.servers` must end with the servers for `discovered`, in the same order.
 fn demote_other_zones(backend: &mut Backend, discovered: &[&Endpoint], zone: &str) {
     let static_count = backend.servers.len().saturating_sub(discovered.len());
     let mut localities = Vec::with_capacity(backend.servers.len());

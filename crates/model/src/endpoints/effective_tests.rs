@@ -28,7 +28,6 @@ fn effective(endpoints: &Endpoints, zone: Option<&str>) -> Spec {
     effective_spec(spec(), endpoints, zone, &AgentPorts::default())
 }
 
-/// Returns an endpoint at 192.0.2.1:8080 with weight 7.
 fn endpoint(name: &str, zone: &str) -> Endpoint {
     Endpoint {
         name: name.into(),
@@ -96,7 +95,7 @@ fn other_zones_are_backups_only_if_own_zone_has_servers() {
 }
 
 #[test]
-fn static_servers_follow_their_zone_and_explicit_backups_stay_distinct() {
+fn static_primary_servers_in_other_zones_become_zone_backups() {
     let text = "
 version: 1
 backends:

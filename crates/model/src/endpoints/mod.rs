@@ -30,7 +30,7 @@ pub struct Endpoint {
     pub port: u16,
     /// The weight, 0 to 256. With 0, existing connections continue but no new ones arrive.
     pub weight: u16,
-    /// The availability zone, if the source reports one.
+    /// The availability zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// The source that found the server, as shown by `hafleet source list`.
@@ -93,7 +93,7 @@ impl Endpoints {
 /// A service defined in etcd. It becomes a backend, plus a route or a frontend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Service {
-    /// The name of the service and its backend. Without `upstreams`, it is also resolved in DNS to find the servers.
+    /// The name of the service and its backend. If `upstreams` is empty, a DNS lookup of this name finds the servers.
     pub name: String,
     /// The servers' TCP port.
     pub port: u16,
@@ -110,15 +110,15 @@ pub struct Service {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum ServiceKind {
-    /// A route in one of the spec's frontends. At least one of `domain` and `path_prefix` is set, and all that are set
-    /// must match.
+    /// A route in one of the spec's frontends. At least one of `domain` and `path_prefix` is set. If both are set, a
+    /// request must match both.
     Http {
         /// The request host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         domain: Option<String>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         path_prefix: Option<String>,
-        /// The fleet certificate for the domain.
+        /// The name of the domain's TLS certificate.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         certificate: Option<String>,
     },

@@ -27,13 +27,13 @@ pub fn skipped_services(spec: &Spec, services: &[Service]) -> Vec<SkippedService
             .map(|service| service.skipped(reason))
             .collect();
     }
-    // A dry run on a copy of the spec.
     add_services(&mut spec.clone(), services)
 }
 
 /// Adds `services` to `spec` in name order, and returns the services that were skipped.
 ///
-/// Service routes come after the spec's routes. The first match wins, so they are sorted from most to least specific.
+/// The services' routes come after the spec's routes. They are sorted from most to least specific, because the first
+/// matching route wins.
 pub(super) fn add_services(spec: &mut Spec, services: &[Service]) -> Vec<SkippedService> {
     let Some(source) = spec.discovery.services.clone() else {
         let reason = "service discovery from etcd is not enabled: set `discovery.services`";
@@ -177,8 +177,8 @@ fn route_key(route: &Route) -> RouteKey {
     rule_key(route.host.as_deref(), route.path_prefix.as_deref())
 }
 
-/// Adds the service's route to the frontend that `source.frontend` names, and to `source.tls_frontend` if the service
-/// has a certificate. Returns the mode of the service's backend, or the reason why the route was added nowhere.
+/// Adds the service's route to `source.frontend`. If the service has a certificate, also adds the route to
+/// `source.tls_frontend`. Returns the mode of the service's backend, or an error if no frontend got the route.
 fn add_routes(
     spec: &mut Spec,
     source: &ServicesSource,
@@ -232,7 +232,6 @@ fn add_routes(
     }
 }
 
-/// Adds `certificate` to each TLS bind of `frontend` that does not list it yet.
 fn add_certificate(frontend: &mut Frontend, certificate: &String) {
     let binds = frontend.binds.iter_mut();
     for tls in binds.filter_map(|bind| bind.tls.as_mut()) {

@@ -59,7 +59,7 @@ fn route_backends(spec: &Spec, frontend_index: usize) -> Vec<&str> {
 }
 
 #[test]
-fn service_routes_follow_static_routes_by_specificity() {
+fn service_routes_come_last_and_are_sorted_by_specificity() {
     let services = [
         http("a-any", None, Some("/")),
         http("b-path", None, Some("/long/path")),
@@ -87,7 +87,7 @@ fn service_routes_follow_static_routes_by_specificity() {
         .iter()
         .map(|route| route.strip_prefix)
         .collect();
-    // Only service routes with a path prefix strip it.
+    // `strip_prefix` is set only on the service routes that have a path prefix.
     assert_eq!(
         strip_prefix_flags,
         [false, true, true, false, false, false, true, true]
@@ -117,7 +117,7 @@ fn service_with_certificate_is_added_to_tls_frontend() {
 #[test]
 fn conflicting_services_are_skipped() {
     let services = [
-        // In order, these conflict with a backend's name, a static route and a frontend's port. `b` conflicts with `a`.
+        // The first three conflict with a backend name, a static route and a frontend port. `b` has the port of `a`.
         http("app", Some("app.test"), None),
         http("own", Some("own.test"), Some("/x")),
         tcp("port", 80),
@@ -149,7 +149,7 @@ fn http_service_needs_a_frontend() {
 }
 
 #[test]
-fn names_and_ports_in_raw_config_conflict() {
+fn services_that_conflict_with_raw_config_are_skipped() {
     let mut spec = spec();
     spec.raw = Some("listen stats\n  bind 127.0.0.1:9000,[::1]:9100-9101 tfo\n".into());
     spec.frontends[WEB_FRONTEND].raw = vec!["bind :9200".into(), "bind abns@x".into()];

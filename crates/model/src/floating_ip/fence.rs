@@ -1,11 +1,13 @@
 //! The rules that decide when a leader may move an Elastic IP (invariant I21).
 //!
-//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. A leader with a quorum
-//! therefore waits briefly before it moves an address that another client has just moved. A leader without a quorum
-//! that sees such a move does not move any address until it regains a quorum.
+//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. When a leader sees that
+//! another EC2 client has moved an address, it reacts as follows:
 //!
-//! A leader also renews *ownership records* in DNS, which are leases. A leader without a quorum may move an address
-//! only if all of these conditions hold:
+//! - With a quorum, it waits briefly before it moves that address.
+//! - Without a quorum, it moves no address until it regains a quorum.
+//!
+//! The leader that manages DNS renews *ownership records* there, which act as leases. Even if it has seen no such move,
+//! a leader without a quorum may move an address only if all of these conditions hold:
 //!
 //! - It holds every ownership record.
 //! - It lost its quorum at least one lease TTL ago.
@@ -31,7 +33,7 @@ pub struct Fence<A> {
     quorum_lost_at: Option<Instant>,
 }
 
-/// The last known association of an address, and the time and author of its last change.
+/// The last known association of an address, with when it changed and who changed it.
 #[derive(Debug)]
 struct Observation<A> {
     association: Option<A>,
@@ -42,7 +44,7 @@ struct Observation<A> {
 /// The EC2 client that made the last change to an address.
 #[derive(Debug)]
 enum Mover<A> {
-    /// The address has not moved during this term, or it lost its association, as when an instance is terminated.
+    /// The address has not moved during this term, or it was disassociated, for example by an instance's termination.
     Unknown,
     ThisLeader {
         /// The association before the move, which EC2 may still report for `MAX_STALENESS`.
@@ -61,7 +63,7 @@ pub enum HoldReason {
     DnsNotHeld,
     #[error("the leader has no quorum, and another leader is moving addresses")]
     Rival,
-    /// The given lease TTL has not yet elapsed since the loss of the quorum or the last move.
+    /// The quorum was lost, or the address last moved, less than one lease TTL ago. The value is that TTL.
     #[error("the leader has no quorum, and waits {} s in case another leader exists", .0.as_secs())]
     LeaseRunning(Duration),
 }
@@ -77,7 +79,6 @@ impl<A> Default for Fence<A> {
 }
 
 impl<A: Clone + Eq> Fence<A> {
-    /// Records whether the leader has a quorum at `now`.
     pub fn set_quorum(&mut self, has_quorum: bool, now: Instant) {
         if has_quorum {
             self.quorum_lost_at = None;
@@ -86,10 +87,9 @@ impl<A: Clone + Eq> Fence<A> {
         }
     }
 
-    /// Records the association that EC2 reports for the address `id`. If the report is stale, because it predates this
-    /// leader's own move, overwrites `reported` with the association that the move created.
+    /// Records the association that EC2 reports for the address `id`. EC2 may still report the state from before this
+    /// leader's own move. In that case, `reported` is overwritten with the association that the move created.
     pub fn observe(&mut self, id: &str, reported: &mut Option<A>, has_quorum: bool, now: Instant) {
-        // With a quorum, an earlier rival no longer matters.
         if has_quorum {
             self.has_rival = false;
         }
@@ -110,7 +110,6 @@ impl<A: Clone + Eq> Fence<A> {
         self.record(id, reported.clone(), mover, now);
     }
 
-    /// Records that this leader moved the address `id` at `now`.
     pub fn record_move(&mut self, id: &str, previous: Option<A>, association: A, now: Instant) {
         self.record(id, Some(association), Mover::ThisLeader { previous }, now);
     }
@@ -132,7 +131,7 @@ impl<A: Clone + Eq> Fence<A> {
 
     /// Returns why the address `id` must not move at `now`, or `None` if it may move.
     ///
-    /// `holds_dns` is whether this leader holds every DNS ownership record. If so, no other leader is renewing them.
+    /// `holds_dns` is whether this leader holds every DNS ownership record, which shows that no rival is renewing them.
     pub fn hold_reason(
         &self,
         id: &str,
@@ -161,7 +160,8 @@ impl<A: Clone + Eq> Fence<A> {
 }
 
 impl<A: Eq> Observation<A> {
-    /// Returns whether `reported` may be the state before, or in the middle of, this leader's recent move.
+    /// Returns whether `reported` may be an outdated view of this leader's recent move. Such a view shows either the
+    /// previous association, or no association, as between the move's two API calls.
     fn is_stale(&self, reported: Option<&A>, now: Instant) -> bool {
         let Mover::ThisLeader { previous } = &self.mover else {
             return false;
@@ -181,7 +181,7 @@ mod tests {
     const QUORUM: bool = true;
     const NO_QUORUM: bool = false;
 
-    /// Returns the hold reason for a leader that holds the DNS ownership records. Each `u8` is an association.
+    /// Returns why `ADDRESS` must not move, for a leader that has the DNS ownership records. Associations are `u8`s.
     fn hold_reason_at(fence: &Fence<u8>, now: Instant) -> Option<HoldReason> {
         let holds_dns = true;
         fence.hold_reason(ADDRESS, holds_dns, TTL, now)
@@ -214,7 +214,7 @@ mod tests {
         fence.observe(ADDRESS, &mut Some(1), NO_QUORUM, start);
         assert!(hold_reason_at(&fence, start + (TTL - EPSILON)).is_some());
         assert_eq!(hold_reason_at(&fence, start + TTL), None);
-        // Another client moves the address. The hold then lasts until the quorum returns.
+        // Another client moves the address. This leader then must not move it until the quorum returns.
         fence.observe(ADDRESS, &mut Some(2), NO_QUORUM, start + TTL);
         let much_later = start + TTL * 9;
         assert_eq!(hold_reason_at(&fence, much_later), Some(HoldReason::Rival));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_counts_from_the_loss_of_the_quorum() {
+    fn leader_waits_one_lease_ttl_after_losing_its_quorum() {
         let (mut fence, start) = (Fence::default(), Instant::now());
         fence.observe(ADDRESS, &mut Some(1), QUORUM, start);
         let quorum_lost_at = start + TTL * 9;
@@ -272,7 +272,7 @@ mod tests {
             );
             assert_eq!(stale, Some(2));
         }
-        // An unknown association is not stale: it is another client's move.
+        // Association 3 is neither the old nor the new one, so it counts as another client's move.
         let mut newer = Some(3);
         fence.observe(ADDRESS, &mut newer, QUORUM, start);
         assert_eq!(newer, Some(3));
@@ -280,7 +280,7 @@ mod tests {
             hold_reason_at(&fence, start),
             Some(HoldReason::RecentlyMoved)
         );
-        // After `MAX_STALENESS`, every report is believed.
+        // After `MAX_STALENESS`, no report is treated as stale.
         fence.record_move(ADDRESS, Some(3), 4, start);
         let mut released = None;
         fence.observe(ADDRESS, &mut released, QUORUM, start + MAX_STALENESS);

@@ -31,7 +31,7 @@ pub enum Capability {
 }
 
 impl Capability {
-    /// The capabilities that this version gossips as a list. Older capabilities are the report's `supports_*` flags.
+    /// This version's value of `NodeReport::capabilities`. Older capabilities are gossiped as `supports_*` flags.
     pub const SUPPORTED: [Self; 4] = [
         Self::UnlimitedAliases,
         Self::TrafficAnalysis,
@@ -39,8 +39,9 @@ impl Capability {
         Self::RestoreHold,
     ];
 
-    /// The spec fields that require each capability, as in `tests/released/*/spec.txt`. A path such as `.backends[].proto`
-    /// covers all fields below it. The suffix `: object` or `: "literal"` restricts an entry to such values.
+    /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`. A path such as
+    /// `.backends[].proto` matches any value. With the suffix `: object`, it matches only a mapping. With a suffix such
+    /// as `: "ldap"`, it matches only that string.
     pub const SPEC_FIELDS: &[(Self, &[&str])] = &[
         (Self::Spec02, FIELDS_0_2),
         (Self::Spec03, FIELDS_0_3),
@@ -59,8 +60,10 @@ impl Capability {
 }
 
 impl NodeReport {
-    /// Returns whether the node's agent has `capability`. Version numbers are unreliable (0.3.0 reports itself as
-    /// 0.2.0), so `Spec02` and `Spec03` are inferred from unrelated flags that the same releases introduced.
+    /// Returns whether the node's agent has `capability`.
+    ///
+    /// `Spec02` and `Spec03` are inferred from unrelated flags that releases 0.2.0 and 0.3.0 introduced. The version
+    /// number cannot be used, because 0.3.0 reports itself as 0.2.0.
     pub fn supports(&self, capability: Capability) -> bool {
         match capability {
             Capability::Spec02 => self.supports_fleet_ids,
@@ -189,7 +192,7 @@ mod tests {
     use crate::spec::parse_yaml;
 
     #[test]
-    fn spec_requires_the_capabilities_of_its_written_fields() {
+    fn newer_spec_fields_require_their_capability() {
         // Each expectation is `[requires Spec02, requires Spec03]`.
         for (text, expected) in [
             (

@@ -8,7 +8,7 @@ use crate::rollout::Conclusion;
 /// The proxies of one HAProxy that have an elevated failure rate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficFailures {
-    /// The running revision, once its analysis is complete. Clients of release 0.3.0 wait for this.
+    /// The running spec revision, set once the node has analysed its traffic. The 0.3.0 CLI waits for this field.
     #[serde(rename = "watched")]
     pub analysed_revision: Option<Revision>,
     /// Frontends whose requests match no route, and backends whose servers do not respond.
@@ -23,9 +23,8 @@ pub struct TrafficFailures {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyFailures {
     pub name: String,
-    /// Whether the proxy is a frontend rather than a backend.
     pub is_frontend: bool,
-    /// The number of requests or TCP connections since the failures started, limited to the last minute.
+    /// The number of requests or TCP connections since the failures started. Only the last minute is counted.
     pub requests: u64,
     /// The number of those requests that failed.
     #[serde(rename = "unanswered")]
@@ -36,14 +35,14 @@ pub struct ProxyFailures {
     pub change: Option<Revision>,
 }
 
-/// One node's analysis of the revision that its HAProxy runs.
+/// One node's analysis of how the running spec revision (the *change*) has affected its traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeReport {
     pub revision: Revision,
     /// The node's requests per second before the change.
     pub load: u64,
-    /// `None` during the analysis, then passed or inconclusive. It is never failed: whether `alarms` fail the change
-    /// also depends on the reports of the other nodes.
+    /// `None` during the analysis. Afterwards, the verdict is `Passed` or `Inconclusive`. A node never reports
+    /// `Failed`, because that verdict also depends on the `alarms` of the other nodes.
     pub conclusion: Option<Conclusion>,
     /// The metrics that have become worse.
     pub alarms: Vec<TrafficAlarm>,
@@ -57,13 +56,14 @@ pub struct TrafficAlarm {
     pub description: String,
     /// Whether the regression started with the change, and is not the intended effect of a deny rule or a timeout.
     pub is_attributable: bool,
-    /// Whether at least 90% of the proxy's requests fail, in which case one node's report is enough to fail the change.
+    /// Whether at least 90% of the proxy's requests fail. If so, one node's report is enough for the verdict `Failed`.
     pub is_outage: bool,
 }
 
 /// The connection failures and latency of one backend, as seen by one HAProxy.
 ///
-/// A node reports a backend that is degraded locally, or that another node has reported and needs to compare.
+/// A node reports each backend that is degraded on this node. For comparison, it also reports each backend that is
+/// degraded on another node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendPerformance {
     pub backend: String,
@@ -86,10 +86,10 @@ pub struct BackendPerformance {
 }
 
 impl BackendPerformance {
-    /// The mean response time at which a backend is reported, so that other nodes compare theirs.
+    /// A backend counts as degraded if its mean response time stays at or above this value.
     pub const SLOW_MS: u64 = 100;
 
-    /// Returns whether the backend performs badly here, as opposed to being reported only for comparison.
+    /// Returns whether the backend is failing or slow on this node. If not, it is reported only for comparison.
     pub fn is_degraded(&self) -> bool {
         self.failing_since_ms.is_some()
             || self

@@ -16,7 +16,7 @@ pub struct VipOwnership {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum VipFault {
-    /// The router at `source` advertises other addresses under the VIP's virtual router ID.
+    /// Another VRRP router, at `source`, uses the VIP's virtual router ID for different addresses.
     IdConflict { source: IpAddr, id: u8 },
     /// Connections to the VIP are refused.
     Refused { port: u16 },
@@ -27,7 +27,7 @@ pub enum VipFault {
     Unknown,
 }
 
-/// The role in its subnet that prevents an address from being a VIP.
+/// The reason why an address cannot be a VIP: it has a special role in its subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReservedAddress {

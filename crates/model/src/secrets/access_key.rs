@@ -1,4 +1,4 @@
-//! Access keys, with which API clients sign their requests. The secrets store them as JSON, next to PEM certificates.
+//! Access keys, with which clients of the ELB API sign their requests. The secrets document stores each key as JSON.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use super::Confidential;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessKey {
     pub secret: Confidential,
-    /// The user's certificate, as PEM. The key has that certificate's role, for as long as the certificate is valid.
+    /// The user's certificate, as PEM. The key has that certificate's role. Revoking the certificate disables the key.
     pub certificate: String,
 }
 

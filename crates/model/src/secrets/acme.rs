@@ -31,7 +31,6 @@ pub struct AcmeRegistration {
     pub account: Option<String>,
     /// The URL of the CA's terms of service, which the fleet accepts by registering.
     pub terms_of_service: Option<String>,
-    /// The external account binding, if the CA requires one.
     pub binding: Option<AccountBinding>,
     /// The previous account key, until the key rollover with this CA completes. Encoded like [`AcmeAccount::key`].
     pub former_key: Option<Confidential>,
@@ -50,12 +49,11 @@ pub struct AccountBinding {
 pub struct IssuanceRecord {
     /// The CA's directory URL.
     pub directory: String,
-    /// The hexadecimal SHA-256 fingerprint. A different certificate under the same name was uploaded manually.
+    /// The hexadecimal SHA-256 fingerprint. If the stored certificate has another fingerprint, a user has replaced it.
     pub sha256: String,
     /// Whether the key may be compromised. The certificate is then replaced immediately and revoked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_exposed: bool,
-    /// Whether a user has requested an immediate renewal.
     #[serde(
         rename = "is_wanted",
         default,
@@ -65,7 +63,7 @@ pub struct IssuanceRecord {
     /// What the fleet ordered, which may differ from what the CA issued. Releases before 0.4.0 did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<CertificateRequest>,
-    /// When the fleet received the certificate. CAs backdate the start of the validity period.
+    /// When the fleet received the certificate. Its `notBefore` does not show this time, because CAs backdate it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued_at: Option<Timestamp>,
     /// Whether the certificate replaced its predecessor early, at the CA's suggestion.
@@ -121,7 +119,7 @@ impl AcmeAccount {
     /// The reserved name under which the account is stored among the certificates in the secrets document.
     pub const NAME: &str = "@acme";
 
-    /// Switches to the key of `new`. Each registration keeps its previous key until the rollover with its CA completes.
+    /// Switches to the key of `new`. Each registration keeps the old key in `former_key`, for the rollover with its CA.
     pub fn rotate_key(&mut self, new: Self) {
         let registrations = self.registrations.values_mut();
         for registration in registrations.filter(|registration| registration.account.is_some()) {
@@ -160,8 +158,8 @@ impl AcmeAccount {
         })
     }
 
-    /// Returns the stored form. The key is not PEM, because older agents treat this entry as a TLS certificate, and
-    /// would write any PEM to a file that HAProxy can read.
+    /// Returns the stored form. The key is deliberately not PEM-encoded. Older agents treat this entry as a TLS
+    /// certificate, and would write a PEM key to a file that HAProxy can read.
     pub(super) fn encode(&self) -> Confidential {
         let registrations = self.registrations.iter().map(|(directory, registration)| {
             let binding = registration.binding.as_ref();

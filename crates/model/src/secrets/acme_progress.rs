@@ -15,7 +15,7 @@ use crate::spec::CertificateRequest;
 pub struct AcmeProgress {
     /// The certificates that are due but not issued yet, by name.
     pub orders: BTreeMap<String, OrderProgress>,
-    /// Backoffs that apply to all certificates at a CA. Each key is a digest of the connection or account settings.
+    /// Backoffs that delay all orders at a CA. The key is a digest of that CA's connection or account settings.
     pub ca_backoffs: BTreeMap<String, OrderBackoff>,
     /// When the fleet last replaced its account key because a CA had deactivated the account.
     pub key_replaced_at: Option<Timestamp>,
@@ -25,22 +25,22 @@ pub struct AcmeProgress {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OrderProgress {
-    /// The certificate that the attempts requested.
+    /// The names, key algorithm and profile that the attempts requested.
     pub request: CertificateRequest,
-    /// A digest of the spec entry and CA settings that the attempts used.
+    /// A digest of the certificate's entry in the spec and of its CAs. It shows whether they have changed since.
     pub settings: String,
-    /// The renewal time that the CA suggested, once that time has come.
+    /// The renewal time that the CA suggested. It is set only after that time has passed.
     pub suggested_at: Option<Timestamp>,
     /// The time of the first failure since the last success.
     pub failing_since: Option<Timestamp>,
     /// The problem that `hafleet status` reports.
     pub problem: Option<OrderProblem>,
-    /// The backoff at each CA that has failed, by directory URL.
+    /// The backoff for each CA at which an attempt has failed, by directory URL.
     pub backoffs: BTreeMap<String, OrderBackoff>,
-    /// A summary of the last attempt's *preflight*, the fleet's own check that the names can be validated. A different
-    /// result suggests that DNS has been fixed.
+    /// The result of the last attempt's *preflight*, in which the fleet itself checks that the CA will be able to
+    /// validate the names. If a later preflight has a different result, a user may have fixed DNS.
     pub preflight: String,
-    /// How often a changed preflight result has ended a backoff early.
+    /// The number of times that the fleet has retried before the end of a backoff, because `preflight` changed.
     pub early_retries: u32,
     pub pending: Option<PendingOrder>,
 }
@@ -79,7 +79,7 @@ impl OrderBackoff {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackoffCause {
-    /// Control of the names could not be validated.
+    /// The ACME challenge failed, so control of the names is not proven.
     Validation,
     RateLimit,
     AccountDeactivated,

@@ -31,8 +31,8 @@ pub const MAX_CERTIFICATES: usize = 5_000;
 
 pub const MAX_ACCESS_KEYS: usize = 1_000;
 
-/// The maximum size of a certificate with its chain and key. A PEM below this limit may still exceed HAProxy's
-/// `tune.bufsize` (16 kB), in which case replacing it requires a reload.
+/// The maximum size of a certificate with its chain and key. A PEM that is larger than HAProxy's `tune.bufsize` (16 kB)
+/// is allowed, but replacing it requires a reload.
 pub const MAX_PEM_BYTES: usize = 128 * 1024;
 
 /// An error in parsing or changing the secrets document. It never quotes secret content.
@@ -72,7 +72,7 @@ pub enum SecretsError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Secrets {
     certificates: BTreeMap<CertificateName, Confidential>,
-    /// The keys by access key ID. IDs share the namespace of certificate names, and therefore their type.
+    /// The keys by access key ID. An ID is a `CertificateName`, because both are keys of the same JSON object.
     access_keys: BTreeMap<CertificateName, AccessKey>,
     intermediate_ca: Option<IntermediateCaKey>,
     acme: Option<AcmeAccount>,
@@ -97,8 +97,7 @@ impl Secrets {
     /// Parses a decrypted document body.
     ///
     /// # Errors
-    /// Fails if the body is malformed, has an unsupported version, or contains an invalid name. The error never quotes
-    /// secret content.
+    /// Fails if the body is malformed, has an unsupported version, or contains an invalid name.
     pub fn parse(body: &str) -> Result<Self, SecretsError> {
         let version = format_version(body).map_err(|error| redact_error(&error))?;
         if version != Self::VERSION {
@@ -108,7 +107,7 @@ impl Secrets {
             serde_json::from_str(body).map_err(|error| redact_error(&error))?;
         let mut secrets = Self::default();
         for (name, entry) in body.certificates {
-            // Other kinds of secrets are stored in the `pem` field too, each in its own encoding, so try those first.
+            // `pem` may also hold another kind of secret, encoded as JSON. Anything else is a certificate.
             if let Some(key) = AccessKey::parse(&entry.pem) {
                 secrets.access_keys.insert(CertificateName::new(name)?, key);
                 continue;
@@ -304,7 +303,7 @@ pub struct IntermediateCaKey {
 /// The JSON that the intermediate CA's entry holds in its `pem` field.
 #[derive(Serialize, Deserialize)]
 struct StoredIntermediateCa<T> {
-    /// The intermediate CA. The stored format fixes the field's name.
+    /// The intermediate CA. The field's name is part of the stored format.
     issuer: StoredKeyPair<T>,
 }
 

@@ -8,8 +8,8 @@ const MAX_LEN: usize = 128;
 
 const MAX_CHARS_IN_ERROR: usize = 80;
 
-/// The extensions of extra files that HAProxy loads next to a certificate (Configuration Manual, section 5.1, `crt`, and
-/// section 3.1, `ssl-load-extra-files`). It would mistake a certificate named `a.key` for the key of `a`.
+/// The extensions of extra files that HAProxy loads next to a certificate. For example, HAProxy would mistake a
+/// certificate named `a.key` for the key of `a` (Configuration Manual: 5.1, `crt`, and 3.1, `ssl-load-extra-files`).
 const RESERVED_EXTENSIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +21,8 @@ pub struct CertificateNameError {
     found: String,
 }
 
-/// The name of a fleet certificate. It follows the rules for certificate files, so that a bind can refer to either.
+/// The name of a certificate in the fleet's secrets. The same rules apply as to the names of certificate files, because
+/// a bind refers to both kinds of certificate in the same way.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CertificateName(String);
 

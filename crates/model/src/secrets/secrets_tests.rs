@@ -1,6 +1,6 @@
 use super::*;
 
-/// The leak checks search for the first characters of each base64 secret, such as `c2V` for this one.
+/// Tests detect a leaked secret by searching for the start of its base64 text. For this key, they search for `c2V`.
 const KEY: &str = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
 
 fn name(text: &str) -> CertificateName {
@@ -51,7 +51,7 @@ fn access_key_round_trips_and_is_not_a_certificate() {
 }
 
 #[test]
-fn intermediate_ca_key_is_not_a_certificate_or_pem() {
+fn intermediate_ca_round_trips_and_is_not_stored_as_pem() {
     let mut secrets = with_one_certificate();
     let intermediate = IntermediateCaKey {
         certificate: "Y2VydGlmaWNhdGU=".to_owned(),
@@ -66,10 +66,9 @@ fn intermediate_ca_key_is_not_a_certificate_or_pem() {
     );
     assert_eq!(parsed.iter().count(), 1); // Only www.pem is a certificate.
     assert!(!format!("{parsed:?}").contains("a2V5"));
-    // Older agents would write a PEM to a file that HAProxy can read.
+    // The CA must not be stored as PEM, because older agents would write it to a file that HAProxy can read.
     assert!(!intermediate.encode().expose().contains("-----"));
-    // The CA is stored among the certificates under this name. It conflicts with a certificate of the same name,
-    // whichever is stored first.
+    // The CA is stored under the certificate name `@issuer`, so it cannot coexist with a certificate of that name.
     let reserved = name("@issuer");
     let result = secrets.put(reserved.clone(), Confidential::new(KEY));
     assert_eq!(result, Err(SecretsError::NameInUse(reserved.clone())));
@@ -147,13 +146,13 @@ fn acme_account_round_trips_and_hides_keys() {
             .any(|key| debug.contains(key)),
         "{debug}"
     );
-    // The account is stored among the certificates under this name.
+    // The account is stored under the certificate name `@acme`, so no certificate can have that name.
     let result = secrets.put(name("@acme"), Confidential::new(KEY));
     assert_eq!(result, Err(SecretsError::NameInUse(name("@acme"))));
 }
 
 #[test]
-fn put_and_remove_report_changes() {
+fn put_and_remove_return_whether_anything_changed() {
     let mut secrets = with_one_certificate();
     let mut put_pem = |text: &str| {
         secrets

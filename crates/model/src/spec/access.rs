@@ -111,8 +111,8 @@ pub struct RateLimit {
     /// Whether requests are counted per load balancer or across the fleet.
     #[serde(default, skip_serializing_if = "RateScope::is_node")]
     pub scope: RateScope,
-    /// Whether rejected requests count towards the limit, which locks a client out until it slows down. If `false`, a client
-    /// that exceeds the limit is still served up to the limit.
+    /// Whether rejected requests count towards the limit. If `true`, a client that exceeds the limit is locked out
+    /// until it slows down. If `false`, only its excess requests are rejected.
     #[serde(
         default = "RateLimit::default_count_rejected",
         skip_serializing_if = "RateLimit::counts_rejected"
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_hash_is_rejected_without_echo() {
+    fn error_for_invalid_hash_omits_the_input() {
         let hash = "$6$saltsalt$abc/def.";
         let hash = PasswordHash::try_from(hash.to_owned()).unwrap();
         assert_eq!(format!("{hash:?}"), "PasswordHash");

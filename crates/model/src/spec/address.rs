@@ -38,7 +38,8 @@ pub struct FloatingIp {
     /// The allocation ID of an Elastic IP. The leader handles its failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub elastic_ip: Option<String>,
-    /// The IPv4 addresses or CIDRs of the secondary private IPs with which the Elastic IP may be associated. Defaults to all.
+    /// Restricts which secondary private IPs the Elastic IP may be associated with, as IPv4 addresses or CIDRs.
+    /// Defaults to all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub private_ips: Vec<Network>,
 }
@@ -49,8 +50,7 @@ impl FloatingIp {
 
     pub const DEFAULT_ADVERT_INTERVAL: TimeSpan = TimeSpan::from_millis(300);
 
-    /// Returns whether a VIP can use the interface `name`. It must be a valid Linux interface name that needs no
-    /// quoting, and must not be `lo`.
+    /// Returns whether `name` is a valid Linux interface name that needs no quoting, other than `lo`.
     pub fn is_usable_interface(name: &str) -> bool {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         name != "lo" && (1..=15).contains(&name.len()) && name.chars().all(is_plain)

@@ -40,8 +40,8 @@ pub struct Backend {
     /// How long connections to a removed server may stay open. Defaults to `global.hard_stop_after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_timeout: Option<TimeSpan>,
-    /// Whether each load balancer uses the servers in its own zone while one of them is up, and otherwise those in all other
-    /// zones. Backup servers are used last.
+    /// Whether each load balancer prefers the servers in its own zone. If none of them is up, it uses the servers in
+    /// all other zones. Backup servers are used last.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prefer_own_zone: bool,
     /// Static servers.
@@ -57,7 +57,7 @@ pub struct Backend {
     /// Additional HAProxy directives for this section.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub raw: Vec<String>,
-    /// The team's part that defines the backend. It is set only after the parts have been merged into the spec.
+    /// The part that defines this backend, if a team owns it. Merging the parts into the spec sets this field.
     #[serde(skip)]
     pub part: Option<PartId>,
 }
@@ -103,7 +103,6 @@ impl Backend {
         }
     }
 
-    /// Returns whether `prefer_own_zone` is set, on the backend or in `discovered`.
     pub fn prefers_own_zone(&self) -> bool {
         self.prefer_own_zone || self.discovered.prefer_own_zone
     }
@@ -268,8 +267,8 @@ pub struct Server {
     /// The server's availability zone or site, for `prefer_own_zone`. A server without a zone is local to every load balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Whether `backup` is set only because the server is outside the load balancer's zone. It is set only in the
-    /// spec that a node derives for rendering.
+    /// Whether `prefer_own_zone` has made this server a backup, because it is outside the load balancer's zone. Each
+    /// node sets this field in its own copy of the spec, just before rendering.
     #[serde(skip)]
     pub is_zone_backup: bool,
     /// The maximum number of concurrent connections to the server. Excess connections are queued.

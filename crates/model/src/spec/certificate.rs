@@ -32,8 +32,8 @@ pub struct CertificateOrder {
     /// The ACME profile, such as `shortlived`. Defaults to the CA's default profile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
-    /// A zone for `challenge: dns` in addition to those in `dns.records`, as a zone name or a Route 53 zone ID. Names in other
-    /// zones need an `_acme-challenge` CNAME into one of these zones.
+    /// An extra zone in which to write records for `challenge: dns`, as a zone name or a Route 53 zone ID. The zones in
+    /// `dns.records` are used too. A name outside all of these zones needs an `_acme-challenge` CNAME into one of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// The DNS provider that hosts `zone`.
@@ -42,13 +42,11 @@ pub struct CertificateOrder {
 }
 
 impl CertificateOrder {
-    /// Returns the name by which binds refer to the certificate, applying the default.
     pub fn name(&self) -> &str {
         let first = self.names.first().map(String::as_str);
         self.name.as_deref().or(first).unwrap_or_default()
     }
 
-    /// Returns the challenge type, applying the default.
     pub fn challenge(&self) -> Challenge {
         let has_wildcard = self.names.iter().any(|name| name.starts_with('*'));
         let default = match has_wildcard {
@@ -58,7 +56,6 @@ impl CertificateOrder {
         self.challenge.unwrap_or(default)
     }
 
-    /// Returns the properties that the certificate must have.
     pub fn request(&self) -> CertificateRequest {
         CertificateRequest {
             names: self.names.iter().map(|name| canonical_name(name)).collect(),
@@ -124,8 +121,8 @@ impl WritableZone {
 }
 
 impl Spec {
-    /// Returns the zones for the DNS-01 challenges of `order`, in order of preference: its own `zone`, then the zones
-    /// in `dns.records`, longest name first. The list is empty if the order uses HTTP-01.
+    /// Returns the zones for the DNS-01 challenges of `order`, best first. `order.zone` comes first, and then the zones
+    /// in `dns.records`, longest name first. The list is empty if `order` uses HTTP-01.
     pub fn challenge_zones(&self, order: &CertificateOrder) -> Vec<WritableZone> {
         if order.challenge() != Challenge::Dns {
             return Vec::new();
@@ -151,8 +148,8 @@ impl Spec {
         zones
     }
 
-    /// Returns the frontends whose binds or raw lines reference the certificate `name`. References elsewhere are listed
-    /// as `template` or `raw text`.
+    /// Returns the names of the frontends that refer to the certificate `name`, in a bind or in a raw line. If the
+    /// spec's template refers to it, the list also has `template`. If `raw` or `haproxy_cfg` does, it has `raw text`.
     pub fn certificate_users(&self, name: &str) -> Vec<String> {
         let mentions =
             |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains(name));

@@ -2,7 +2,7 @@
 
 use super::{CertificateOrder, Challenge, Diagnostic, Spec, WritableZone, is_in_zone};
 
-/// The Let's Encrypt profiles that allow fewer names than its default profile, and their limit.
+/// The Let's Encrypt profiles that allow fewer names per certificate than the default profile.
 const SMALL_PROFILES: [&str; 2] = ["tlsserver", "shortlived"];
 const MAX_NAMES_IN_SMALL_PROFILE: usize = 25;
 
@@ -50,7 +50,7 @@ fn names_covered_by_wildcard(path: &str, order: &CertificateOrder) -> Vec<Diagno
 /// delegated the challenges to that zone with a CNAME, so there is no warning.
 fn names_without_zone(path: &str, spec: &Spec, order: &CertificateOrder) -> Vec<Diagnostic> {
     let zones = spec.challenge_zones(order);
-    // The name of a zone that is given by its ID is unknown without a request to the provider.
+    // If the spec gives only a zone's ID, the zone's name is unknown here, so the zone might contain any name.
     let has_zone_id = zones.iter().any(|zone| zone.name().is_none());
     if order.challenge() != Challenge::Dns || order.zone.is_some() || has_zone_id {
         return Vec::new();
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
     use crate::spec::load;
 
-    /// Returns the warnings for the certificate `order` in a fleet that publishes a name in example.com.
+    /// Returns the warnings for `order`, an entry of `certificates`. The spec's only DNS zone is example.com.
     fn warnings(order: &str) -> String {
         let dns = "{records: [{zone: example.com, name: lb.example.com}]}";
         let text = format!("version: 1\ndns: {dns}\ncertificates: [{order}]");
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn name_beside_its_wildcard_is_reported_only_for_lets_encrypt() {
+    fn name_covered_by_wildcard_is_reported_only_for_lets_encrypt() {
         let names =
             "name: a, names: ['*.example.com', example.com, a.b.example.com, www.example.com]";
         let text = warnings(&format!("{{{names}}}"));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn name_outside_all_zones_needs_delegation() {
+    fn warning_for_name_outside_all_zones_suggests_cname() {
         let text = warnings("{name: a, names: ['*.example.com', '*.notexample.com']}");
         assert!(
             text.contains("_acme-challenge.notexample.com a CNAME"),

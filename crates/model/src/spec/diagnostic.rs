@@ -17,7 +17,7 @@ pub struct Diagnostic {
     pub column: Option<u64>,
     /// The problem and its remedy.
     pub message: String,
-    /// The part whose file the path, line and column refer to, or `None` for the file that was parsed.
+    /// The part in which the problem is, or `None` if it is in the file that was passed to the parser.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part: Option<PartId>,
 }
@@ -33,7 +33,7 @@ impl Diagnostic {
         }
     }
 
-    /// Formats the diagnostic in compiler style, as `FILE:LINE:COLUMN: …`. Without a `file`, a part is named by its ID.
+    /// Formats the diagnostic as `FILE:LINE:COLUMN: …`. If `file` is `None`, `FILE` is `part ID` or is omitted.
     fn in_file(&self, file: Option<String>) -> String {
         let file = file.or_else(|| Some(format!("part {}", self.part.as_ref()?)));
         // A column is shown only together with a line.
@@ -59,7 +59,7 @@ impl fmt::Display for Diagnostic {
 pub struct Diagnostics(pub Vec<Diagnostic>);
 
 impl Diagnostics {
-    /// The most validation errors that are reported for one spec.
+    /// The maximum number of errors that are reported for one spec.
     pub const MAX: usize = 100;
 
     /// Collects the first [`Self::MAX`] diagnostics, followed by a count of the rest.
@@ -83,12 +83,12 @@ impl Diagnostics {
         }
     }
 
-    /// Formats one diagnostic per line in compiler style, as `FILE:LINE:COLUMN: …`. Parts are named by their ID.
+    /// Formats one diagnostic per line, as `FILE:LINE:COLUMN: …`. For a diagnostic in a part, `FILE` is `part ID`.
     pub fn with_file(&self, file: &str) -> String {
         self.with_files(|part| part.is_none().then(|| file.to_owned()))
     }
 
-    /// Like [`Self::with_file`], but `file_of` names the file of each part, or of the spec for `None`.
+    /// Like [`Self::with_file`], but `file_of(Some(part))` names a part's file, and `file_of(None)` the spec's file.
     pub fn with_files(&self, file_of: impl Fn(Option<&PartId>) -> Option<String>) -> String {
         let line = |diagnostic: &Diagnostic| diagnostic.in_file(file_of(diagnostic.part.as_ref()));
         self.0.iter().map(line).collect::<Vec<_>>().join("\n")

@@ -11,7 +11,6 @@ pub struct Example {
 }
 
 impl Example {
-    /// Returns the description from the first line.
     pub fn title(&self) -> &'static str {
         let first = self.spec.lines().next().unwrap_or_default();
         first.trim_start_matches("# ")

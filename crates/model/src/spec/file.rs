@@ -89,8 +89,8 @@ impl SpecFile {
         has_key.then(|| PRIVATE_KEY_MESSAGE.to_owned())
     }
 
-    /// Returns a message if `content` has the BEGIN and END markers of a PEM private key anywhere, such as in a JSON
-    /// string. This is stricter than [`Self::content_error`], which only finds a marker at the start of a line.
+    /// Returns a message if `content` contains a PEM private key anywhere, even inside a JSON string.
+    /// [`Self::content_error`] finds a key only if its BEGIN marker starts a line.
     pub(super) fn embedded_key_error(content: &str) -> Option<&'static str> {
         let has_boundary = |boundary: &str| {
             let mut labels = content.split(boundary).skip(1);
@@ -104,7 +104,7 @@ impl SpecFile {
 }
 
 impl PartialEq for SpecFile {
-    /// Compares pointers first, because shared content can be many megabytes.
+    /// Compares pointers first, to avoid comparing many megabytes when both files share one allocation.
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Text(left), Self::Text(right)) => Arc::ptr_eq(left, right) || left == right,

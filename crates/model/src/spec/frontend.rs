@@ -192,8 +192,8 @@ impl FromStr for BindAddress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BindTls {
-    /// The certificates to serve. Each name refers to a fleet certificate, or else to a PEM file (certificate, chain and key) in
-    /// the node's certificate directory. The first is the default when none matches the SNI name.
+    /// The certificates to serve. Each name refers to a fleet certificate, or else to a PEM file (certificate, chain
+    /// and key) in the node's certificate directory. If no certificate matches the SNI name, the first is served.
     pub certificates: Vec<String>,
     /// ALPN protocols, in order of preference (`alpn`). Defaults to h2 and http/1.1 in `http` mode, and to none in `tcp` mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -211,8 +211,8 @@ pub struct BindTls {
     /// Whether clients must present a certificate (`verify`). Requires `client_ca`.
     #[serde(default, skip_serializing_if = "ClientVerify::is_required")]
     pub client_verify: ClientVerify,
-    /// The request header that passes the client certificate's subject, such as `CN=ada,O=Example`, to applications (`http` mode
-    /// only). Client-supplied values are stripped.
+    /// The request header in which applications receive the client certificate's subject, such as `CN=ada,O=Example`
+    /// (`http` mode only). Client-supplied values are stripped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_header: Option<String>,
 }

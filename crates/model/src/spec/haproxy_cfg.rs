@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use super::{Publication, Spec, load};
 
 impl Spec {
-    /// Returns a spec with only the sections that are preserved when the HAProxy configuration is replaced: DNS
-    /// records, floating IPs, rollout rules, backup settings, tests, ACME certificates and sign-in providers, with the
-    /// files that they use. Teams are not preserved, so sign-in rules lose their `teams`.
+    /// Returns the sections that are kept when a complete `haproxy.cfg` replaces the spec, because `haproxy.cfg` cannot
+    /// express them. Of `files`, only the entries that these sections use are kept. Teams are not kept, so sign-in
+    /// rules lose their `teams`.
     #[must_use]
     pub fn preserved_sections(&self) -> Self {
         let mut files = self.acme_ca_files();
@@ -36,8 +36,8 @@ impl Spec {
 
 /// Returns the text of a spec whose `haproxy_cfg` is `configuration`, with a final newline added if it is missing.
 ///
-/// The [preserved sections](Spec::preserved_sections) are copied from `previous`. The result is YAML with a block
-/// scalar, which is easy to read and diff, or JSON if YAML would not preserve the configuration exactly.
+/// The [preserved sections](Spec::preserved_sections) are copied from `previous`. The result is normally YAML with a
+/// block scalar, which is easy to read and diff. It is JSON if YAML would alter the configuration.
 pub fn wrap_haproxy_cfg(configuration: &str, previous: &Spec) -> String {
     let mut configuration = configuration.to_owned();
     if !configuration.ends_with('\n') {

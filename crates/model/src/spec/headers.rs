@@ -113,7 +113,7 @@ pub struct Cors {
     /// Allowed HTTP methods.
     #[serde(default = "Cors::default_methods")]
     pub methods: Vec<String>,
-    /// Allowed request headers. By default, any header that the preflight requests is allowed.
+    /// Allowed request headers. By default, all headers that the preflight request lists are allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub headers: Option<Vec<String>>,
     /// Response headers that scripts may read, in addition to the CORS-safelisted headers.

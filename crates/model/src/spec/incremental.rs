@@ -1,10 +1,11 @@
-//! Incremental parsing of a spec that differs little from one that is already loaded.
+//! Incremental parsing of a spec that differs only slightly from an already loaded spec.
 //!
-//! There are two fast paths. If only some servers of one backend changed, `with_changed_servers` parses only their lines.
-//! Otherwise, `with_reused_backends` reuses the backends whose text is unchanged, and parses the rest.
+//! There are two fast paths. If only some servers of one backend changed, `with_changed_servers` parses only the lines
+//! of those servers. Otherwise, `with_reused_backends` reuses the backends whose text is unchanged, and parses the
+//! rest. If neither fast path applies, the whole text is parsed.
 //!
-//! Both require block-style YAML lists, in which each *item* starts on a new line with `- `. If neither applies, the
-//! whole text is parsed. A *value count* is a number of YAML nodes, which `MAX_SPEC_VALUES` limits.
+//! Both fast paths require block-style YAML lists, in which each *item* starts on a new line with `- `. They also track
+//! the spec's *value count*, its number of YAML nodes, to enforce `MAX_SPEC_VALUES`.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -30,8 +31,8 @@ pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec,
     }
 }
 
-/// Returns the range of lines that defines `servers`, a range of one backend's servers, without comments above them.
-/// Returns `None` unless the `backends` and `servers` lists are both in block style.
+/// Returns the lines that define the servers with the indices `servers` in one backend. Comments above the first of
+/// these servers are excluded. Returns `None` unless the `backends` and `servers` lists are both in block style.
 pub fn server_line_range(
     text: &str,
     backend_index: usize,
@@ -57,12 +58,12 @@ pub fn server_line_range(
     Some(first.start..last.end)
 }
 
-/// Returns the line indices of `items` in the block-style top-level `list`, excluding comments above the items.
+/// Returns the lines that define the items with the indices `items`. `list` is the key of a top-level list in block
+/// style. Comments above the first of these items are excluded.
 pub fn item_line_range(text: &str, list: &str, items: Range<usize>) -> Option<Range<usize>> {
     find_items(&text.lines().collect::<Vec<_>>(), list, items)
 }
 
-/// Like [`item_line_range`], for a text that is already split into lines.
 fn find_items(lines: &[&str], list: &str, items: Range<usize>) -> Option<Range<usize>> {
     let is_key = |line: &&str| line.trim_end().strip_suffix(':') == Some(list);
     let key_line = lines.iter().position(is_key)?;
@@ -71,7 +72,7 @@ fn find_items(lines: &[&str], list: &str, items: Range<usize>) -> Option<Range<u
     Some(first.start..last.end)
 }
 
-/// Returns the lines of item `index` of the list that starts at the beginning of `range`.
+/// Returns the lines of item number `index`. The list starts at the first line of `range`.
 fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<usize>> {
     let content = range.filter_map(|line_index| Some((line_index, *lines.get(line_index)?)));
     let mut content = content
@@ -79,7 +80,7 @@ fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<
         .peekable();
     let indent = indent_of(content.peek()?.1);
 
-    // Each line at `indent` starts an item, so item `index` is current while `items_started` is `index + 1`.
+    // Each line at `indent` starts an item. The lines of item `index` are those where `items_started == index + 1`.
     let mut items_started = 0;
     let mut item_lines: Option<Range<usize>> = None;
     for (line_index, line) in content {
@@ -97,8 +98,8 @@ fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<
     item_lines
 }
 
-/// Parses only the changed servers, and returns the spec with an upper bound on its value count. Returns `None` unless
-/// the changed lines are whole servers in both texts, and the old lines parse to the servers of the previous spec.
+/// Parses only the changed servers. Returns the spec and an upper bound on its value count, or `None` if anything other
+/// than the servers of one backend changed.
 fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     if text.len() > MAX_SPEC_BYTES || text.contains('\r') {
         return None;
@@ -107,7 +108,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     let new: Vec<_> = text.lines().collect();
     let changed = ChangedItems::between(&old, &new)?;
 
-    // Parse both versions, and replace the servers only if the old lines match the previous spec.
+    // Parse the old lines too. If they yield the previous spec's servers, the right servers have been located.
     let server_list = ServerList::containing(&old, changed.start, changed.indent)?;
     let (old_servers, _) = parse_servers(old.get(changed.start..changed.old_end)?, changed.indent)?;
     let (new_servers, added_values) =
@@ -123,8 +124,8 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     }
     backend_servers.splice(old_range, new_servers);
 
-    // Leave invalid servers to the full parse, which reports line numbers. It also rejects a `servers:` key without
-    // items, which parses as null.
+    // Leave invalid servers to the full parse, because it reports line numbers. An empty list is invalid too: a
+    // `servers:` key without items parses as null.
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
@@ -186,7 +187,8 @@ impl ChangedItems {
     }
 }
 
-/// Returns how many of the first `lines` continue an item at `indent`, excluding trailing blank lines and comments.
+/// Returns how many of the first `lines` still belong to the preceding item, whose dash is at `indent`. Trailing blank
+/// lines and comments are not counted.
 fn continuation_len(lines: &[&str], indent: usize) -> usize {
     let mut len = 0;
     for (line_index, line) in lines.iter().enumerate() {
@@ -208,7 +210,7 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
         Some(first) if indent_of(first) != indent => return None,
         Some(_) => {}
     }
-    // Anchors and aliases connect these lines to the rest of the text.
+    // Lines with a YAML anchor (`&`) or alias (`*`) cannot be parsed apart from the rest of the text.
     if lines.iter().any(|line| line.contains(['&', '*'])) {
         return None;
     }
@@ -228,8 +230,9 @@ enum ReducedItem<'b> {
 /// Reuses the backends whose text is unchanged. Returns the spec and an upper bound on its value count, or `None` if
 /// this fast path does not apply.
 ///
-/// Before parsing, each run of unchanged backends is replaced by one placeholder backend. If every placeholder appears in
-/// the parsed list, the replaced lines are still backends, and not part of another value such as a string.
+/// Before parsing, each run of unchanged backends is replaced by one placeholder backend. Every placeholder must then
+/// appear in the parsed list. This proves that no edit, such as an unclosed quote, has turned the replaced lines into
+/// part of another value.
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     // Without anchors, a backend's meaning does not depend on other lines.
     let is_supported =
@@ -267,7 +270,7 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     reduced_text.push_str(new.after);
 
     let value = parse_yaml(&reduced_text, MAX_SPEC_VALUES).ok()?;
-    // The sum grows with every incremental load, so cap it: a text cannot contain more than two values per byte.
+    // This sum grows with every incremental load. Cap it at two values per byte, which no YAML text can exceed.
     let value_count = (previous.value_count + count_values(&value)).min(2 * text.len());
     let mut spec: Spec = serde_json::from_value(value).ok()?;
     let parsed = std::mem::take(&mut spec.backends);
@@ -275,7 +278,6 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         return None;
     }
 
-    // Replace each placeholder with the previously parsed backends that it stands for.
     for (backend, item) in parsed.into_iter().zip(reduced_items) {
         match item {
             ReducedItem::Placeholder { unchanged } if backend.name == PLACEHOLDER => {
@@ -334,13 +336,13 @@ impl<'t> BackendTexts<'t> {
 /// The location of a server list within a spec.
 struct ServerList {
     backend_index: usize,
-    /// The index, within the list, of the server that was passed to [`Self::containing`].
+    /// The index of the server that starts at the line passed to [`Self::containing`].
     server_index: usize,
     server_count: usize,
 }
 
 impl ServerList {
-    /// Locates the list that contains the server which starts at `line_index` with the indentation `indent`.
+    /// Locates a server's list. The server starts at line `line_index`, and its dash is at `indent`.
     fn containing(lines: &[&str], line_index: usize, indent: usize) -> Option<Self> {
         // Search upwards for the `servers:` key, the first line of its backend, and the `backends:` key.
         let (servers_before, key_line) = items_before(lines, 0..line_index, indent)?;
@@ -358,7 +360,6 @@ impl ServerList {
             return None;
         }
 
-        // Count the servers from `line_index` to the end of the list.
         let remaining_lines = lines
             .get(line_index..)?
             .iter()
@@ -375,7 +376,7 @@ impl ServerList {
     }
 }
 
-/// Returns the number of list items with `indent` at the end of `range`, and the index of the line above them.
+/// Scans `range` backwards from its end. Returns `(number of list items at indent, line index of the list's key)`.
 fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(usize, usize)> {
     let mut items = 0;
     for line_index in range.rev() {
@@ -394,7 +395,6 @@ fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(u
 
 // These helpers run for every line of a long text, so they work on bytes.
 
-/// Returns whether `line` is the first line of a list item.
 fn starts_item(line: &str) -> bool {
     matches!(
         line.as_bytes().get(indent_of(line)..),

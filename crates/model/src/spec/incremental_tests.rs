@@ -1,5 +1,5 @@
-//! Tests that `load_incremental` gives the same result as a full `load` after each edit of `TEXT`. It has two fast paths:
-//! `with_changed_servers` parses only the changed servers, and `with_reused_backends` skips the unchanged backends.
+//! Tests that `load_incremental` gives the same result as a full `load` after each edit of `TEXT`. It has two fast
+//! paths: `with_changed_servers` parses only the changed servers, and `with_reused_backends` skips unchanged backends.
 
 use proptest::prelude::*;
 
@@ -37,7 +37,7 @@ backends:
   - {name: a, address: 10.0.0.1, port: 80}
 ";
 
-/// Asserts that incremental and full parsing agree on `text`. Returns whether the fast path for servers applied.
+/// Asserts that incremental and full parsing agree on `text`. Returns whether `with_changed_servers` handled it.
 fn assert_matches_full_load(text: &str) -> bool {
     let previous = load(TEXT).unwrap();
     let (incremental, full) = (load_incremental(text, &previous), load(text));
@@ -162,7 +162,7 @@ fn server_line_ranges_are_found() {
 }
 
 #[test]
-fn diagnostics_are_located_after_incremental_load() {
+fn diagnostics_have_correct_lines_after_incremental_load() {
     let text = TEXT.replacen(
         "  # the backup server\n",
         "  - {name: c, address: 10.0.0.3, port: 80}\n",
@@ -183,7 +183,7 @@ fn diagnostics_are_located_after_incremental_load() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Deletes (`kind` 0), copies (1), indents (2) or edits (3) a random range of lines.
+    /// Changes a random range of lines. `kind` selects the change: 0 deletes, 1 copies, 2 indents and 3 edits them.
     #[test]
     fn incremental_load_matches_full_load(start in 0..32_usize, length in 0..5_usize, copy_to in 0..32_usize, kind in 0..4_u8, indent in 0..5_usize) {
         let mut lines: Vec<_> = TEXT.lines().map(str::to_owned).collect();

@@ -11,7 +11,8 @@ use super::{Backend, Diagnostic, HealthCheckType, Mode, Source, Spec};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KubernetesSource {
-    /// The name of a `[kubernetes.NAME]` section in the agent configuration, which has the cluster's URL and credentials.
+    /// The name of a `[kubernetes.NAME]` section in the agent configuration. That section provides the cluster's URL
+    /// and credentials.
     pub cluster: String,
     /// The Service's namespace.
     pub namespace: String,
@@ -88,7 +89,7 @@ pub fn is_kubernetes_name(name: &str) -> bool {
         && !name.ends_with('-')
 }
 
-/// Warns about HTTP backends that would not notice if a pod's address were reused by another application.
+/// Warns about HTTP backends that would keep sending requests to a pod's address after another application reuses it.
 pub(super) fn kubernetes_warnings(spec: &Spec) -> Vec<Diagnostic> {
     let targets_pods =
         |source: &Source| matches!(source, Source::Kubernetes(source) if source.via == Via::Pods);

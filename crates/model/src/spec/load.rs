@@ -23,7 +23,7 @@ const MAX_DEPTH: usize = 64;
 /// The maximum total size of a spec's scalars after its aliases are expanded.
 const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
-/// An allowance for the parser's stream and document events.
+/// Room in the event limit for the YAML parser's events that mark the start and end of the stream and the document.
 const FRAMING_EVENTS: usize = 8;
 
 /// A valid spec together with its source text, which is used to locate diagnostics.
@@ -44,17 +44,17 @@ impl LoadedSpec {
         &self.text
     }
 
-    /// Adds the line and column to a diagnostic from a later stage, such as template rendering or HAProxy's check. A
-    /// message that starts with `line N` refers to that line of the field's text.
+    /// Adds the line and column to a diagnostic from a later stage, such as template rendering or HAProxy's check.
+    /// If the message starts with `line N`, the position is line N of the field's multi-line value.
     pub fn locate(&self, diagnostic: Diagnostic) -> Diagnostic {
         let after_prefix = diagnostic.message.strip_prefix("line ");
         let field_line = after_prefix.and_then(|rest| rest.split([':', ' ']).next()?.parse().ok());
         self.locate_line(diagnostic, field_line)
     }
 
-    /// Adds the position of the 1-based `field_line` of a multi-line field, or else that of the field.
+    /// Adds the position of the diagnostic's field. `field_line` selects a line (1-based) within a multi-line value.
     pub fn locate_line(&self, diagnostic: Diagnostic, field_line: Option<usize>) -> Diagnostic {
-        // A diagnostic that names a part is already located in that part's text.
+        // A diagnostic with a `part` already has its position in that part's text.
         if diagnostic.part.is_some() {
             return diagnostic;
         }
@@ -101,18 +101,18 @@ pub fn load(text: &str) -> Result<LoadedSpec, Diagnostics> {
 
 /// A kind of file that users write: a spec or a part.
 pub(super) trait DocumentSchema: DeserializeOwned {
-    /// The top-level fields other than `version`, for the error about a text that is not a mapping.
+    /// A phrase that describes the expected top-level fields. It appears in the error for a text that is not a mapping.
     const OUTLINE: &str;
     const MAX_VALUES: usize;
 
     fn validate(&self) -> Vec<Diagnostic>;
 
-    /// Returns the field among `valid` that the user probably meant by the unknown field `name` at `path`.
+    /// Guesses which of the `valid` fields the user meant when they wrote the unknown field `name` at `path`.
     fn intended_field<'a>(path: &str, name: &str, valid: &[&'a str]) -> Option<&'a str> {
         unknown_field::intended_field(path, name, valid.iter().copied())
     }
 
-    /// Returns advice for the unknown field `name` in the mapping at `parent`, which allows the fields `valid`.
+    /// Returns advice for the unknown field `name`. `parent` is the path of its mapping, which allows `valid`.
     fn unknown_field_remedy(parent: &str, name: &str, valid: &[&str]) -> String;
 }
 
@@ -174,10 +174,8 @@ fn paste_artifact(text: &str) -> Option<Diagnostics> {
     Some(diagnostic.into())
 }
 
-/// Returns an error message if `line` is a code fence, or has a no-break space in its indentation or after its first
-/// colon.
 fn describe_artifact(line: &str) -> Option<&'static str> {
-    // The regular, narrow and figure no-break spaces (Unicode category Zs).
+    // NO-BREAK SPACE, NARROW NO-BREAK SPACE and FIGURE SPACE.
     const NO_BREAK: [char; 3] = ['\u{a0}', '\u{202f}', '\u{2007}'];
     if line.trim_start().starts_with("```") {
         return Some(
@@ -202,8 +200,8 @@ fn describe_artifact(line: &str) -> Option<&'static str> {
 /// # Errors
 /// Returns the first syntax error or exceeded limit.
 pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
-    // Tracking positions doubles the parsing time. Parse without them first, and again with them only after a
-    // syntax error, which the second parse returns with its position.
+    // Tracking positions doubles the parsing time, so the first parse omits them. After a syntax error, a second parse
+    // tracks positions to locate the error.
     let error = match deserialize::<Value>(text, budget(max_values)) {
         Ok(value) => return Ok(value),
         Err(error) => error,
@@ -215,15 +213,14 @@ pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
     Ok(root.value.to_value())
 }
 
-/// Returns whether agents before 0.4.0 reject the valid spec `text`, because it has too many aliases, anchors or merge keys.
+/// Returns whether `text`, a valid spec, has more aliases, anchors or merge keys than agents before 0.4.0 accept.
 pub fn needs_unlimited_aliases(text: &str) -> bool {
-    // The limits of those agents.
     let mut old_budget = budget(MAX_SPEC_VALUES);
     old_budget.max_aliases = 50_000;
     old_budget.max_anchors = 50_000;
     old_budget.max_merge_keys = 10_000;
     old_budget.enforce_alias_anchor_ratio = true;
-    // Anchors need `&` and merge keys need `<`, so a text with neither need not be parsed.
+    // A text without `&` (anchors) and `<` (merge keys) cannot exceed these limits, so skip parsing it.
     text.contains(['&', '<']) && deserialize::<IgnoredAny>(text, old_budget).is_err()
 }
 
@@ -246,12 +243,12 @@ fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, 
         .map_err(|error| syntax_diagnostic(&error, max_values).into())
 }
 
-/// Returns the parser's limits. Those on aliases, anchors and merge keys are raised to `max_values`, which suffices
-/// because every value that they expand to is counted.
+/// Returns the parser's limits. Aliases, anchors and merge keys need no stricter limit than `max_values`, because every
+/// value that they expand to counts toward `max_values`.
 fn budget(max_values: usize) -> Budget {
     let mut budget = Budget::default();
     budget.max_nodes = max_values;
-    // A list or mapping produces a start and an end event, so three events per node leave a margin.
+    // A node produces at most two events, for the start and end of a list or mapping. Three leave a margin.
     budget.max_events = 3 * max_values + FRAMING_EVENTS;
     budget.max_depth = MAX_DEPTH;
     budget.max_total_scalar_bytes = MAX_EXPANDED_BYTES;
@@ -271,7 +268,7 @@ fn deserialize<T: DeserializeOwned>(
     let options = serde_saphyr::options! {
         strict_booleans: true,
         with_snippet: false,
-        // Collecting comments would limit how many a spec may have in a row.
+        // If the parser emitted comments, it would limit the number of consecutive comment lines.
         emit_comments: false,
         budget: Some(budget),
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: replayed_events },
@@ -291,7 +288,6 @@ fn syntax_diagnostic(error: &serde_saphyr::Error, max_values: usize) -> Diagnost
     }
 }
 
-/// Returns a message if `error` is about an exceeded limit.
 fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<String> {
     use serde_saphyr::Error;
     let too_deep =
