@@ -92,7 +92,6 @@ impl AgentSettings {
         self.home.join("data")
     }
 
-    /// Returns the command that runs the agent, through the launcher if there is one.
     pub fn command(&self) -> Command {
         let mut command = match self.launcher.split_first() {
             Some((launcher, arguments)) => {
@@ -148,14 +147,12 @@ impl Agent {
         })
     }
 
-    /// Returns the exit status, or `None` if the agent is still running.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child
             .try_wait()
             .expect("waiting for the child should succeed")
     }
 
-    /// Kills the agent with SIGKILL.
     pub fn kill(&mut self) {
         // Errors are ignored, because the agent may already have exited.
         let _ = self.child.kill();
@@ -204,7 +201,7 @@ pub fn log_tail(log: &Path, lines: usize) -> String {
     all_lines[all_lines.len().saturating_sub(lines)..].join("\n")
 }
 
-/// Returns whether the process is in state `T` (stopped). The state follows the parenthesized command name.
+/// Returns whether the process is in state `T` (stopped). In `stat`, the state comes after the `(command)` field.
 fn is_stopped(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")

@@ -41,7 +41,7 @@ impl TestCa {
         self.issue(id, &["--node", id, "--address", &address.to_string()])
     }
 
-    /// Issues a second identity to the node `id` for another address, and returns the new directory `directory_name`.
+    /// Issues the node `id` a second identity with another address, and returns its directory, `directory_name`.
     pub fn issue_duplicate_node(
         &self,
         directory_name: &str,

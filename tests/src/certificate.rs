@@ -82,7 +82,6 @@ impl TestCertificate {
         Self { directory }
     }
 
-    /// Reuses the certificate in `directory`, or generates it on the first call.
     pub fn load_or_generate(directory: PathBuf, name: &str, key_type: &str) -> Self {
         match directory.join("cert.pem").exists() {
             true => Self { directory },

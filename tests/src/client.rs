@@ -18,14 +18,13 @@ use crate::namespace::Namespace;
 use crate::request::runtime;
 use crate::scratch::ScratchDir;
 
-/// The timeout of a `hafleet` command. It is long because a command may wait for a browser, whose steps are slow on a
-/// busy host and have their own timeouts.
+/// The timeout of a `hafleet` command. It is long because a command may wait for a sign-in in a browser. The browser's
+/// steps are slow on a busy host, and have their own timeouts.
 const CLI_TIMEOUT: Duration = Duration::from_secs(210);
 
-/// The timeout of any other program, which may drive a whole test on a busy host.
+/// The timeout of any program other than `hafleet`. Such a program may run a whole test on a busy host.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(200);
 
-/// The timeout of a status request to one agent.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The namespace, endpoints and identity with which commands run.
@@ -69,7 +68,7 @@ impl CliClient<'_> {
         self.run_with_timeout(command, PROGRAM_TIMEOUT)
     }
 
-    /// Runs `command`, and kills it after `timeout`. Its output goes to files, which cannot fill up like pipes.
+    /// Runs `command`, and kills it after `timeout`. Its output goes to files, because a full pipe would block it.
     fn run_with_timeout(&self, mut command: Command, timeout: Duration) -> CommandOutput {
         let (stdout_path, stderr_path) = (
             self.scratch.new_path("stdout"),
@@ -126,7 +125,6 @@ impl CliClient<'_> {
     }
 }
 
-/// Waits until `child` exits, and kills it if it is still running at `deadline`.
 fn wait_or_kill(child: &mut Child, deadline: Instant) -> ExitStatus {
     loop {
         match child
@@ -202,7 +200,6 @@ impl CommandOutput {
         self
     }
 
-    /// Asserts that the exit status is `code` and that the standard error output contains all `fragments`.
     #[track_caller]
     pub fn expect_failure(self, code: i32, fragments: &[&str]) -> Self {
         self.expect_code(code).expect_stderr(fragments)

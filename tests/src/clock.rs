@@ -1,7 +1,7 @@
 //! A per-agent wall clock that tests can shift while the agent runs.
 //!
-//! libfaketime intercepts the libc clock functions that Rust and HAProxy call. The monotonic clock is unaffected, as it
-//! is when a real clock is stepped. A time namespace is no alternative, because it can shift only the monotonic clocks.
+//! libfaketime intercepts the libc clock functions that Rust and HAProxy call. As with a real clock step, the monotonic
+//! clock does not change. A Linux time namespace would not work, because it cannot shift the wall clock.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ const LIBRARY_PATHS: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
 ];
-/// The file in an agent's home directory that contains its offset from the host's clock.
+/// The file in an agent's home directory with the offset between the agent's clock and the host's clock.
 const OFFSET_FILE: &str = "clock";
 
 /// Gives the agent and its HAProxy a fake clock, initially with no offset.
@@ -23,13 +23,14 @@ pub fn enable(settings: &mut AgentSettings) {
     settings.environment.extend(environment);
 }
 
-/// Writes an offset of `seconds` to `file`, and returns the environment that makes a process read its offset there.
+/// Writes an offset of `seconds` to `file`. Returns the environment variables that make a process use that file.
 pub fn env_with_offset(file: &Path, seconds: i64) -> BTreeMap<String, String> {
     write_offset(file, seconds);
     env_for_file(file)
 }
 
-/// Returns the environment for a process that reads its clock offset from `file`, a path as that process sees it.
+/// Returns the environment variables that make a process read its clock offset from `file`. The path must be valid in
+/// that process's mount namespace.
 pub fn env_for_file(file: &Path) -> BTreeMap<String, String> {
     let library = LIBRARY_PATHS.iter().find(|path| Path::new(path).exists());
     let library = library.expect("libfaketime should be installed; run `make test-deps`");
@@ -49,7 +50,7 @@ pub fn set_offset(settings: &AgentSettings, seconds: i64) {
     write_offset(&offset_path(settings), seconds);
 }
 
-/// Sets the offset of all clocks that follow `file`.
+/// Sets the clock offset of all processes that read `file`.
 pub fn write_offset(file: &Path, seconds: i64) {
     let temporary = file.with_extension("new");
     // Replace the file atomically, because processes read it concurrently.

@@ -163,7 +163,7 @@ fn create_cgroup(name: &str, process: &Process, percent: u32) -> io::Result<Path
     Ok(cgroup)
 }
 
-/// Moves the processes in `cgroup` to its parent and removes it.
+/// Moves the processes in `cgroup` to the parent cgroup, then removes `cgroup`.
 fn remove_cgroup(cgroup: &Path) {
     let parent = cgroup.parent().unwrap_or(cgroup);
     let try_remove = || {
@@ -203,7 +203,6 @@ impl CpuHog {
 impl Drop for CpuHog {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // The busy loop never exits on its own.
             let _ = child.kill();
             let _ = child.wait();
         }

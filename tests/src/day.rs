@@ -1,7 +1,8 @@
 //! A day's worth of spec changes to a fleet with 60 services, as deployments, autoscalers and operators make them.
 //!
 //! The seed is fixed, so that versions can be compared on the same sequence. About 57% of the changes replace, add or
-//! remove a server, 15% change a weight, 12% a route, 8% a limit, 7% add or remove a service, and 1% change a timeout.
+//! remove a server, and 7% add or remove a service. The rest change a weight (15%), a route (12%), a limit (8%) or a
+//! timeout (1%).
 
 use std::fmt::Write as _;
 
@@ -69,7 +70,6 @@ impl DailyChanges {
         day
     }
 
-    /// Renders the current spec as YAML.
     pub fn spec(&self) -> String {
         let mut text = format!(
             "version: 1\nglobal: {{maxconn: 8000}}\nfrontends:\n- name: web\n  binds: [{{address: node, port: 8080}}]\n  \
@@ -136,8 +136,8 @@ impl DailyChanges {
     /// Applies the change selected by `roll`, a number below 100, and returns its description.
     fn apply_change(&mut self, roll: u32) -> &'static str {
         let service_index = self.rng.random_range(0..self.services.len());
-        // This one number serves as the index, value or percentage that the change needs. Drawing further numbers would
-        // alter the fixed sequence of changes.
+        // Every kind of change derives its parameters from this one number. Drawing more numbers would shift the random
+        // sequence, and so alter all later changes.
         let random = self.rng.random_range(1..100);
         // Every change consumes a server ID, even if it adds no server.
         let new_server = self.new_server();
@@ -163,7 +163,8 @@ impl DailyChanges {
                 "weight changed"
             }
             72..84 => {
-                // A service has at most three paths, one per remainder modulo 3. Toggle the one that `random` selects.
+                // If the service has a path version that equals `random` modulo 3, remove it. Otherwise add `random`.
+                // This limits a service to three path versions.
                 match service
                     .path_versions
                     .iter()
@@ -185,7 +186,7 @@ impl DailyChanges {
             }
             92..97 => {
                 let profile = BACKEND_PROFILES[random as usize % BACKEND_PROFILES.len()];
-                // About one new service in ten has settings of its own.
+                // About one new service in ten has custom settings instead of a profile.
                 let uses_profile = random > 10;
                 let custom = format!("health_check: {{type: http, path: /up/{random}}}");
                 self.add_service(if uses_profile {

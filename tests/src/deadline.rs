@@ -66,7 +66,6 @@ pub fn repeat_for(start: Instant, duration: Duration, mut check: impl FnMut()) {
     }
 }
 
-/// Sleeps for one poll interval.
 pub(crate) fn poll_delay() {
     sleep(MIN_POLL_INTERVAL);
 }

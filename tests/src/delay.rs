@@ -1,7 +1,7 @@
 //! A link between two namespaces that adds latency, jitter and packet loss.
 //!
 //! Each end has a TUN device. This process reads packets from one device, queues them for the delay, and writes them to
-//! the other device in their original order. This replaces `netem`, which not every kernel has.
+//! the other device in their original order. The tests do not use `netem`, because some kernels lack it.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -18,7 +18,6 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 
 use crate::namespace::{Namespace, ip};
 
-/// The prefix of device names, which is followed by a number that is unique to the link.
 const DEVICE_PREFIX: &str = "delay";
 /// The number of unread packets that a device can queue.
 const TX_QUEUE_LEN: &str = "10000";
@@ -53,8 +52,7 @@ pub struct DelayedLink {
 }
 
 impl DelayedLink {
-    /// Routes the traffic between two addresses, each given with its namespace, through a new link. Established
-    /// connections survive.
+    /// Routes the traffic between two addresses through a new link. Established connections survive.
     pub fn between(
         (first_namespace, first_address): (&Namespace, Ipv4Addr),
         (second_namespace, second_address): (&Namespace, Ipv4Addr),

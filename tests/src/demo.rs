@@ -131,7 +131,6 @@ impl Demo {
         self.child.id()
     }
 
-    /// Sends SIGINT, like Ctrl-C.
     pub fn interrupt(&self) {
         Process::find(self.pid())
             .expect("demo should be running")
@@ -149,7 +148,7 @@ impl Demo {
         assert!(status.success(), "{status}: {}", self.output());
     }
 
-    /// Asserts that no process, firewall rule or file outside the demo's directory remains.
+    /// Asserts that the demo left behind no processes, no firewall rules, and no files outside its own directory.
     pub fn assert_no_leftovers(&self) {
         assert_eq!(self.namespace.processes(), [], "{}", self.output());
         let rules = self

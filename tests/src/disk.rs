@@ -125,7 +125,7 @@ pub fn free_space(directory: &Path) {
     fs::remove_file(directory.join(FILLER_FILE)).expect("filler file should be removable");
 }
 
-/// Makes `directory` read-only. The kernel keeps files writable that are already open for writing.
+/// Makes `directory` read-only. Files that are already open for writing stay writable.
 pub fn make_read_only(directory: &Path) {
     let path = directory.to_str().expect("path should be UTF-8");
     run("mount", &["--bind", path], directory);

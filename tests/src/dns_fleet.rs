@@ -65,7 +65,7 @@ impl DnsFleet {
         fixture
     }
 
-    /// Starts a fleet named `name`, including its agents, that publishes no records yet.
+    /// Starts the agents of a fleet named `name`. The fleet publishes no records yet.
     pub fn prepare(name: &str, nodes: u8, service: Arc<Route53Fixture>) -> Self {
         Self::prepare_with(name, nodes, service, |_, _| {})
     }
@@ -136,7 +136,6 @@ impl DnsFleet {
         self.recorder().set_mode(address, mode);
     }
 
-    /// Returns the numbers of all nodes except `number`.
     pub fn others(&self, number: usize) -> Vec<usize> {
         self.fleet.all_except(&[number])
     }
@@ -149,7 +148,7 @@ impl DnsFleet {
         }
     }
 
-    /// Runs `hafleet node <verb> <ID of node number>` through the agents of the nodes `via_nodes`, until it succeeds.
+    /// Retries `hafleet node <verb>` for node `number` until it succeeds. The CLI connects to the nodes `via_nodes`.
     #[track_caller]
     pub fn run_node_command(&self, verb: &str, number: usize, via_nodes: &[usize]) {
         let id = self.fleet.node(number).id();
@@ -182,7 +181,7 @@ impl DnsFleet {
         );
     }
 
-    /// Returns the term and leader in the ownership record, the TXT record that names the last writer of [`DNS_NAME`].
+    /// Returns the term and leader of the last write to [`DNS_NAME`]. A TXT record, the *ownership record*, holds both.
     pub fn owner(&self) -> (u64, String) {
         let ownership = self
             .service
@@ -239,8 +238,8 @@ impl DnsFleet {
         });
     }
 
-    /// Waits until `hafleet dns` on node `number` reports that the leader has deferred (`held_back`) a change, for a
-    /// reason that contains `fragment`. Returns the command's output.
+    /// Waits until `hafleet dns` on node `number` reports a change that the leader has deferred. The reason must
+    /// contain `fragment`. Returns the command's output.
     #[track_caller]
     pub fn wait_held_back(&self, number: usize, fragment: &str) -> v1::ListDnsResponse {
         self.wait_dns_list(number, |list| {

@@ -1,4 +1,4 @@
-//! Fixtures for ACME tests that need more than the test CA Pebble: a misbehaving CA, a shifted clock or a DNS cache.
+//! ACME test fixtures that Pebble, the usual test CA, does not provide: a faulty CA, a shifted clock and a DNS cache.
 
 mod fleet;
 mod http;

@@ -1,6 +1,7 @@
 //! The rate limits of Let's Encrypt, for the mock CA. Each is a token bucket that refills at a constant rate.
 //!
-//! The limit of 50 certificates per registered domain is omitted, because each name in a test stands for a domain.
+//! The limit of 50 certificates per registered domain is omitted, because each DNS name in a test represents a
+//! separate domain.
 
 use std::collections::BTreeMap;
 
@@ -33,9 +34,9 @@ const DUPLICATE_CERTIFICATES: Limit = Limit {
 };
 
 impl Limit {
-    /// Returns when the bucket has a token again, given the times at which tokens were taken, oldest first.
+    /// Returns the time from which the bucket has a token. `uses` are the times when tokens were taken, oldest first.
     fn available_at(&self, uses: impl Iterator<Item = Timestamp>) -> Option<Timestamp> {
-        // Each use takes one more interval to refill, counted from the use itself if the bucket was full at that time.
+        // Each use delays `full_at` by one interval. If the bucket was already full, that interval starts at the use.
         let full_at = uses.fold(None, |full_at: Option<Timestamp>, at| {
             Some(full_at.unwrap_or(at).max(at) + self.interval)
         });
@@ -49,7 +50,7 @@ impl Limit {
 pub struct RateLimits {
     /// The times of the accepted orders.
     pub orders: Vec<Timestamp>,
-    /// The latest `Retry-After` time of each limit that has been exceeded, by error message.
+    /// Maps the error message of each exceeded limit to its latest `Retry-After` time.
     pub exceeded: BTreeMap<String, Timestamp>,
     /// The messages of limits that were exceeded again before their `Retry-After` time.
     pub exceeded_twice: Vec<String>,

@@ -1,4 +1,5 @@
-//! A caching DNS resolver (Unbound) in front of Knot. Unlike Knot, it follows CNAMEs from one zone into another.
+//! Runs Unbound, a caching DNS resolver, in front of the authoritative server Knot. Only Unbound follows CNAMEs from
+//! one zone into another.
 
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -41,7 +42,7 @@ impl Unbound {
             "  use-syslog: no",
             "  do-ip6: no",
             "  module-config: iterator",
-            // By default Unbound responds itself for the reserved domain `test`.
+            // Without this line, Unbound would not forward queries for the reserved domain `test`.
             "  local-zone: test. nodefault",
             &stubs.concat(),
         ];

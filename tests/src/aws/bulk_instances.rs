@@ -83,7 +83,7 @@ impl Drop for BulkInstanceServer {
     }
 }
 
-/// Serves one connection until the peer closes it, which may also surface as an error.
+/// Serves one connection until the peer closes it. Even a normal close may result in an error.
 fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
     let mut requests = BufReader::new(connection.try_clone()?);
     while let Some(request) = Message::read(&mut requests)? {

@@ -19,8 +19,7 @@ pub struct MockAws {
 }
 
 impl MockAws {
-    /// The CIDRs from which moto assigns private addresses: to instances without a subnet, and to those in the default
-    /// subnets.
+    /// moto's private address ranges. The first is for instances without a subnet, the second for the default subnets.
     pub const PRIVATE_RANGES: [&str; 2] = ["10.0.0.0/8", "172.31.0.0/16"];
 
     /// Starts the services on loopback, with no instances.
@@ -41,7 +40,7 @@ impl MockAws {
         Self { moto, proxy }
     }
 
-    /// Returns a handle to the same services with a separate proxy, which can fail independently.
+    /// Returns a handle to the same services through a new proxy. Each proxy has its own fault setting.
     pub fn with_separate_proxy(&self) -> Self {
         Self {
             proxy: FaultProxy::start(self.moto.address()),
@@ -82,7 +81,6 @@ impl MockAws {
         &self.proxy
     }
 
-    /// Returns the moto server, for calls that have no helper here.
     pub fn moto(&self) -> &Moto {
         &self.moto
     }
@@ -205,7 +203,7 @@ impl MockAws {
         )
     }
 
-    /// Puts the instance `id` of the Auto Scaling group named `group` on standby, without launching a replacement.
+    /// Puts the instance `id` on standby. Its Auto Scaling group, `group`, launches no replacement.
     pub fn enter_standby(&self, group: &str, id: &str) {
         let parameters = [
             ("Action", "EnterStandby"),
@@ -216,7 +214,7 @@ impl MockAws {
         self.moto.call(REGION, "autoscaling", &parameters);
     }
 
-    /// Moves an instance to its group's warm pool. `strict_moto_server.py` interprets the `test:` tags.
+    /// Moves an instance to its group's warm pool. `strict_moto_server.py` simulates this for instances with the tag.
     pub fn move_to_warm_pool(&self, id: &str) {
         self.set_tag(id, "test:warmed", "yes");
     }
@@ -232,7 +230,7 @@ impl MockAws {
         first_element_text(&self.moto.call(REGION, "ec2", &parameters), "instanceId")
     }
 
-    /// Marks a Spot Instance as about to be interrupted.
+    /// Tags a Spot Instance so that `strict_moto_server.py` reports it as about to be interrupted.
     pub fn interrupt_spot_instance(&self, id: &str) {
         self.set_tag(id, "test:interrupted", "yes");
     }
@@ -282,7 +280,6 @@ impl MockAws {
     }
 }
 
-/// Returns the text of the first element called `name`, and panics if there is none.
 pub(super) fn first_element_text(xml: &str, name: &str) -> String {
     let mut elements = element_texts(xml, name).into_iter();
     elements

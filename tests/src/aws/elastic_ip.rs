@@ -46,7 +46,7 @@ impl MockAws {
         self.elastic_ip_field(allocation_id, "instanceId")
     }
 
-    /// Returns an element of the `DescribeAddresses` response, such as `associationId`, unless it is empty.
+    /// Returns the text of a `DescribeAddresses` element, such as `associationId`, or `None` if it is missing or empty.
     pub fn elastic_ip_field(&self, allocation_id: &str, element: &str) -> Option<String> {
         let parameters = [
             ("Action", "DescribeAddresses"),

@@ -14,7 +14,7 @@ const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The server's time under [`AwsFault::ClockSkew`].
 const SKEWED_DATE: &str = "Thu, 01 Jan 2099 12:00:00 GMT";
 
-/// The way in which the proxy mistreats API calls.
+/// A fault that the proxy injects into API calls. A *page* is one response of a paginated call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AwsFault {
     /// Calls are forwarded unchanged.
@@ -25,7 +25,7 @@ pub enum AwsFault {
     Hang,
     /// Pages after the first are truncated, but announce their full `Content-Length`.
     TruncatedPage,
-    /// Pages after the first are truncated and have no `Content-Length`, so that HTTP cannot detect it.
+    /// Pages after the first are truncated and have no `Content-Length`, so the HTTP client sees no error.
     SilentlyTruncatedPage,
     /// Pages after the first fail with `InternalError`.
     FailingPage,
@@ -62,8 +62,8 @@ pub enum AwsFault {
 }
 
 impl AwsFault {
-    /// Returns whether this fault makes the call fail with `UnauthorizedOperation`. `authorization` is the request's
-    /// header of that name, which contains the region.
+    /// Returns whether this fault makes the call fail with `UnauthorizedOperation`. The request's `authorization`
+    /// header contains the region.
     fn denies(self, action: &str, authorization: &str) -> bool {
         match self {
             Self::Denied => true,
@@ -218,8 +218,8 @@ impl Shared {
         call.response_time = Some(call.received_at.elapsed());
     }
 
-    /// Blocks until no fault holds the call, then returns the fault that applies at that time. Returns `None` once the
-    /// proxy is stopped. `is_association` is true for an `AssociateAddress` call that is not a dry run.
+    /// Blocks while the fault is `Hang`. If `is_association` is set, also blocks while it is `AssociationsHeld`.
+    /// Returns the fault that is in effect afterwards, or `None` if the proxy has stopped.
     fn wait_until_released(&self, is_association: bool) -> Option<AwsFault> {
         let mut state = self.state();
         let holds_call = |fault| {
@@ -241,8 +241,8 @@ fn close_connections(state: &mut State) {
     }
 }
 
-/// Accepts connections until the proxy is stopped. The loop polls instead of blocking, because the listener's network
-/// namespace may be gone at shutdown, and then no connection could unblock it.
+/// Accepts connections until the proxy is stopped. The loop polls, because only a connection can wake a blocking
+/// `accept`. At shutdown, the listener's network namespace may be gone, so connecting may be impossible.
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     loop {
         let accepted = listener.accept();
@@ -380,7 +380,6 @@ fn xml_response(status: u16, body: &str) -> Message {
     }
 }
 
-/// Builds an error response in EC2's format.
 fn ec2_error(status: u16, code: &str) -> Message {
     xml_response(
         status,
@@ -390,7 +389,7 @@ fn ec2_error(status: u16, code: &str) -> Message {
     )
 }
 
-/// Builds an error response in the format of the other Query API services.
+/// Builds an error response for Auto Scaling and STS. Their Query API format differs from EC2's.
 fn query_error(status: u16, code: &str) -> Message {
     let error = format!(
         "<Error><Type>Sender</Type><Code>{code}</Code><Message>fault injected by the test</Message></Error>"

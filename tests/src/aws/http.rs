@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// The read timeout. It is long because moto compiles its routes on the first request.
+/// Long, because moto (the AWS emulator) compiles its routes on the first request.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An HTTP request or response.
@@ -59,7 +59,7 @@ impl Message {
         self.write_with(stream, &length, body_len)
     }
 
-    /// Writes only `body_len` bytes of the body, with no length, so that closing the connection ends the body.
+    /// Writes only `body_len` bytes of the body, without `Content-Length`. The body ends when the connection closes.
     pub(super) fn write_until_closed(
         &self,
         stream: &mut TcpStream,

@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::http::Message;
 
-/// The metadata values, keyed by client address and category.
+/// The metadata values, keyed by client address and path.
 type MetadataValues = BTreeMap<(IpAddr, String), String>;
 
 /// The token issued for every session.
 const TOKEN: &str = "test-session-token";
 
-/// A metadata service with separate values per client address and *category*, which is a path below `/latest/meta-data/`. Its
-/// threads run until the process exits.
+/// A metadata service that has separate values for each client address. A *category* is a path below
+/// `/latest/meta-data/`. The service's threads run until the process exits.
 #[derive(Debug, Clone)]
 pub struct InstanceMetadata {
     values: Arc<Mutex<MetadataValues>>,
@@ -68,8 +68,8 @@ fn lock_values(values: &Mutex<MetadataValues>) -> MutexGuard<'_, MetadataValues>
     values.lock().expect("mutex should not be poisoned")
 }
 
-/// Serves one connection: a `PUT` returns a token, and a `GET` with that token returns a category (Amazon EC2 User
-/// Guide, "Use the Instance Metadata Service to access instance metadata").
+/// Serves one connection. A `PUT` returns a token, and a `GET` with that token returns a category's value. See the
+/// Amazon EC2 User Guide, "Use the Instance Metadata Service to access instance metadata".
 fn serve_connection(mut connection: TcpStream, values: &Mutex<MetadataValues>) -> io::Result<()> {
     let client = connection.peer_addr()?.ip();
     let mut requests = BufReader::new(connection.try_clone()?);

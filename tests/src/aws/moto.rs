@@ -12,8 +12,8 @@ use super::http::{self, Message};
 pub const ACCESS_KEY_ID: &str = "AKIAHAFLEETTESTS0000";
 const STS_API_VERSION: &str = "2011-06-15";
 
-/// A Python wrapper that runs the given server script until its standard input closes, so that a killed test leaves no
-/// server behind.
+/// A Python wrapper that runs the given server script. The wrapper exits when its standard input closes, so a killed
+/// test leaves no server behind.
 const LAUNCHER_SCRIPT: &str = "\
 import os, runpy, sys, threading
 threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
@@ -32,8 +32,8 @@ pub struct Moto {
 impl Moto {
     /// Starts moto on an ephemeral port and waits until it listens.
     ///
-    /// Unlike stock moto, this server applies Route 53 batches atomically and rejects what AWS rejects. `settings`
-    /// holds the names and values of environment variables for `strict_moto_server.py`.
+    /// `strict_moto_server.py` patches moto to apply Route 53 batches atomically and to reject what AWS rejects.
+    /// `settings` holds the names and values of environment variables for that script.
     ///
     /// # Panics
     /// Panics, with installation instructions, if moto is missing or fails to start.
@@ -74,7 +74,7 @@ impl Moto {
             }
             output.push_str(&line);
         };
-        // moto logs each request and would block on a full pipe.
+        // Keep draining stderr, because moto logs each request and would block on a full pipe.
         std::thread::spawn(move || std::io::copy(&mut stderr, &mut std::io::sink()));
         Self { child, address }
     }
@@ -154,7 +154,7 @@ fn percent_encode(text: &str) -> String {
         .collect()
 }
 
-/// Returns the Python interpreter with moto: `HAFLEET_PYTHON`, the repository's virtual environment, or `python3`.
+/// Returns the Python interpreter in which moto is installed.
 fn python() -> PathBuf {
     let configured = env::var_os("HAFLEET_PYTHON").map(PathBuf::from);
     configured
@@ -162,7 +162,7 @@ fn python() -> PathBuf {
         .unwrap_or_else(|| "python3".into())
 }
 
-/// Finds a file by its path from the repository root, whichever crate includes this module.
+/// Resolves a path relative to the repository root. Searches upwards, because several crates include this module.
 fn find_in_repository(path: &str) -> Option<PathBuf> {
     let roots = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let mut candidates = roots.map(|root| root.join(path));

@@ -1,8 +1,10 @@
 //! A proxy in front of the mock Route 53 server that records each change batch and its sender.
 //!
 //! Batches are forwarded one at a time, so the recorded order is the server's order. Calls can be forwarded, dropped or
-//! held depending on their source address. Each published name has an *ownership record*: a TXT record at
-//! `_hafleet.<name>` with the writer's fleet, term, node ID and sequence number.
+//! held depending on their source address.
+//!
+//! Each DNS name that the fleet publishes has an *ownership record*. This is a TXT record at `_hafleet.<name>` with the
+//! writer's fleet, term, node ID and sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader};
@@ -13,7 +15,6 @@ use std::time::{Duration, Instant};
 use super::http::{self, Message};
 use super::moto::element_texts;
 
-/// How often a listener polls for connections and for shutdown.
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How the recorder handles calls from one address.
@@ -30,9 +31,8 @@ pub enum ForwardingMode {
 #[derive(Debug, Clone)]
 pub struct RecordedBatch {
     pub sender: IpAddr,
-    /// The time at which the server responded.
     pub responded_at: Instant,
-    /// Whether the server applied the batch, which is atomic.
+    /// Whether the server applied the batch. It applies either all changes or none.
     pub is_applied: bool,
     pub changes: Vec<RecordedChange>,
 }
@@ -127,7 +127,7 @@ impl Route53Recorder {
         self.shared.changed.notify_all();
     }
 
-    /// Returns the number of calls of any kind.
+    /// Returns the number of API calls, including reads.
     pub fn call_count(&self) -> usize {
         self.shared.state().call_count
     }
@@ -137,7 +137,6 @@ impl Route53Recorder {
         batches.find(|batch| batch.is_applied)
     }
 
-    /// Returns whether a batch from `address` is currently held.
     pub fn is_holding(&self, address: impl Into<IpAddr>) -> bool {
         self.shared.state().held_senders.contains(&address.into())
     }
@@ -235,7 +234,7 @@ impl RecordedBatch {
 }
 
 impl RecordedChange {
-    /// Returns the published name that the change belongs to. For an ownership record, this omits `_hafleet.`.
+    /// Returns the record's name, without the `_hafleet.` prefix of an ownership record.
     pub fn published_name(&self) -> &str {
         self.name.strip_prefix("_hafleet.").unwrap_or(&self.name)
     }
@@ -248,8 +247,7 @@ impl RecordedChange {
     }
 }
 
-/// Asserts that the ownership value `after` may replace `before`: it has the same fleet, a higher sequence number, and
-/// either a higher term or the same term and leader.
+/// Asserts that the ownership value `after` may replace `before`.
 #[track_caller]
 fn assert_valid_successor(before: &str, after: &str) {
     let numeric_field = |text: &str, name: &str| {
@@ -314,7 +312,6 @@ impl Shared {
         }
     }
 
-    /// Forwards a batch to the server and records the result.
     fn forward_batch(&self, sender: IpAddr, request: &Message) -> io::Result<Message> {
         let changes = parse_changes(&String::from_utf8_lossy(&request.body));
         let mut batches = self.batches();

@@ -37,7 +37,7 @@ impl MockRoute53 {
         Self::start_with(address, &[])
     }
 
-    /// Like [`Self::start_at`], but passes `settings` (names and values) as environment variables to `strict_moto_server.py`.
+    /// Like [`Self::start_at`], but sets the environment variables in `settings` for `strict_moto_server.py`.
     ///
     /// # Panics
     /// Panics if moto fails to start or `address` is not local.
@@ -58,7 +58,6 @@ impl MockRoute53 {
         self.proxy.endpoint()
     }
 
-    /// Makes the endpoint unreachable.
     pub fn start_outage(&self) {
         self.proxy.set_fault(AwsFault::Down);
     }
@@ -90,7 +89,7 @@ impl MockRoute53 {
         self.call("POST", &path, &body);
     }
 
-    /// Rewrites the ownership record of `name` (the TXT record that names its writer), as another leader would.
+    /// Rewrites the ownership record of `name`, as another leader would. This TXT record identifies the last writer.
     ///
     /// # Panics
     /// Panics if there is no ownership record.

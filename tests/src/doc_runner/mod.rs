@@ -38,7 +38,7 @@ pub struct DocRunner {
     page_path: String,
     steps: VecDeque<Step>,
     commands_run: usize,
-    /// The output of the page's last command, from the line after the last match. Expected lines must match in order.
+    /// The most recent command's output lines that follow the last matched line. Expected lines must match in order.
     unmatched_output: VecDeque<String>,
     /// The most recently printed join token, which is typed in when a command prompts for it.
     join_token: String,
@@ -61,8 +61,7 @@ enum CompletedStep {
 }
 
 impl DocRunner {
-    /// Creates a runner for `docs/src/<page>` with no machines. Agents on machines that are added later get
-    /// `environment`.
+    /// Creates a runner for `docs/src/<page>` with no machines yet. `environment` is for the agents of future machines.
     pub fn new(page: &str, site: Site, environment: BTreeMap<String, String>) -> Self {
         let path = format!("docs/src/{page}");
         let text = fs::read_to_string(repository_root().join(&path));
@@ -106,7 +105,7 @@ impl DocRunner {
         Some(self)
     }
 
-    /// Creates a runner whose machines `load_balancers` already ran HAProxy, which `hafleet adopt` has taken over.
+    /// Creates a runner whose machines start with an unmanaged HAProxy, and takes over each with `hafleet adopt`.
     /// Returns `None` if this host cannot boot systemd.
     pub fn with_adopted(page: &str, load_balancers: &[&str]) -> Option<Self> {
         let mut runner = Self::new(page, Site::for_docs(), BTreeMap::new());
@@ -225,7 +224,7 @@ impl DocRunner {
         Some(CompletedStep::Other)
     }
 
-    /// Asserts that an unmatched output line matches `expected`, and consumes the output up to and including that line.
+    /// Asserts that a remaining output line matches `expected`. Discards that line and all lines before it.
     fn expect_output_line(&mut self, location: &str, expected: &str) {
         let lines = &self.unmatched_output;
         let index = lines
@@ -285,7 +284,7 @@ impl DocRunner {
             if output.ends_with("[y/N] ") {
                 return Some("y".to_owned());
             }
-            // Earlier releases word the prompt differently, but all name this command.
+            // The prompt's wording varies between releases, but it always mentions `hafleet node token`.
             let prompt = output.lines().last().unwrap_or_default();
             let is_token_prompt = prompt.ends_with(": ") && prompt.contains("`hafleet node token`");
             is_token_prompt.then(|| token.clone())

@@ -1,8 +1,8 @@
 //! The time from `hafleet apply` until all three nodes serve the new spec.
 //!
 //! Each spec sets a response header to a unique *marker*. The clock starts before the command and stops when the last
-//! node returns that marker on a new connection. The time therefore includes the command's startup and connection, as a
-//! user experiences them.
+//! node returns that marker on a new connection. Like the delay that a user sees, the time includes starting the CLI
+//! and connecting to an agent.
 //!
 //! Applies are spaced further apart than `haproxy.reload_min_interval`, so every node can reload immediately. A
 //! separate row shows the latency of back-to-back applies.
@@ -109,7 +109,7 @@ fn time_apply(fleet: &Fleet, round: u32) -> ApplyTiming {
     }
 }
 
-/// Returns the traffic address of each node's HAProxy.
+/// Returns the address at which each node's HAProxy accepts client requests.
 pub(crate) fn targets(fleet: &Fleet) -> Vec<SocketAddr> {
     fleet
         .node_numbers()

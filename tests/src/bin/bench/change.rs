@@ -1,6 +1,6 @@
 //! Small changes: the latency of adding a server, the throughput of changes, and their effect on client latency.
 //!
-//! Changes are submitted through the gRPC API, and are complete when every node's HAProxy reports the server's weight.
+//! Changes are submitted through the gRPC API. A change is complete when every node's HAProxy has the new server.
 //! The environment variable `BASELINE` can name another `hafleet` binary to compare with.
 
 mod files;
@@ -26,13 +26,13 @@ use crate::reloads::{sleep_for, to_f64};
 const LOAD_REQUESTS_PER_SECOND: u32 = 1_500;
 const LOAD_DURATION: Duration = Duration::from_secs(20);
 const CONCURRENT_CALLERS: u32 = 20;
-/// The pause between changes that may reload. It exceeds the agents' minimum reload interval of 2 s plus 20% jitter.
+/// The pause after a change that may cause a reload. It exceeds the minimum reload interval of 2 s plus 20% jitter.
 const PAUSE_BETWEEN_RELOADS: Duration = Duration::from_secs(3);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The `services` argument of [`spec`] for a spec without additional backends.
 const NO_SERVICES: u32 = 0;
 
-/// Runs the measurements whose names contain `name_filter`. `scale` maps a full round count to this run's count.
+/// Runs the measurements whose names contain `name_filter`. `scale` reduces the number of rounds in a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     // Nodes, servers, and the latency limit in milliseconds.
     let sizes = [
@@ -76,8 +76,10 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
     results
 }
 
-/// Returns a spec with an unused backend `big` of `servers` servers, a default backend that responds with an `x-from`
-/// header, and `services` more backends with one route each.
+/// Returns a spec with these backends:
+/// - `big`, which has `servers` servers and gets no traffic.
+/// - `app`, the default backend, which responds with an `x-from` header.
+/// - `services` additional backends, with one route each.
 pub(crate) fn spec(fleet: &Fleet, servers: usize, services: u32) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n");
     let mut line =
@@ -206,8 +208,8 @@ pub(crate) fn add_server_latency(
     )
 }
 
-/// Runs `change`, which adds `server`. Returns the duration of the call, and the time until the HAProxies in `run_dirs`
-/// all have the server.
+/// Runs `change`, which adds `server`. Returns how long `change` takes, and how long it takes until every HAProxy has
+/// the server. `run_dirs` are the agents' runtime directories.
 ///
 /// Polling starts only after `change` returns, because each query makes HAProxy search all its servers.
 fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Duration, Duration) {
@@ -226,7 +228,7 @@ fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Du
     )
 }
 
-/// Measures the same as [`add_server_latency`] with another version's binary, by applying whole specs.
+/// Like [`add_server_latency`], but runs `binary` as the agent, and adds each server by applying a whole spec.
 fn baseline_latency(binary: PathBuf, name: &str, servers: usize, rounds: u32) -> Measurement {
     let fleet = Fleet::builder().nodes(1);
     let fleet = fleet.settings(move |settings| settings.binary.clone_from(&binary));
@@ -274,7 +276,7 @@ async fn wait_for_server(sockets: Vec<PathBuf>, server: &str, started: Instant) 
     started.elapsed()
 }
 
-/// Blocks the thread for the polling interval of operations that take only milliseconds.
+/// Sleeps between two polls of an operation that takes only a few milliseconds.
 #[expect(
     clippy::disallowed_methods,
     reason = "tokio's timers have millisecond resolution"
@@ -283,7 +285,6 @@ pub(crate) fn sleep_briefly() {
     std::thread::sleep(Duration::from_micros(300));
 }
 
-/// Measures the changes per second when one caller adds `rounds` servers.
 fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     let mut api = ApiClient::new(fleet);
     let started = Instant::now();
@@ -299,7 +300,6 @@ fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     )
 }
 
-/// Measures the changes per second when [`CONCURRENT_CALLERS`] callers each add `rounds` servers.
 fn concurrent_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     let started = Instant::now();
     std::thread::scope(|scope| {
@@ -362,7 +362,7 @@ fn is_served_by_new_backend(fleet: &Fleet, path: &str) -> bool {
 
 /// Measures how much the p99.9 request latency increases while servers are added at `changes_per_second`.
 fn request_latency_increase(fleet: &Fleet, name: &str, changes_per_second: u32) -> Measurement {
-    // Returns the p99.9 latency over `LOAD_DURATION`. If `changes_per_second` is `None`, no servers are added in that time.
+    // Returns the p99.9 latency over `LOAD_DURATION`. With `None`, no servers are added during that time.
     let tail_latency_ms = |changes_per_second: Option<u32>| {
         let load = start_load(fleet, LOAD_REQUESTS_PER_SECOND);
         let mut api = ApiClient::new(fleet);
@@ -389,7 +389,6 @@ fn request_latency_increase(fleet: &Fleet, name: &str, changes_per_second: u32) 
     Measurement::must_be_below(&label, (busy_ms - quiet_ms).max(0.0), "ms", 2.0).with_note(note)
 }
 
-/// Starts sending `rate` requests per second to node 1.
 pub(crate) fn start_load(fleet: &Fleet, rate: u32) -> Load {
     let plan = LoadPlan {
         targets: vec![fleet.node(1).traffic_address()],

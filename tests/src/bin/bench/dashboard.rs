@@ -1,5 +1,5 @@
-//! The dashboard in a large fleet: load and refresh times of a backend's page, and the agent's cost of serving open
-//! pages.
+//! Measures the dashboard in a large fleet: how quickly a backend's page loads and refreshes, and how much CPU and
+//! memory the agent needs for open pages.
 
 use std::process::Command;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         login["url"].as_str().expect("a login URL").to_owned()
     };
 
-    // The script drives a browser. In mode `time`, it times `number` page loads. In mode `hold`, it keeps the pages open for
-    // `number` seconds.
+    // The script drives a browser. In mode `time`, `number` is the number of page loads to measure. In mode `hold`,
+    // `number` is how many seconds the pages stay open.
     let run_script = |mode: &str, number: u64, urls: Vec<String>| -> Value {
         let mut command = Command::new(python.as_ref().expect("Python was found above"));
         command

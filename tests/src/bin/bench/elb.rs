@@ -51,7 +51,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     ]
 }
 
-/// Returns a spec with [`BALANCERS`] load balancers of three unique instances each, and one called `shop` without instances.
+/// Returns a spec with [`BALANCERS`] load balancers that have three instances each, plus an empty one named `shop`.
 fn spec() -> String {
     let mut text = "version: 1\nload_balancers:\n".to_owned();
     for number in 0..BALANCERS {

@@ -1,4 +1,5 @@
-//! Kubernetes discovery with a real control plane: the latency of a new pod, a rolling update, and the cost of many Services.
+//! Measures Kubernetes discovery with a real control plane: the time until a new pod is served, the requests that fail
+//! during a rolling update, and the cost of many Services.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -43,7 +44,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
 fn measure_ready_pod(rounds: u32) -> Vec<Measurement> {
     let name = "pod ready until served by all nodes";
     let (fleet, cluster) = start_fleet();
-    // Two permanent pods keep each removal below the threshold of the removal safeguards.
+    // With two permanent pods, removing a third stays within `max_shrink`, so discovery does not delay the removal.
     let _permanent = cluster.serve_pods(&fleet, 2);
     let run_round = |round| {
         let pod = cluster.create_pod();
@@ -95,8 +96,8 @@ fn measure_rolling_update(pod_count: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Measures the leader's additional memory while it discovers `services` Services, and checks that all of them share one
-/// Kubernetes watch per resource type.
+/// Measures the leader's additional memory while it discovers `services` Services. Also checks that the leader opens
+/// only one Kubernetes watch per resource type.
 fn measure_many_services(services: u32) -> Vec<Measurement> {
     let name = format!(
         "{} endpoints in {services} Services",
@@ -104,7 +105,8 @@ fn measure_many_services(services: u32) -> Vec<Measurement> {
     );
     eprintln!("{name}: running");
     let (fleet, cluster) = start_fleet();
-    // The backend `app` uses NodePorts, so that Nodes are watched too. It has a server only while its Service has a pod.
+    // The backend `app` uses NodePorts, so that the leader also watches Kubernetes Nodes. `app` gets a server only if
+    // its Service, `web`, has a pod.
     let _pods = cluster.start_pods(1);
     let mut spec = spec_with_sources(&[&cluster.source("web", "via: nodes")], &[]);
     for number in 0..services {
@@ -169,8 +171,8 @@ fn measure_many_services(services: u32) -> Vec<Measurement> {
     [memory].into_iter().chain(watches).collect()
 }
 
-/// Creates a Service without a selector, and its EndpointSlice as the controller would write it. Creating thousands of Pods would
-/// take minutes.
+/// Creates a Service without a selector, and writes its EndpointSlice directly. Kubernetes would derive the same slice
+/// from Pods, but creating thousands of Pods takes minutes.
 fn create_service_with_endpoints(cluster: &Cluster, name: &str) {
     let service =
         json!({"metadata": {"name": name}, "spec": {"ports": [{"name": "http", "port": 80}]}});

@@ -1,4 +1,4 @@
-//! Measures how the time to reject a spec grows with the length of each of its lists.
+//! Measures how long `hafleet spec check` takes to reject an invalid spec, depending on the length of each list in it.
 //!
 //! The lists come from the spec's JSON Schema, so a new list is measured without a change here.
 
@@ -12,13 +12,13 @@ use serde_json::{Map, Value, json};
 
 use crate::measurement::{Measurement, progress};
 
-/// Each list is timed with this many items, and with ten times as many. Both stay below the limit on the number of
-/// values in a spec.
+/// Each list is timed with this many items, and with ten times as many. Neither spec exceeds the parser's limit on the
+/// number of values.
 const ITEMS: usize = 3_000;
 const RUNS: usize = 5;
 
-/// Measures the lists whose paths contain `path_filter`. Each result is the factor by which ten times the items
-/// increase the time. It must stay below 15; linear growth gives 10.
+/// Measures the lists whose paths contain `path_filter`. Each result is the time for the long list divided by the time
+/// for the short list. Linear growth gives 10, and the limit is 15.
 pub(crate) fn measure(path_filter: &str) -> Vec<Measurement> {
     let (schema, scratch) = (Schema::of_spec(), ScratchDir::new());
     // The time for an empty spec is subtracted from each measurement.
@@ -39,10 +39,9 @@ pub(crate) fn measure(path_filter: &str) -> Vec<Measurement> {
     results.collect()
 }
 
-/// Adds an invalid backend to `spec`, and returns the shortest time that `hafleet spec check` takes to reject the
-/// result in [`RUNS`] runs.
+/// Adds an invalid backend to `spec`, and runs `hafleet spec check` on it [`RUNS`] times. Returns the shortest time.
 fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
-    // Validation checks for this cookie error last, so the items pass through all other checks first.
+    // This cookie setting causes an error in the last check, so the list's items pass through all other checks first.
     let backend = json!({"name": "rejected", "cookie": {"name": "PHPSESSID"}});
     match spec["backends"].as_array_mut() {
         Some(backends) => backends.push(backend),
@@ -161,7 +160,7 @@ impl Schema {
     fn sample(&self, subschema: &Value, index: usize) -> Value {
         let address = format!("10.0.{}.{}", index / 256, index % 256);
         let reference = subschema["$ref"].as_str().unwrap_or_default();
-        // These types have rules that their schemas do not express, so the generic values below would not do.
+        // These types have rules that their schemas do not express, so the generic values below would be invalid.
         match reference.trim_start_matches("#/$defs/") {
             "Network" | "Resolver" => return json!(address),
             "TimeSpan" => return json!("10s"),
@@ -222,7 +221,7 @@ fn collection(subschema: &Value, items: impl Iterator<Item = Value>) -> Value {
 mod tests {
     use super::*;
 
-    /// A type error would end the parsing early, and the benchmark would miss slow validation.
+    /// A spec with a type error is rejected before validation, so the benchmark would not measure validation at all.
     #[test]
     fn generated_specs_are_well_typed() {
         let schema = Schema::of_spec();

@@ -1,9 +1,8 @@
 //! Runs hafleet's benchmarks, prints a table, and writes `bench-results.json`.
 //!
-//! Each group is a module whose `measure` function returns [`Measurement`]s. Its `scale` argument maps a full round
-//! count to the count for this run (`--divide`). A result that misses its limit does not stop the run: the exit status
-//! is 1 after all results have been written. `docs/contributing/benchmarks.md` describes the groups and lists current
-//! results.
+//! Each benchmark group is a module whose `measure` function returns [`Measurement`]s. The function's `scale` argument
+//! divides a number of rounds by `--divide`. If a result misses its limit, the run continues and finally exits with
+//! status 1. `docs/contributing/benchmarks.md` describes the groups and lists current results.
 
 #![allow(
     clippy::expect_used,
@@ -157,7 +156,7 @@ impl Group {
             Self::Reach => reach::measure(scale),
             Self::Addresses => {
                 let mut results = addresses::measure(scale, &arguments.part);
-                // Leader failover is the part named "leader". `--part` selects the parts whose names contain it.
+                // The leader failover benchmarks run if the value of `--part` is a substring of their name, "leader".
                 let is_leader_part_selected = "leader".contains(&*arguments.part);
                 if is_leader_part_selected {
                     results.extend(leader::measure(scale, arguments.alarms));

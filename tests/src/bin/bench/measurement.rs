@@ -116,8 +116,7 @@ pub(crate) fn log_results(results: Vec<Measurement>) -> Vec<Measurement> {
     results
 }
 
-/// Returns a percentile of `times` in milliseconds. The nearest-rank method makes the 99th percentile of a small sample
-/// its maximum.
+/// Returns a nearest-rank percentile of `times` in milliseconds. With fewer than 100 samples, p99 is the maximum.
 ///
 /// # Panics
 /// If `times` is empty.

@@ -19,7 +19,6 @@ const AGENT_HTTP_PORT: u16 = 7443;
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 const STATSD_RELOADS: u32 = 50;
 
-/// Runs all measurements. `scale` adjusts each default number of repetitions.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = scrape_cost(scale(100));
     results.push(memory_overhead(scale(8)));
@@ -27,7 +26,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     results
 }
 
-/// Starts a single-node fleet with Prometheus and StatsD export enabled.
+/// Starts a single-node fleet that exports metrics to Prometheus and StatsD.
 fn monitored_fleet() -> Fleet {
     let builder = Fleet::builder().nodes(1).settings(|settings| {
         settings.extra_sections =
@@ -119,8 +118,8 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Compares the agent's memory with and without metrics export. If the environment variable `BASELINE` names another
-/// binary, the run without export uses that binary.
+/// Compares the agent's memory with and without metrics export. The environment variable `BASELINE` can name another
+/// `hafleet` binary for the run without export.
 fn memory_overhead(scrapes: u32) -> Measurement {
     // Returns the agent's memory after `scrapes` scrape intervals. The agent is scraped only if `is_monitored` is true.
     let resident_mb = |fleet: &Fleet, is_monitored: bool| {

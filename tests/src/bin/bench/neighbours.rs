@@ -1,6 +1,6 @@
 //! Checks whether the kernel's neighbour (ARP) table is large enough for a fleet.
 
-/// The maximum size of the table, which all namespaces share. Each node needs an entry for every other node.
+/// Holds the table's maximum size. All network namespaces share the table, and each node needs an entry for every peer.
 const TABLE_SIZE_SYSCTL: &str = "/proc/sys/net/ipv4/neigh/default/gc_thresh3";
 
 /// Returns instructions for raising the limit if it is too low for a fleet of `nodes` nodes.

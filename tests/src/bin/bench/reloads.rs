@@ -13,7 +13,7 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 const CONNECTIONS_PER_SECOND: u32 = 1000;
 /// The duration of the control run, which has no reloads.
 const CONTROL_DURATION: Duration = Duration::from_secs(10);
-/// The minimum reload interval of test agents. The benchmark reloads about as often as they allow.
+/// The minimum time between two reloads in a test fleet. The benchmark reloads almost that often.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reloads every node `rounds` times under load. The load is spread over all nodes, and each connection carries one
@@ -29,7 +29,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let mut reloads = ReloadCounter::start(&fleet);
     let (load, mut latencies) = (start_load(&fleet), Vec::new());
     for round in 1..=rounds {
-        // Each spec sets a new marker in a response header, which forces a reload and shows when it is served.
+        // Each spec sets a response header to a new marker. This forces a reload, and reveals which spec a node serves.
         let marker = format!("reload-{round}");
         let started = Instant::now();
         let poller = spawn_marker_poller(fleet.outside(), targets(&fleet), marker.clone(), started);
@@ -157,13 +157,13 @@ impl ReloadCounter {
         counter
     }
 
-    /// Counts the serving processes that have started since the last poll.
+    /// Counts the HAProxy daemons that have started since the last poll.
     pub(crate) fn poll(&mut self, fleet: &Fleet) {
         let processes = fleet
             .node_numbers()
             .into_iter()
             .flat_map(|number| fleet.node(number).haproxy_processes())
-            // Only a serving process is a daemon. The others validate a configuration or run routing tests.
+            // HAProxy processes without `-D` only validate a configuration or run routing tests.
             .filter(|process| process.arguments().iter().any(|argument| argument == "-D"));
         let pids: BTreeSet<_> = processes.map(|process| process.pid).collect();
         self.reloads += pids.difference(&self.known_pids).count();

@@ -1,5 +1,5 @@
-//! Benchmarks of a three-node fleet with HAProxy 3.4 in which 20 teams own 1,000 parts: the time until one changed
-//! service is served, and concurrent applies while the leader is killed.
+//! Benchmarks with 1,000 parts from 20 teams, on three nodes with HAProxy 3.4. They measure the time until a changed
+//! service is served, and count the concurrent applies that are lost when the leader is killed.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -16,7 +16,7 @@ const TEAMS: u32 = 20;
 const PARTS_PER_TEAM: u32 = 50;
 const OLD_PORT: u16 = 8101;
 const NEW_PORT: u16 = 8102;
-/// The delay between changes, in which the nodes finish their work on the previous change.
+/// The delay that lets the nodes finish one change before the next starts.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The limit for the median time until a change is served everywhere.
@@ -35,7 +35,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     let teams: Vec<_> = (0..TEAMS).map(|number| format!("team{number}")).collect();
     let mut results = log_results(vec![apply_directory(&fleet, &teams)]);
 
-    // `servers` changes existing services. `routes` adds services, whose numbers start after those of the existing ones.
+    // The benchmark `servers` changes existing services. `routes` adds new services, numbered after the existing ones.
     let benchmarks: [(&str, &dyn Fn() -> Vec<Measurement>); 3] = [
         ("servers", &|| {
             change_services(&fleet, "one service's servers", scale(40), |round| {
@@ -82,8 +82,8 @@ fn apply_directory(fleet: &Fleet, teams: &[String]) -> Measurement {
     Measurement::without_limit(name, elapsed.as_secs_f64(), "s")
 }
 
-/// Applies `service(round)` with a server on [`NEW_PORT`] in each round. Measures the time from the start of the
-/// member's command until every node forwards to that server, and counts reloads.
+/// In each round, a team member applies `service(round)` with a server on [`NEW_PORT`]. Measures the time from the
+/// start of that command until every node forwards to the server. Also counts reloads.
 fn change_services(
     fleet: &Fleet,
     change: &str,

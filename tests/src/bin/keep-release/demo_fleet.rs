@@ -69,7 +69,7 @@ pub(crate) fn record_extended(archive: &Path) {
         write("spec.yaml", &text.replace("@VERSION@", version))
     };
 
-    // Apply the stable version, and wait until all nodes (127.0.0.11 to .13) serve a certificate from the ACME CA Pebble.
+    // Apply the stable version. Wait until all nodes (127.0.0.11 to .13) serve a certificate from Pebble, the test CA.
     let client = demo.client("127.0.0.11:7440");
     let run = |command: &[&str]| client.run(command).expect_code(0);
     run(&["apply", &spec("stable"), "--now", "--wait", "30s"]);
@@ -80,7 +80,6 @@ pub(crate) fn record_extended(archive: &Path) {
         });
     }
 
-    // Add a permanent and a temporary block.
     run(&[
         "block",
         "127.0.0.99",
@@ -103,7 +102,7 @@ fn pack(mut demo: Demo, archive: &Path) {
     demo.interrupt();
     demo.wait_exit();
     let directory = demo.directory();
-    // The archive is unpacked at a different path, which then replaces the placeholder.
+    // Tests unpack the archive into another directory, and replace the placeholder with that directory's path.
     replace_in_files(directory, &directory.display().to_string(), DIR_PLACEHOLDER);
     let tar_status = Command::new("tar")
         .args([

@@ -12,8 +12,8 @@ const ARCHIVED_DIRECTORIES: &str = "etc/hafleet var/lib/hafleet root/.config/haf
 
 /// Creates a three-node fleet and writes it to `archive`.
 ///
-/// The archive has a directory for each machine, the root CA (moved off the first machine) in `authority`, and the
-/// creation time in `made`.
+/// The archive has one directory per machine. In addition, the directory `authority` holds the root CA, and the file
+/// `made` holds the creation time.
 pub(crate) fn record(archive: &Path) {
     let site = Site::new();
     let shared = site.shared_dir();

@@ -1,5 +1,5 @@
-//! Records this tree's interfaces and stored formats as a release in `tests/released`, against which later versions are
-//! tested.
+//! Records the current interfaces and stored formats as a release in `tests/released`. Compatibility tests compare
+//! later versions with that release.
 //!
 //! The interfaces are the gRPC protocol, the spec schema and the command line. To record the stored formats, this tool
 //! creates fleets with `hafleet` and archives their files. It then restarts agents from those archives, and records
@@ -73,8 +73,7 @@ const EXTENDED_SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["certificate", "issuer", "list"],
 ];
 
-/// Commands for the extended fleet whose output has timers or counters. Later releases must return the same fields and
-/// types.
+/// Commands that show the extended fleet's timers or counters. Later releases must return the same fields and types.
 const EXTENDED_SAME_SHAPE_COMMANDS: [&[&str]; 2] = [&["blocks"], &["rollout"]];
 
 /// An HAProxy configuration like those that lb-agent clients send.
@@ -93,7 +92,6 @@ fn main() {
     let Arguments { name } = Arguments::parse();
     let release = Release::named(&name);
 
-    // Copy the sample agent configurations.
     fs::create_dir_all(release.path("agent-files")).expect("the release directory is created");
     let files = repository_root().join("tests/agent-files");
     for file in fs::read_dir(files)
@@ -142,7 +140,7 @@ fn record_commands(fleet: &RestoredFleet, commands: &[&[&str]]) -> Vec<RecordedC
     commands.iter().map(run).collect()
 }
 
-/// Archives the extended fleet if it has no archive yet, restarts it from the archive, and records its command output.
+/// Restarts the extended fleet from its archive, and records its command output. Creates the archive if it is missing.
 fn record_extended(release: &Release) {
     fs::create_dir_all(release.path("")).expect("the extended fleet's directory is created");
     if !release.path(FLEET_ARCHIVE).is_file() {

@@ -1,7 +1,7 @@
 //! The soak test: injects random faults into a fleet under client load and spec writes, for a given duration.
 //!
-//! Each fault is printed with its losses and the fleet's recovery time. An invariant violation is printed and makes the
-//! exit status 1, but stops the run only if the fleet has become unusable. A seed reproduces the sequence of faults,
+//! Each fault is printed with its lost requests and the fleet's recovery time. After an invariant violation, the run
+//! continues as long as the fleet is usable, and finally exits with status 1. A seed reproduces the sequence of faults,
 //! but not their timing or effects.
 
 #![allow(

@@ -1,7 +1,7 @@
 //! Counts failed TLS handshakes while a certificate is replaced repeatedly.
 //!
-//! No agent is involved. The *helper*, a child process that manages one HAProxy (see `crate::node`), replaces the certificate,
-//! while a client thread performs handshakes.
+//! No agent is involved. Instead, a child process called the *helper* manages one HAProxy (see `crate::node`). The
+//! helper replaces the certificate while a client thread performs handshakes.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;

@@ -20,7 +20,7 @@ struct Fixture {
     pebble: Pebble,
 }
 
-/// Obtains `rounds` certificates each with HTTP-01 and DNS-01 challenges, alternating between the two.
+/// In each round, obtains one certificate with an HTTP-01 challenge and one with a DNS-01 challenge.
 pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let fixture = Fixture::start();
     let (mut http_times, mut dns_times) = (Vec::new(), Vec::new());

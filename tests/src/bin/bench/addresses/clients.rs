@@ -1,5 +1,5 @@
-//! A load generator for a VIP. When the VIP moves, its new holder announces the move with ARP, which the clients see as a new MAC
-//! address. Requests lost before and after that announcement are counted separately.
+//! A load generator for a VIP. When the VIP moves, its new holder sends a gratuitous ARP announcement, and the clients
+//! see a new MAC address. Requests lost before and after that announcement are counted separately.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ struct RequestOutcome {
 pub(super) struct Clients {
     stop: Arc<AtomicBool>,
     requests: JoinHandle<Vec<RequestOutcome>>,
-    /// Returns the time at which the VIP's MAC address last changed.
+    /// A thread that returns the time at which the VIP's MAC address last changed.
     arp_watcher: JoinHandle<Option<Instant>>,
 }
 

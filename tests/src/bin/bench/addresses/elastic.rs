@@ -1,4 +1,4 @@
-//! Elastic IP failover: the time from losing a machine until the mock EC2 associates the machine's Elastic IP with another instance.
+//! Measures the time from losing a machine until its Elastic IP is associated with another instance in the mock EC2.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ enum HolderRole {
     Follower,
 }
 
-/// Runs `rounds` failovers from the leader, and as many from a follower. The lost machine is reconnected before the next round.
+/// Runs `rounds` failovers in which the leader is lost, and `rounds` failovers in which a follower is lost.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let elastic = ElasticIpFleet::start(1);
     elastic.fleet.apply_and_wait(1, &elastic.spec());
@@ -45,7 +45,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Moves the Elastic IP to a node with `role`, isolates that node's machine, and returns the time until the address moves again.
+/// Moves the Elastic IP to a node with `role`, then isolates that node. Returns the time until the address moves again.
 fn time_failover(elastic: &ElasticIpFleet, role: HolderRole) -> Duration {
     let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let leader = fleet.wait_leader();
@@ -67,7 +67,7 @@ fn time_failover(elastic: &ElasticIpFleet, role: HolderRole) -> Duration {
                 .expect_code(0);
         }
     };
-    // Draining all other nodes moves the address to a candidate.
+    // Draining `others` forces the address onto one of `candidates`.
     run_on_others("drain");
     let holder = elastic.wait_held_by(id, &candidates);
     run_on_others("undrain");

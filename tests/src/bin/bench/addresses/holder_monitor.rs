@@ -1,4 +1,4 @@
-//! Polls which nodes hold the VIP, on a background thread, to count the VIP's moves and to detect two simultaneous holders.
+//! A background thread that polls which nodes hold the VIP. It counts moves and detects simultaneous holders.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,6 @@ const NO_NODE: usize = 0;
 pub(super) struct HolderStats {
     /// The longest time for which two connected nodes both held the VIP.
     pub(super) longest_overlap: Duration,
-    /// How often the holder changed.
     pub(super) moves: u32,
 }
 
@@ -68,7 +67,7 @@ impl HolderMonitor {
         }
     }
 
-    /// Sets the node that is partitioned from the others, and therefore ignored as a holder.
+    /// Sets the partitioned node. The monitor does not count that node as a holder.
     pub(super) fn set_partitioned(&self, node: Option<usize>) {
         self.partitioned
             .store(node.unwrap_or(NO_NODE), Ordering::Relaxed);

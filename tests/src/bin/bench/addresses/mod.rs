@@ -25,9 +25,9 @@ use holder_monitor::HolderMonitor;
 /// The VIP that is measured. It is the first of the fixture's two VIPs.
 const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// A live machine responds within this time. A lost machine never responds.
+/// The timeout of one request to the VIP. It is long enough for a live machine to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long spurious moves are counted.
+/// The duration of the CPU stress test, which counts spurious VIP moves.
 const STRESS_SECS: u32 = 600;
 
 /// The state of the agents during a failover. keepalived must move the VIP in either case.
@@ -53,8 +53,8 @@ impl Transport {
     }
 }
 
-/// Runs the parts (`keepalived multicast`, `keepalived unicast` and `elastic`) whose names contain `part`. `scale` maps
-/// a full round count to the count for this run.
+/// Runs the sections whose names contain `part`. The sections are `keepalived multicast`, `keepalived unicast` and
+/// `elastic`. `scale` converts the number of rounds of a full run to the number for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
     for transport in [Transport::Multicast, Transport::Unicast] {
@@ -197,7 +197,8 @@ impl Fixture {
         ]
     }
 
-    /// Measures the time from the end of a two-second VRRP outage until the VIP responds on its only remaining holder.
+    /// Blocks VRRP for 2 s, so that several nodes take the VIP. Then measures the time until only one node holds the
+    /// VIP and the VIP responds.
     fn vrrp_outage(&self, rounds: u32) -> Vec<Measurement> {
         let label = "VRRP restored after 2 s until the VIP responds, max";
         let mut times = Vec::new();
@@ -316,7 +317,6 @@ impl Fixture {
         ]
     }
 
-    /// Gracefully stops and restarts `hafleet vrrp` on node `number`.
     fn restart_vrrp(&self, number: usize) {
         let mut vrrp_processes = self
             .vrrp_processes

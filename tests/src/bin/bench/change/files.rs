@@ -1,4 +1,5 @@
-//! Files attached to the spec: the latency of adding a line to a large HAProxy map file, and the effect of large files on other changes.
+//! Benchmarks for files that are attached to the spec. They measure the latency of adding a line to a large HAProxy map
+//! file, and the effect of large files on other changes.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;

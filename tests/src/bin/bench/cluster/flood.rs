@@ -1,4 +1,4 @@
-//! Apply latency while the leader's peer port is flooded with invalid connections.
+//! Measures the latency of `hafleet apply` while the leader's gRPC port is flooded with invalid connections.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,6 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 
 const CONNECTIONS_PER_SECOND: u32 = 10_000;
 
-/// Applies `applies` specs during the flood, and reports the slowest.
 pub(crate) fn measure(applies: u32) -> Vec<Measurement> {
     let (fleet, _) = Fleet::start_serving();
     let leader = fleet.wait_leader();

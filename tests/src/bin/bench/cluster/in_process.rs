@@ -18,7 +18,7 @@ use crate::reloads::to_f64;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 /// The largest fleet that this machine's cores can run at the default gossip interval.
 const MAX_NODES_AT_DEFAULT_INTERVAL: usize = 200;
-/// The gossip interval of larger fleets.
+/// The gossip interval of fleets that exceed [`MAX_NODES_AT_DEFAULT_INTERVAL`].
 const SLOW_GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay between convergence and the measurement of the idle fleet.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ const WRITE_DELAY_PER_NODE: Duration = Duration::from_millis(15);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rounds {
     pub(super) writes: u32,
-    /// The number of failures of each kind: killed processes and lost machines.
+    /// The number of processes to kill, and also the number of machines to lose.
     pub(super) failures: u32,
     /// How many seconds to measure the idle fleet.
     pub(super) idle_s: u32,
@@ -99,7 +99,6 @@ async fn measure_all(
     ));
 }
 
-/// Measures the traffic, CPU usage and memory per idle node.
 async fn idle_cost(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Measurement> {
     let process = Process::find(std::process::id()).expect("the current process exists");
     let (sent_before, cpu_time_before) = (fleet.network().bytes_sent(), process.cpu_time());
@@ -209,7 +208,7 @@ async fn failure_detection(
     results
 }
 
-/// Returns the number (from 1) of the node to fail in `round`: the leader in every fourth round, otherwise a follower.
+/// Returns the leader in every fourth round, and otherwise a follower. Nodes are numbered from 1.
 fn choose_node_to_fail(size: usize, leader: usize, round: u32) -> usize {
     let next = |number: usize| number % size + 1;
     if round.is_multiple_of(4) {
@@ -220,7 +219,7 @@ fn choose_node_to_fail(size: usize, leader: usize, round: u32) -> usize {
     if node == leader { next(node) } else { node }
 }
 
-/// Fails node `node` with `fail`, and returns the time until all nodes detect the failure. Then restarts the node.
+/// Calls `fail` on `node`, and measures the time until all nodes detect the failure. Then restarts `node`.
 async fn time_detection(
     fleet: &mut MemoryFleet,
     node: usize,

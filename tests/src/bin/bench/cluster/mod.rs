@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use crate::measurement::{Measurement, log_results};
 use in_process::{Limits, Rounds};
 
-/// Runs the benchmarks whose names contain `name_filter`. `scale` maps a full round count to the count for this run.
+/// Runs the benchmarks whose names contain `name_filter`. `scale` reduces the number of rounds in a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     let run_if_selected =
         |name: &str, measure: &dyn Fn(&mut Vec<Measurement>)| match name.contains(name_filter) {
@@ -21,8 +21,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
         failures: scale(full.failures),
         idle_s: scale(full.idle_s).max(5),
     };
-    // The p99 limits in seconds. Only the time until all nodes have stored a write depends on the fleet's size.
-    // The other two limits are for detecting a killed process and a lost machine.
+    // The p99 limits in seconds. The limit for storing a write on all nodes (`stored_s`) depends on the fleet's size.
+    // The limits for detecting a killed process and a lost machine do not.
     let limits_with_stored_s = |stored_s| Limits {
         stored_s,
         killed_s: 2.0,
@@ -91,7 +91,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
     .concat()
 }
 
-/// Runs one benchmark and returns its results. A panic becomes a failed result, so that the others still run.
+/// Runs one benchmark. A panic becomes a failed result, so that the remaining benchmarks still run.
 fn run_benchmark(label: &str, measure: impl FnOnce(&mut Vec<Measurement>)) -> Vec<Measurement> {
     eprintln!("{label}");
     let mut results = Vec::new();

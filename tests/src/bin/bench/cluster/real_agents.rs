@@ -9,7 +9,8 @@ use hafleet_tests::{Fleet, wait_for};
 use super::in_process::{Limits, percentile_results};
 use crate::measurement::{Measurement, log_results, progress};
 
-/// Times `writes` applies, then `failures` killed agents and as many lost machines. Panics if the fleet does not recover in time.
+/// Times `writes` applies. Then runs `failures` rounds, each of which kills one agent and isolates one machine. Panics
+/// if the fleet does not recover in time.
 pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut Vec<Measurement>) {
     let (fleet, _) = Fleet::start_serving();
     let summarize = |label: &str, durations: &[Duration], limit| {
@@ -51,8 +52,8 @@ pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut 
     results.extend(summarize(label, &lost_times, limits.lost_s));
 }
 
-/// Returns how long each `hafleet apply` takes to report that all nodes stored the spec, including startup and HAProxy
-/// validation.
+/// Returns how long each `hafleet apply` takes to report that all nodes stored the spec. The time includes the CLI's
+/// startup and the validation with HAProxy.
 fn time_applies(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
     let mut times = Vec::new();
     for write in 1..=writes {
@@ -75,7 +76,6 @@ fn time_applies(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
     Ok(times)
 }
 
-/// Returns the node to fail in `round`: the leader in every fourth round, otherwise a follower.
 fn choose_node_to_fail(fleet: &Fleet, round: u32) -> usize {
     if round.is_multiple_of(4) {
         fleet.wait_leader()

@@ -1,7 +1,7 @@
 //! The time from a container's start until all three nodes serve it.
 //!
-//! Docker runs on a follower, so each change takes the longest path: it is reported to the leader, written and
-//! replicated. The clock starts at Docker's `start` event, which excludes Docker's own startup time.
+//! Docker runs on a follower, so each change takes the longest path: the follower reports it to the leader, which
+//! writes and replicates it. The clock starts at Docker's `start` event, so Docker's own startup time does not count.
 
 use std::process::Command;
 use std::time::Duration;
@@ -20,7 +20,6 @@ const LABELS: [&str; 1] = ["hafleet.backend=app"];
 const ROUND_DELAY: Duration = Duration::from_millis(1500);
 const P99_LIMIT_MS: f64 = 1000.0;
 
-/// Starts `rounds` containers sequentially.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let name = "container start until served by all nodes";
     match run_rounds(rounds) {
@@ -29,7 +28,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     }
 }
 
-/// Returns the latency of each round. At most two containers run concurrently: the round's own, and a permanent one from round 0.
+/// Returns the latency of each round. A round starts and removes one container, while a permanent one keeps running.
 fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let mut fleet = Fleet::builder().start();
     let docker_node = fleet.wait_follower();
@@ -49,7 +48,8 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
         ip.args(["route", "add", CONTAINER_SUBNET, "via", &gateway]);
         fleet.node(number).namespace().output(&mut ip);
     }
-    // Each round removes one of two servers. The high `max_shrink` lets discovery drop half of a backend without confirmation.
+    // Each round removes one of two servers. By default, discovery would wait to confirm such a large removal, so the
+    // spec raises `max_shrink`.
     fleet.apply(
         1,
         &spec_with_source("docker: { port: 80 }", &["max_shrink: 90"]),

@@ -51,7 +51,7 @@ struct ChangeTiming {
     since_change: Duration,
 }
 
-/// Launches one instance per round, and first sets the previous instance's weight to 0, so that only the new instance gets requests.
+/// Launches one instance per round. The previous instance first gets weight 0, so only the new one gets requests.
 fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
     let fleet = Fleet::builder().prepare();
     let cloud = mock_ec2::start_cloud(&fleet);
@@ -74,7 +74,6 @@ fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
             wait_for_poll(cloud.proxy());
         }
 
-        // Launch the instance directly after a poll has completed.
         let poller = ServerPoller::start(&fleet, &name);
         wait_for_poll(cloud.proxy());
         let launch_started_at = Instant::now();

@@ -16,8 +16,8 @@ const SMALL_FLEET: u8 = 3;
 const LARGE_FLEETS: [u8; 2] = [50, 20];
 /// How long a fleet may take to form, and then to apply the discovered servers.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
-/// The fraction by which the large fleet's call rate may exceed the small fleet's. Each poll interval has up to 10% jitter, but over
-/// many polls the jitter averages out to far less than this fraction.
+/// The fraction by which the large fleet's call rate may exceed the small fleet's. Each poll interval has up to 10%
+/// jitter, but that averages out over many polls.
 const JITTER_TOLERANCE: f64 = 0.05;
 
 /// Counts each fleet's calls for `seconds`, with a poll interval of 1 s.
@@ -40,7 +40,8 @@ fn compare_fleets(seconds: u32) -> Result<Vec<Measurement>, String> {
     Err(last_error)
 }
 
-/// Builds the result rows from both fleets' calls per minute. `nodes` is the large fleet's size, and `note` says why a larger one failed.
+/// The rates are in calls per minute, and `nodes` is the large fleet's size. If an even larger fleet was tried first,
+/// `note` holds its error.
 fn build_results(small_rate: f64, nodes: u8, large_rate: f64, note: &str) -> Vec<Measurement> {
     let name = |nodes| format!("EC2 calls per minute, {nodes} nodes, 1 s poll interval");
     let ratio = format!("EC2 calls of {nodes} nodes relative to {SMALL_FLEET}");
@@ -91,7 +92,7 @@ fn calls_per_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
     sleep_for(Duration::from_secs(seconds.into()));
     let calls = proxy.calls().len() - calls_before;
     let elapsed = started.elapsed();
-    // Drop the mock and its proxy before the fleet's network. Otherwise the proxy would wait for a final connection that cannot arrive.
+    // Drop the mock and its proxy while the fleet's network still exists. To shut down, the mock connects to itself.
     drop((instances, proxy));
     Ok(to_f64(calls as u64) / elapsed.as_secs_f64() * 60.0)
 }

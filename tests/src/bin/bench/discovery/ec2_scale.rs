@@ -1,4 +1,4 @@
-//! The leader's CPU time per poll and its memory with 5,000 EC2 instances.
+//! Measures the leader's memory and its CPU time per poll while it discovers 5,000 EC2 instances.
 //!
 //! Both are measured on the whole agent process. A poll therefore includes signing five requests, transferring and
 //! parsing their XML pages of 1,000 instances, mapping the instances to servers, and deciding that no write is needed.
@@ -124,7 +124,6 @@ fn measure_cost(seconds: u32) -> Result<PollingCost, String> {
     })
 }
 
-/// Checks that discovery has found a server for every instance, and that all nodes have applied those servers.
 fn check_all_applied(fleet: &Fleet) -> Result<(), String> {
     let sources = fleet.sources(1)?;
     let servers: u32 = sources.backends.iter().map(|backend| backend.servers).sum();

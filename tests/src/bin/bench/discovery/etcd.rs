@@ -15,7 +15,6 @@ const P99_LIMIT_MS: f64 = 1000.0;
 /// The delay that lets the fleet become idle between changes.
 const ROUND_DELAY: Duration = Duration::from_secs(1);
 
-/// Writes `rounds` keys sequentially.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let name = "etcd write until served by all nodes";
     match run_rounds(rounds) {
@@ -29,7 +28,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     }
 }
 
-/// Adds one server per round, and first sets the previous server's weight to 0, so that only the new server gets requests.
+/// Adds one server per round. The previous server's weight is set to 0 first, so only the new one gets requests.
 fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let fleet = Fleet::builder().start();
     let etcd = Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch());

@@ -23,7 +23,6 @@ pub(crate) struct FirstResponse {
     pub(crate) wall: SystemTime,
 }
 
-/// A thread that polls all nodes for one server.
 pub(crate) struct ServerPoller {
     name: String,
     thread: JoinHandle<Option<FirstResponse>>,
@@ -54,7 +53,7 @@ impl ServerPoller {
         }
     }
 
-    /// Returns the time at which the last node returned the server's response, or an error after [`FLEET_TIMEOUT`].
+    /// Returns when the slowest node first relayed a response from the server. Fails after [`FLEET_TIMEOUT`].
     pub(crate) fn wait(self) -> Result<FirstResponse, String> {
         let latest = self
             .thread
@@ -79,8 +78,8 @@ async fn wait_for_response(target: SocketAddr, name: String) -> Option<FirstResp
     None
 }
 
-/// Starts a server on all addresses of the clients' network namespace. Returns the server and its name, `s<port>`, which is also its
-/// response body.
+/// Starts a server on all addresses of the clients' network namespace. Also returns the server's name, which the server
+/// sends as its response body.
 pub(super) fn start_server(fleet: &Fleet, port: u16) -> (BackendServer, String) {
     let (any, name) = (Ipv4Addr::UNSPECIFIED, format!("s{port}"));
     let server = BackendServer::start(fleet.outside(), (any, port).into(), &name);

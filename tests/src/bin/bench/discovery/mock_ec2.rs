@@ -9,13 +9,12 @@ use hafleet_tests::aws::{
 };
 use hafleet_tests::server_list::spec_with_source;
 
-/// The range from which moto assigns private addresses to instances.
+/// The range from which moto, the AWS emulator, assigns private addresses to instances.
 const INSTANCE_CIDR: &str = "10.0.0.0/8";
 /// The API action that a poll calls once per page.
 pub(super) const POLL_ACTION: &str = "DescribeInstances";
 
-/// Starts the agents of a prepared fleet with environment variables that point the AWS SDK at `proxy`. Does not wait
-/// for the fleet to form.
+/// Starts the fleet's agents, with the AWS SDK pointed at `proxy`. Does not wait for the fleet to form.
 pub(super) fn start_agents(mut fleet: Fleet, proxy: &FaultProxy) -> Fleet {
     let environment = [
         ("AWS_ENDPOINT_URL", proxy.endpoint()),
@@ -35,7 +34,7 @@ pub(super) fn start_agents(mut fleet: Fleet, proxy: &FaultProxy) -> Fleet {
     fleet
 }
 
-/// Starts moto in the outside namespace (that of clients and backend servers), and routes all instance addresses there.
+/// Starts moto in the network namespace of the clients and backend servers, and routes all instance addresses there.
 pub(super) fn start_cloud(fleet: &Fleet) -> MockAws {
     let ip = |arguments: &[&str]| {
         let mut command = Command::new("ip");
@@ -62,7 +61,7 @@ pub(super) fn start_cloud(fleet: &Fleet) -> MockAws {
     fleet.outside().run(|| MockAws::start_at(address))
 }
 
-/// Starts a mock EC2 behind a proxy in the outside namespace. It lists `count` copies of one moto instance.
+/// Starts a mock EC2 that lists `count` copies of one instance, and a proxy in front of it.
 pub(super) fn start_with_instances(
     fleet: &Fleet,
     count: usize,
@@ -85,8 +84,7 @@ pub(super) fn start_with_instances(
     })
 }
 
-/// Returns a spec that discovers the instances of the security group `web`, and reads their ports and weights from
-/// tags.
+/// Returns a spec that discovers the instances of the security group `web`. Tags specify their ports and weights.
 pub(super) fn spec() -> String {
     let source = "ec2: { security_groups: [web], port_tag: port, weight_tag: weight }";
     spec_with_source(source, &[])

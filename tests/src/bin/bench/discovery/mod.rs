@@ -13,7 +13,7 @@ mod mock_ec2;
 
 use crate::measurement::Measurement;
 
-/// Runs all discovery benchmarks. `scale` maps a full run's number of rounds, or of seconds, to the number for this run.
+/// In a quick run, `scale` reduces each benchmark's number of rounds or seconds.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     [
         ec2::measure(scale(50)),

@@ -62,7 +62,6 @@ impl DnsFixture {
         );
     }
 
-    /// Returns the published addresses, sorted.
     fn addresses(&self) -> Vec<IpAddr> {
         let batches = self.dns.recorder().batches().into_iter().rev();
         let mut applied = batches.filter(|batch| batch.is_applied);
@@ -73,7 +72,7 @@ impl DnsFixture {
         published
     }
 
-    /// Waits for a batch after `since` that omits node `lost`, and returns the time at which the batch was accepted.
+    /// Waits until node `lost` is removed from DNS, and returns the time of removal. Ignores batches before `since`.
     pub(crate) fn wait_for_removal(&self, lost: usize, since: Instant) -> Instant {
         let lost = self.address(lost);
         wait_for("the lost node is removed from DNS", FLEET_TIMEOUT, || {

@@ -1,8 +1,7 @@
-//! DNS failover: the time until failed nodes are removed from DNS records, and the costs of planning and of an idle
-//! fleet.
+//! Measures DNS failover time, the time to plan DNS changes, and the Route 53 call rate of an idle fleet.
 //!
-//! Real agents and HAProxies publish one name in the moto AWS emulator, patched to apply batches as atomically and strictly as Route 53.
-//! A proxy in front of moto records when each batch is accepted.
+//! Real agents publish one DNS name in moto, an AWS emulator. moto is patched to validate each batch of changes and to
+//! apply it atomically, as Route 53 does. A proxy in front of moto records when each batch is accepted.
 
 pub(crate) mod fixture;
 mod idle;
@@ -11,7 +10,7 @@ mod plan;
 
 use crate::measurement::Measurement;
 
-/// Runs the DNS benchmarks. `scale` adjusts a default number of rounds, or of seconds for the idle fleet.
+/// In a quick run, `scale` reduces each benchmark's number of rounds or seconds.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let (small_fleet_nodes, default_fleet_nodes) = (2, 3);
     [

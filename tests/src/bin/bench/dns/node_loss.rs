@@ -46,7 +46,7 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     let round = |number| {
         fleet.wait_formed();
         dns.wait_published(&fleet.node_numbers());
-        // Wait until the name's ownership record in DNS names the current leader, in any term.
+        // A TXT record identifies the last writer of the DNS name. Wait until that is the current leader, in any term.
         let after_term = 0;
         dns.wait_owner(&[fleet.wait_leader()], after_term);
 
@@ -61,7 +61,7 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
         elapsed
     };
     let durations: Vec<_> = (1..=round_count).map(round).collect();
-    // The limit: the survivor must become the leader, and must wait until the lost leader's lease on the DNS name expires.
+    // The limit covers the survivor's election, and the expiry of the lost leader's lease on the DNS name.
     percentile_results(
         &label,
         &durations,
@@ -69,7 +69,6 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     )
 }
 
-/// Kills an HAProxy `round_count` times. Each HAProxy is restarted before the next round.
 pub(super) fn haproxy_loss(round_count: u32) -> Vec<Measurement> {
     let fixture = DnsFixture::start();
     let killed = run_rounds(&fixture, "HAProxy killed", round_count, |round| {
@@ -95,8 +94,7 @@ fn run_rounds(
     durations.collect()
 }
 
-/// Disconnects the machine of node `number` silently, and returns the time until the DNS update. Then reconnects the
-/// machine.
+/// Drops all packets of node `number` until the node is removed from DNS. Returns how long the removal took.
 fn time_machine_loss(fixture: &DnsFixture, number: usize) -> Duration {
     let started = Instant::now();
     fixture.dns.fleet.isolate(number);

@@ -22,7 +22,7 @@ const NAMES: usize = 20;
 const MAX_BATCH_CHANGES: usize = 1000;
 const MAX_BATCH_VALUE_CHARACTERS: usize = 32_000;
 
-/// Plans the failure of one of 50 nodes `rounds` times. Each node has its own record set in each of 20 names.
+/// Plans the DNS changes after one of 50 nodes has failed. Each of 20 DNS names has one record set per node.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let names = names();
     let owner = ownership();
@@ -139,7 +139,7 @@ fn initial_records(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
     sets.chain([owner.record(&name.name)]).collect()
 }
 
-/// Returns the leader's view of all nodes. All are healthy, except for the node with the number `dead_node`.
+/// Returns the leader's view of the nodes. Every node except `dead_node` is healthy.
 fn observations(dead_node: Option<u8>) -> BTreeMap<NodeId, NodeObservation> {
     let node = |number: u8| {
         let is_up = dead_node != Some(number);

@@ -41,8 +41,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     .concat()
 }
 
-/// Kills `kill_count` agents per round: the leader and the nodes that would succeed it. Returns each round's time until an apply
-/// succeeds.
+/// Kills `kill_count` agents per round: the leader and the next nodes in the order of succession. For each round,
+/// returns the time until an apply succeeds.
 fn time_kills(fleet: &Fleet, rounds: u32, kill_count: usize) -> Vec<Duration> {
     let round = |number: u32| {
         let leader = fleet.wait_leader();

@@ -25,7 +25,7 @@ const PAUSE_DURATION: Duration = Duration::from_secs(1);
 
 struct MonitoredFleet {
     fixture: DnsFixture,
-    /// The number of DNS batches that were applied before the test.
+    /// The value of [`Self::applied_batches`] before the test.
     initial_batches: usize,
     /// The reported leaders and their terms, in order.
     leaders: Vec<(String, u64)>,
@@ -35,8 +35,8 @@ struct MonitoredFleet {
 
 /// Runs four three-node fleets for `seconds`, with all cores busy. Each fleet publishes DNS records.
 ///
-/// Three of the fleets have a second fault: agents limited to 5% of a core, a slow and lossy network, or agents that
-/// are periodically suspended. Together with the busy cores, each fault is harsher than it would be alone.
+/// Three of the fleets also have a fault of their own: agents limited to 5% of a core, a slow and lossy network, or
+/// periodically suspended agents. The busy cores make each of these faults more severe.
 pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let duration = Duration::from_secs(seconds.into());
     let [mut busy, mut throttled, mut distant, mut paused] =
@@ -137,7 +137,7 @@ impl MonitoredFleet {
         monitored
     }
 
-    /// Returns the number of applied batches of DNS changes that set the published addresses.
+    /// Returns how many Route 53 change batches have set the published addresses.
     fn applied_batches(&self) -> usize {
         let batches = self.fixture.dns.recorder().batches().into_iter();
         let address_batches =
@@ -145,7 +145,7 @@ impl MonitoredFleet {
         address_batches.count()
     }
 
-    /// Requests each agent's status, and records its leader and term if they differ from the last recorded pair.
+    /// Requests each agent's status, and records every change of leader or term.
     fn poll(&mut self) {
         let fleet = &self.fixture.dns.fleet;
         let statuses = fleet.node_numbers().into_iter();

@@ -7,8 +7,7 @@ mod false_alarms;
 use crate::dns::node_loss;
 use crate::measurement::{Measurement, log_results};
 
-/// Runs the leader benchmarks. `scale` maps a full round count to the count for this run, and `stress_secs` is the full duration of
-/// the stress test for false alarms.
+/// `stress_secs` is the duration of the stress test. In a quick run, `scale` reduces it and the numbers of rounds.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, stress_secs: u32) -> Vec<Measurement> {
     let mut results = log_results(failover::measure(scale(20)));
     let (follower_rounds, leader_rounds) = (scale(12), scale(8));

@@ -8,7 +8,7 @@ use crate::measurement::{Measurement, percentile_ms};
 
 const ROW_NAME: &str = "time to replace one of 1,000 certificates, relative to one of 10, p50";
 
-/// Replaces one of 1,000 certificates of a bind, and one of 10, `rounds` times each.
+/// Times `rounds` replacements on a bind with 1,000 certificates, and on a bind with 10.
 pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let results = measure_ratio(rounds);
     results.unwrap_or_else(|reason| vec![Measurement::missing(ROW_NAME, "times", &reason)])

@@ -172,8 +172,7 @@ fn runtime() -> Runtime {
         .expect("the runtime starts")
 }
 
-/// Raises the open-file limit. Clients and servers both run in this process, which exceeds the default limit of most
-/// shells.
+/// This process runs both the clients and the servers, so it needs more open files than most shells allow by default.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {

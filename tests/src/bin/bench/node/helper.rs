@@ -1,8 +1,8 @@
-//! The helper process, which drives one HAProxy inside the load balancer's namespace. It reads one JSON request per
-//! line from the benchmark on standard input, and writes each response to standard output.
+//! The helper process, which manages one HAProxy for a benchmark. It reads one JSON request per line from standard
+//! input, and writes each response to standard output.
 //!
-//! The helper cannot be a thread of the benchmark, because `/proc` shows the network namespace of the process, not of a
-//! thread.
+//! The helper runs in HAProxy's network namespace. It must be a separate process, because `/proc` shows the network
+//! namespace of the process, not that of the calling thread.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
@@ -122,7 +122,6 @@ impl HelperState {
         Ok(self.proxy()?.render(&spec)?)
     }
 
-    /// Applies `rendered` as the next revision, and reports the method and the duration.
     async fn apply(&mut self, rendered: &RenderedConfig) -> Result<HelperResponse> {
         self.last_sequence += 1;
         let revision = Revision::new(Term(1), self.last_sequence);
@@ -136,7 +135,7 @@ impl HelperState {
         })
     }
 
-    /// Applies `spec`, and measures the time from before planning until `address` returns `body`.
+    /// Applies `spec`, and measures the time until `address` responds with `body`. The time includes planning.
     async fn apply_and_wait(
         &mut self,
         spec: &str,
@@ -196,7 +195,7 @@ impl HelperState {
             let plan = proxy.plan_fast(&rendered).await?;
             let revision = Revision::new(Term(1), first_replacement_sequence + u64::from(round));
             let applied = proxy.execute(plan, &rendered, revision).await?;
-            // Skip the first round, which includes a one-time query of HAProxy's state after the reload.
+            // Skip round 0. It is slower, because the first plan after a reload has to query HAProxy's state.
             if round > 0 {
                 times.push(started.elapsed());
             }
@@ -228,7 +227,6 @@ impl HelperState {
     }
 }
 
-/// Generates a new self-signed certificate named `c<number>.pem`.
 fn generate_certificate(number: u32) -> Result<FleetCertificate> {
     let generated = rcgen::generate_simple_self_signed([format!("www{number}.example.com")])?;
     let pem = format!(

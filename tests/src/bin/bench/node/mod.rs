@@ -1,7 +1,8 @@
 //! Reloads and runtime changes on a single node.
 //!
-//! Most parts drive `hafleet_haproxy::Proxy` as the agent does, from a helper process inside the load balancer's
-//! namespace, so that only one HAProxy is measured. Alternatives are compared within a single run.
+//! Most of these benchmarks run no agent, so that they measure only one HAProxy. Instead, a helper process in HAProxy's
+//! network namespace calls `hafleet_haproxy::Proxy` as the agent would. Alternatives, such as a runtime change and a
+//! reload, are compared within a single run.
 
 mod certificates;
 mod drain;
@@ -18,7 +19,7 @@ pub(crate) use helper::run as run_helper;
 /// The argument that runs this binary as the [`helper`] process.
 pub(crate) const HELPER_ARGUMENT: &str = "node-helper";
 
-/// Runs the parts whose names contain `part`. `rounds_percent` (from `--reloads`) is the percentage of the full round counts to run.
+/// Runs the benchmarks whose names contain `part`. A full run has a `rounds_percent` of 100; `--reloads` sets it.
 pub(crate) fn measure(rounds_percent: u32, part: &str) -> Vec<Measurement> {
     let scale = |full: u32| (full * rounds_percent / 100).clamp(1, full);
     let parts: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [

@@ -63,7 +63,7 @@ pub(crate) enum HelperResponse {
         change: ApplyMethod,
         times: Vec<(Duration, Duration)>,
     },
-    /// The certificate replacement time of each round.
+    /// The result of [`HelperRequest::Certificates`], with the duration of each replacement.
     Replaced {
         times: Vec<Duration>,
     },
@@ -79,7 +79,6 @@ pub(crate) struct ApplyOutcome {
     pub(crate) change: ApplyMethod,
     /// The planner's reason for choosing that method.
     pub(crate) reason: String,
-    /// The duration of the apply.
     pub(crate) took: Duration,
     /// The time until HAProxy returned the expected response, or zero if the request did not wait for one.
     pub(crate) served: Duration,

@@ -1,5 +1,4 @@
-//! Benchmarks of large backends: the time to add a server at runtime, and the planning time and memory for 10,000
-//! servers.
+//! Measures the time to add a server to a large backend, and the planning time and memory for 10,000 servers.
 //!
 //! A [`Helper`] is a child process that applies specs to HAProxy. A spec's *marker* is the value of a response header.
 //! Changing the marker forces a reload.
@@ -26,7 +25,6 @@ const WITHOUT_NEW_SERVER: bool = false;
 /// The delay before the agent's memory is measured.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Times `rounds` additions of a server and `plan_rounds` runs of the planner, and measures the agent's memory.
 pub(crate) fn measure(rounds: u32, plan_rounds: u32) -> Vec<Measurement> {
     let added = add_server_latency(rounds).unwrap_or_else(|reason| {
         let name = "add a server to a backend of 1,000, from planning until served, p50";
@@ -125,7 +123,7 @@ fn large_spec(marker: &str, has_new_server: bool) -> String {
     text
 }
 
-/// Returns the start of a spec, up to the `backends:` key. Its frontend sets `marker` and routes to `backend`.
+/// Returns the start of a spec, up to the `backends:` key.
 fn spec_header(marker: &str, backend: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: {TRAFFIC_PORT}}}], default_backend: {backend}, \
@@ -147,7 +145,7 @@ fn write_backend(text: &mut String, number: u8, weight: u16) {
     }
 }
 
-/// Measures rendering and planning a change of one server's weight in a spec with 10,000 servers.
+/// Changes one weight in a spec with 10,000 servers, and measures the time to render and plan that change.
 fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
     eprintln!("10,000 servers in 10 backends");
     let testbed = Testbed::new();
@@ -195,7 +193,6 @@ fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
     ])
 }
 
-/// Measures the agent's memory in a single-node fleet after applying a spec with 10,000 servers.
 fn agent_memory() -> Measurement {
     eprintln!("an agent with 10,000 servers");
     let fleet = Fleet::builder().nodes(1).start();

@@ -1,4 +1,4 @@
-//! The cost of many idle TCP services (one frontend and one backend each) for the agent, HAProxy and the servers.
+//! Measures the cost of many idle TCP services. Each service is one frontend and one backend.
 
 use std::fmt::Write as _;
 use std::net::TcpListener;
@@ -71,8 +71,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
             1.0,
         )
         .with_note(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
-        // No client connects and the spec has no health checks, so any connection would be load that hafleet itself
-        // puts on the servers.
+        // No client connects and the spec has no health checks, so only hafleet itself could cause a connection.
         Measurement::must_equal(
             "500 idle TCP services: connections to servers",
             f64::from(accepted),

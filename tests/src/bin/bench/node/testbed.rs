@@ -79,7 +79,6 @@ impl Testbed {
     }
 }
 
-/// Returns the context of the load balancer whose files are in `home`.
 pub(crate) fn node_context(home: &Path) -> NodeContext {
     NodeContext {
         fleet: "bench".into(),

@@ -1,7 +1,7 @@
 //! Benchmarks of read-only queries: the latency and response size of `hafleet check rolling-restart`, and the time to
 //! parse an HAProxy statistics page.
 //!
-//! The module is named after its released benchmark group, `--only questions`.
+//! The module is named after the option that selects it, `--only questions`.
 
 mod rolling_restart;
 mod stats_page;
@@ -11,7 +11,6 @@ pub(crate) use rolling_restart::spec;
 
 use crate::measurement::Measurement;
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let parse_rounds = scale(100);
 

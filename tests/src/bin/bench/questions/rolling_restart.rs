@@ -81,7 +81,6 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
     ]
 }
 
-/// Runs the check once, and returns the duration of the whole command.
 fn time_check(fleet: &Fleet) -> Duration {
     let client = fleet.client_for(1);
     let mut command = Command::new(hafleet_binary());

@@ -45,7 +45,6 @@ fn build_page() -> String {
     text
 }
 
-/// Parses the page `rounds` times.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let page = build_page();
     let mut times = Vec::new();

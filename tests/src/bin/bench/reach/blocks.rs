@@ -1,5 +1,5 @@
-//! The time to block a client on ten nodes that already deny 100,000 addresses, and the latency added by replacing such
-//! a deny list.
+//! Benchmarks with a deny list of 100,000 addresses: the time to block one more client on ten nodes, and the request
+//! latency that replacing the list adds.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -101,10 +101,10 @@ fn block_latency(rounds: u32) -> Measurement {
     Measurement::must_be_below(name, percentile_ms(&times, 99), "ms", 1_000.0).with_note(median)
 }
 
-/// Measures the p99.9 request latency that replacing the list adds.
+/// Measures how much the p99.9 request latency rises while the list is being replaced.
 fn added_latency() -> Measurement {
     let fleet = start_fleet(1);
-    // Returns the p99.9 latency in milliseconds while `change` is called once per `REPLACEMENT_INTERVAL`, with the round number.
+    // Calls `change` with the round number once per `REPLACEMENT_INTERVAL`. Returns the p99.9 latency in milliseconds.
     let tail_latency = |change: &dyn Fn(u32)| {
         let targets = vec![fleet.node(1).traffic_address()];
         let load = Load::start(

@@ -1,4 +1,5 @@
-//! The `reach` benchmark group, which covers which requests reach a backend: client blocking, fleet-wide rate limits and routing tests.
+//! Benchmarks of the features that control whether a request reaches a backend: client blocking, fleet-wide rate limits
+//! and routing tests.
 
 mod blocks;
 mod limits;

@@ -1,4 +1,4 @@
-//! Measures how much routing tests (the spec's `tests`, which state the backend that a URL must reach) slow a change.
+//! Measures how much routing tests slow down a spec change. A routing test states which backend a URL must reach.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ fn apply_overhead() -> Measurement {
     Measurement::must_be_below(name, added, "s", 2.0)
 }
 
-/// Returns a spec with [`COUNT`] routes and routing tests. `marker` is a response header's value, which makes each spec differ.
+/// Returns a spec with [`COUNT`] routes and routing tests. A response header with `marker` makes the spec unique.
 fn spec(marker: &str) -> String {
     let mut text = format!(
         "version: 1\nfrontends:\n  - name: web\n    raw: [http-response set-header x-marker {marker}]\n    binds:\n      \

@@ -14,11 +14,11 @@ pub(super) enum Impact {
     Partial,
     /// Every request to the site with 2% of the traffic fails.
     SmallSite,
-    /// Like `Total`, but applied to all nodes without a canary, with `--now --rollback-on-failure`.
+    /// Like `Total`, but the change goes to all nodes without a canary (`--now --rollback-on-failure`).
     Direct,
 }
 
-/// Returns a changed copy of a spec's text.
+/// A function that returns a changed copy of a spec's text.
 pub(super) type Edit = fn(&str) -> String;
 
 /// Changes that must be rolled back, each as its description, its impact and the edit.
@@ -96,7 +96,8 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
     }),
 ];
 
-/// Changes that must be promoted, as (description, edit). Each edits the original spec, so it undoes the previous one.
+/// Changes that must be promoted, as (description, edit). Every edit starts from the original spec, so applying one
+/// also reverts the previous edit.
 pub(super) const GOOD: [(&str, Edit); 11] = [
     ("a renamed frontend", |spec| {
         spec.replace("name: web", "name: edge")
@@ -149,13 +150,13 @@ fn backend_section(spec: &str, service: u16) -> &str {
     rest.find("\n  - name: s").map_or(rest, |end| &rest[..=end])
 }
 
-/// Replaces `from` with `to` in the backend of service number `service`, which is called `s<service>`.
 fn edit_backend(spec: &str, service: u16, from: &str, to: &str) -> String {
     let backend = backend_section(spec, service);
     spec.replace(backend, &backend.replace(from, to))
 }
 
-/// Sets `header` on requests to `s2`. The shop's servers respond with 500 to `content-encoding`, and 503 to `x-pool`.
+/// Sets `header` on requests to `s2`. The shop's servers return 500 if a request has a `content-encoding` header, and
+/// 503 if it has an `x-pool` header.
 fn set_request_header(spec: &str, header: &str) -> String {
     let raw = format!("[http-reuse always, http-request set-header {header}]");
     edit_backend(spec, 2, "[http-reuse always]", &raw)

@@ -18,14 +18,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::change::runtime;
 
-/// Each second has this many *slots*, in which a node may get one request. Filling slots at random approximates
-/// Poisson arrivals.
+/// Each second is divided into this many *slots*. A node gets at most one request per slot. Filling the slots at random
+/// approximates Poisson arrivals.
 pub(super) const SLOTS_PER_SECOND: u32 = 400;
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// The host name that TLS clients expect in the certificate.
 pub(super) const TLS_HOST_NAME: &str = "shop.test";
 
-/// A request, which uses TLS if `trust` is set. It counts as lost unless the response's status line contains `status`.
+/// A request, sent over TLS if `trust` is set. It counts as lost unless the response's status line contains `status`.
 pub(super) struct Request {
     pub(super) port: u16,
     pub(super) trust: Option<ExternalTrust>,
@@ -34,7 +34,7 @@ pub(super) struct Request {
     pub(super) status: &'static str,
 }
 
-/// The number of lost requests, by node and by actual status line or error.
+/// Counts of lost requests. The key is the node number, and the unexpected status line or the error.
 pub(super) type Losses = BTreeMap<(usize, String), u64>;
 
 /// Sends requests until it is dropped.
@@ -45,8 +45,8 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Starts traffic to `nodes`. For each slot and node, `choose` receives the elapsed seconds and the node, and may
-    /// return a request.
+    /// Starts traffic to `nodes`. `choose` is called for each slot and node, with the elapsed seconds and the node
+    /// number. It returns the request to send, if any.
     pub(super) fn start(
         fleet: &Fleet,
         nodes: &[usize],

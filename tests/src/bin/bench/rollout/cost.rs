@@ -12,10 +12,10 @@ use crate::reloads::sleep_for;
 
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// The cases to measure: the number of rows in HAProxy's statistics page, and the limit on added CPU as a percentage of one core.
+/// Pairs of the number of rows in HAProxy's statistics page, and the limit on added CPU usage in percent of one core.
 const CASES: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 
-/// Measures the CPU usage that a canary adds in a fleet without clients.
+/// Measures how much a rollout increases CPU usage in a fleet without clients.
 pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (rows, limit) in CASES {

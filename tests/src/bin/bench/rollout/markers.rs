@@ -1,4 +1,4 @@
-//! Records which spec each load balancer runs, as a client sees it. Each spec has a *marker*, a label that it returns in a header.
+//! Records which spec each node runs, as a client sees it. Each spec sets a response header to a unique *marker*.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The markers that a node has served, in order, each with the time at which it was first seen.
 type MarkerHistory = Arc<Mutex<Vec<(Instant, String)>>>;
 
-/// Polls all load balancers until it is dropped.
+/// Polls all nodes until it is dropped.
 pub(super) struct MarkerRecorder {
     stop: Arc<AtomicBool>,
     nodes: Vec<(MarkerHistory, JoinHandle<()>)>,
@@ -56,7 +56,8 @@ impl MarkerRecorder {
         Self { stop, nodes }
     }
 
-    /// Returns when node `number` first ran the spec with `marker`, and when it next ran another spec (or now, if it has not).
+    /// Returns the start and end of the first period in which node `number` ran the spec with `marker`. If the node
+    /// still runs that spec, the end is the current time.
     pub(super) fn first_run(&self, number: usize, marker: &str) -> Option<(Instant, Instant)> {
         let (history, _) = &self.nodes[number - 1];
         let changes = locked(history);

@@ -44,8 +44,8 @@ struct Topology {
     is_active_passive: bool,
 }
 
-/// Runs the benchmarks (`bad`, `good`, `replay`, `waves`, `cost`) whose names contain any comma-separated item of
-/// `filter`. `scale` reduces a full run's count or duration for a quick run.
+/// Runs the benchmarks that `filter` selects: `bad`, `good`, `replay`, `waves` or `cost`. `filter` is a comma-separated
+/// list of substrings of these names. `scale` reduces counts and durations in a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
     let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
     let bad_runs = scale(3 * BAD.len() as u32);
@@ -87,7 +87,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     results
 }
 
-/// Runs `measure` on a fleet of each topology, passing the topology's index, and returns all results.
+/// Runs `measure` on one fleet per topology. The last argument of `measure` is the index into [`TOPOLOGIES`].
 fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> + Sync) -> Vec<T> {
     let run = |index: usize| {
         let Topology {
@@ -111,14 +111,13 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
     })
 }
 
-/// The outcome of applying one bad change.
 struct BadRun {
     name: String,
     impact: Impact,
     /// Whether `hafleet apply` exited with status 1, and clients were then served again.
     was_rolled_back: bool,
-    /// The longest time that any node ran the bad spec before the first rollback. If no node ran the spec, this is the
-    /// duration of the command.
+    /// The longest time that any node ran the bad spec before it was first rolled back. If no node ran the spec, this
+    /// is the duration of `hafleet apply`.
     exposure: Duration,
     /// Requests lost on all nodes.
     lost: u64,
@@ -202,7 +201,7 @@ fn run_bad_change(
         .client()
         .apply(&(edit(&unedited) + ROLLOUT_SECTION), options);
 
-    // Requests that the bad spec accepted may take until their timeout to fail.
+    // Requests that started under the bad spec may fail only when they time out, so wait for them.
     sleep_for(Duration::from_secs(5));
     let losses = clients.take_losses();
     // After a rollback, no further requests may be lost.
@@ -222,7 +221,7 @@ fn run_bad_change(
         clients.take_losses();
     }
 
-    // Each spec returns its marker in a header, which reveals the period during which a node ran it.
+    // Each spec puts its marker in a response header. The recorded markers show when a node ran the bad spec.
     let active_period = |number: usize| markers.first_run(number, &marker);
     let exposures = fleet.node_numbers().into_iter().filter_map(active_period);
     let exposure = exposures.map(|(start, end)| end - start).max();
@@ -250,7 +249,6 @@ fn run_bad_change(
     result
 }
 
-/// The outcome of applying one good change.
 struct GoodRun {
     name: &'static str,
     was_promoted: bool,

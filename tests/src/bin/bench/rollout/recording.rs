@@ -3,7 +3,7 @@
 //! Each node gets 100 requests per second, which a Zipf distribution spreads over the backends. Backends have steady
 //! error rates from 0.1% to 15%. Three kinds of temporary *episodes* add noise:
 //!
-//! - *bursts*: every fifth backend at times gets five times its traffic
+//! - *bursts*: one backend in five occasionally gets five times its usual traffic
 //! - *incidents*: every ten minutes, one backend fails at least 20% of its requests
 //! - *scanners*: four times an hour, each node gets a misbehaving client
 
@@ -26,7 +26,7 @@ const STEADY_ERROR_RATIOS: [f64; 7] = [0.001, 0.01, 0.001, 0.15, 0.001, 0.03, 0.
 const BURST_PERIOD_SECS: f64 = 200.0;
 const INCIDENT_PERIOD_SECS: f64 = 600.0;
 const SCANNER_PERIOD_SECS: f64 = 900.0;
-// Each source of episodes has its own stream of random numbers. Scanners use their node's number.
+// Each source of episodes has its own numbered stream of random numbers. A scanner's stream has its node's number.
 const INCIDENT_STREAM: usize = 0;
 const FIRST_BURST_STREAM: usize = 100;
 
@@ -75,8 +75,8 @@ frontends:
     )
 }
 
-/// Returns a random generator if an episode of `stream` is in progress at `seconds`. The generator yields the same
-/// numbers throughout that episode. Each `period` has one episode of 5 to 60 seconds.
+/// Each `period` contains one episode of 5 to 60 seconds. If the time `seconds` falls within an episode of `stream`,
+/// returns a random generator for the episode's parameters. Every call during one episode yields the same numbers.
 fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
     // The seed consists of the stream and the index of the current period, so it is constant within a period.
     let mut rng = StdRng::seed_from_u64(((stream as u64) << 32) + (seconds / period) as u64);
@@ -119,13 +119,15 @@ fn scanner_at(node: usize, seconds: f64) -> Option<Scanner> {
     })
 }
 
-/// Returns the host index and path of the request in one of a node's [`SLOTS_PER_SECOND`] slots, if it has a request.
+/// Randomly decides whether a node gets a request in the current time slot, and returns its host index and path. Each
+/// second has [`SLOTS_PER_SECOND`] slots.
 fn draw_request(
     scanner: Option<Scanner>,
     backends: &[BackendTraffic],
     rng: &mut StdRng,
 ) -> Option<(usize, &'static str)> {
-    // The scanner and each backend own consecutive intervals as wide as their rates. A draw beyond them sends nothing.
+    // A weighted random choice among the scanner and the backends, with their rates as weights. If the drawn number
+    // exceeds the sum of the rates, the slot stays empty.
     let mut drawn: f64 = rng.random_range(0.0..f64::from(SLOTS_PER_SECOND));
     if let Some(scanner) = scanner {
         drawn -= scanner.rate;
@@ -153,7 +155,7 @@ fn draw_path(backend: &BackendTraffic, rng: &mut StdRng) -> &'static str {
 
 /// Returns the request generator for [`Clients::start`]. It recomputes the rates of backends and scanners once per second.
 fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
-    // The whole second for which `backends` and `scanners` were computed. It starts negative, so the first call computes them.
+    // The second for which `backends` and `scanners` are valid. The initial -1 makes the first call compute them.
     let mut second = -1.0;
     let (mut backends, mut scanners) = (Vec::new(), Vec::new());
     move |seconds, node, rng| {
@@ -174,7 +176,8 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
     }
 }
 
-/// Records for `length`. If `HAFLEET_RECORDING` names a file, the recording is kept there and reused, which helps to tune thresholds.
+/// Records for `length`. If `HAFLEET_RECORDING` names a file, the recording is cached there. Reusing one recording
+/// helps when tuning the rollout thresholds.
 pub(super) fn load_or_record(length: Duration) -> Recording {
     let path = std::env::var_os("HAFLEET_RECORDING");
     if let Some(bytes) = path.as_ref().and_then(|path| std::fs::read(path).ok()) {
@@ -208,7 +211,7 @@ async fn record(sockets: &[RuntimeSocket], length: Duration) -> Recording {
         let mut pages = Vec::new();
         for socket in sockets {
             let page = socket.stat().await.expect("HAProxy responds").to_csv();
-            // Omit the emulated application, which a real load balancer would not list, and the rows of servers, which are called `s`.
+            // Omit the frontend `application`, which only emulates the servers. Also omit the server rows (named `s`).
             let lines = page
                 .split_inclusive('\n')
                 .filter(|line| !line.starts_with("application,"));

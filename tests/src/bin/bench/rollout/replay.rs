@@ -21,9 +21,9 @@ use crate::measurement::Measurement;
 
 const MIN_HISTORY_SECS: usize = 60;
 const MAX_HISTORY_SECS: usize = 600;
-/// The seconds of the recording that are reserved for the replay itself.
+/// A replay starts at least this many seconds before the end of the recording.
 const MAX_REPLAY_SECS: usize = 300;
-/// The agents' sampling interval in seconds while nothing changes.
+/// The agents' sampling interval in seconds between rollouts.
 const IDLE_INTERVAL: usize = 5;
 // The recording has no reloads and no wall-clock times, so all samples use the same placeholders.
 const PROCESS_ID: u64 = 1;
@@ -33,7 +33,7 @@ struct Replay {
     /// For each second of the recording: its time, and each node's counters.
     samples: Vec<(Duration, Vec<Sample>)>,
     node_ids: Vec<NodeId>,
-    /// The parts of the configuration that a replayed change can affect: the frontend, a global setting, or the busiest backend.
+    /// The possible scopes of a replayed change: the frontend, a global setting, or the busiest backend.
     scopes: [Scope; 3],
 }
 
@@ -101,7 +101,8 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
 }
 
 impl Replay {
-    /// Replays one rollout from a random moment. In half of the replays, only the canary has traffic, as in an active/passive pair.
+    /// Replays one rollout from a random moment. Half of the replays model an active/passive pair, in which only the
+    /// canary has traffic.
     fn run(&self, seed: u64) -> Outcome {
         let mut rng = StdRng::seed_from_u64(seed);
         let start = rng.random_range(MIN_HISTORY_SECS..self.samples.len() - MAX_REPLAY_SECS);
@@ -172,7 +173,7 @@ impl Replay {
         monitor
     }
 
-    /// Replays the last wave, which covers all nodes except `canary`, from second `start`. Returns the reason if that wave fails.
+    /// Replays the last wave from second `start`, on all nodes except `canary`. Returns the reason if the wave fails.
     fn last_wave_failure(&self, canary: usize, start: usize, scope: &Scope) -> Option<String> {
         let revision = Revision::new(Term(1), 2);
         let is_canary = false;

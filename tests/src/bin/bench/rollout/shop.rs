@@ -22,7 +22,7 @@ const TCP_PORT: u16 = 8082;
 const SERVICE_BEHIND_TCP: usize = 3;
 /// The number of servers per service.
 pub(super) const SERVERS: u16 = 8;
-/// Each server's `maxconn`. With [`SERVER_DELAY_MS`], it limits a server to 20 requests per second per load balancer.
+/// Together with [`SERVER_DELAY_MS`], this limits each server to 20 requests per second from each load balancer.
 const SERVER_MAXCONN: u16 = 2;
 const SERVER_DELAY_MS: u32 = 100;
 
@@ -44,7 +44,7 @@ impl Drop for Application {
 }
 
 impl Application {
-    /// Starts all servers in the network namespace of the clients and backends. The first service's servers use TLS.
+    /// Starts all servers in the clients' network namespace. The servers of service 0 use TLS.
     fn start(fleet: &Fleet, certificate: &TestCertificate) -> Self {
         let address = fleet.outside_address();
         let pem = fleet.scratch().file("application.pem", &certificate.pem());
@@ -62,10 +62,11 @@ impl Application {
                 0 => format!(" ssl crt {}", pem.display()),
                 _ => String::new(),
             };
-            // Each service listens on ten ports, of which its backend uses the first `SERVERS`. The TCP backend uses
-            // 8139, the last port of `SERVICE_BEHIND_TCP`.
+            // Each service listens on ten ports, and its backend uses the first `SERVERS` of them. The TCP backend uses
+            // port 8139, the last port of `SERVICE_BEHIND_TCP`.
             let (first, last) = (port(service, 0), port(service, 9));
-            // Besides `/broken` and `/missing`, the error rules make some of the benchmark's bad changes fail.
+            // The paths `/broken` and `/missing` always fail. The header conditions match only after a bad change
+            // from `super::changes`.
             write!(
                 text,
                 "frontend s{service}\n  bind {address}:{first}-{last}{tls}\n  \
@@ -96,8 +97,8 @@ pub(super) fn port(service: u16, server: u16) -> u16 {
     8100 + service * 10 + server
 }
 
-/// Returns the shop's spec with `marker`. It configures one HAProxy thread, because threads spin on each other's locks
-/// on a machine with few cores.
+/// Returns the shop's spec with `marker`. HAProxy gets only one thread, because on a machine with few cores, several
+/// threads would waste time on spinlocks.
 pub(super) fn spec(fleet: &Fleet, marker: &str) -> String {
     let address = fleet.outside_address();
     let mut text = format!(
@@ -206,8 +207,8 @@ impl Shop {
         }
     }
 
-    /// Starts clients of `nodes`. Normally 2% of requests get a 404, 0.1% get a 500, and 5% use TLS. For 30 s in every
-    /// 30 minutes, a simulated vulnerability scanner raises a node's 404s to 20%.
+    /// Starts sending requests to `nodes`. Normally 2% of requests get a 404, 0.1% get a 500, and 5% use TLS. For 30 s
+    /// in every 30 minutes, a simulated vulnerability scanner raises a node's 404 rate to 20%.
     pub(super) fn clients(&self, nodes: &[usize]) -> Clients {
         let trust = self.trust.clone();
         Clients::start(&self.fleet, nodes, move |seconds, node, rng| {
@@ -216,7 +217,7 @@ impl Shop {
                 return None;
             }
             let service = draw_http_service(rng);
-            // Each node is scanned in one of every 60 half-minutes. The primes stagger the nodes.
+            // A node is scanned in one of every 60 half-minutes. The factors 7 and 13 pick a different one per node.
             let is_scanned = (seconds as usize / 30 * 7 + node * 13).is_multiple_of(60);
             let not_found_ratio = if is_scanned { 0.2 } else { 0.02 };
             let (path, status) = match rng.random::<f64>() {

@@ -1,6 +1,6 @@
 //! Measures how long a harmless change takes to roll out in waves, and how many writes to the overrides it needs.
 //!
-//! Each spec returns a label, its *marker*, in a response header, which shows when each node starts to run that spec.
+//! Each spec sets a response header to a unique *marker*. The header shows when a node starts to run that spec.
 
 use std::time::{Duration, Instant};
 

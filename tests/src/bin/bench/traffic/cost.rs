@@ -1,4 +1,5 @@
-//! HAProxy's cost of traffic capture: instructions per request while nobody watches, and throughput while watching.
+//! Measures what traffic capture costs HAProxy: the added instructions per request while capture is idle, and the loss
+//! of throughput while `hafleet tail` runs.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -19,7 +20,7 @@ frontends: [{name: web, binds: [{address: 127.0.0.1, port: 8080}], default_backe
 backends: [{name: app, servers: [{name: one, address: 127.0.0.1, port: 9000}]}]
 ";
 
-/// A second HAProxy is the server, because the test servers would be the bottleneck.
+/// A second HAProxy acts as the backend server, because the usual test servers would be the bottleneck.
 const SERVER_CONFIG: &str = "global\n nbthread 1\n maxconn 200\nfrontend app\n mode http\n timeout client 1m\n \
     bind 127.0.0.1:9000\n http-request return status 204\n";
 
@@ -64,7 +65,7 @@ fn spawn(fleet: &Fleet, command: &mut Command) -> ChildGuard {
     ChildGuard(fleet.node(1).namespace().spawn(command))
 }
 
-/// Runs a copy of the node's configuration under callgrind, which counts only HAProxy's tasks and not its startup.
+/// Profiles an HAProxy with a copy of the node's configuration under callgrind. HAProxy's startup is not counted.
 fn instructions_per_request(fleet: &Fleet) -> f64 {
     let path = fleet
         .node(1)
@@ -115,7 +116,6 @@ fn watched_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
         progress("throughput while watching", round, rounds, &detail);
     }
 
-    // Select the round with the median percentage.
     results.sort_by(|(a_percent, ..), (b_percent, ..)| a_percent.total_cmp(b_percent));
     let (percent, watched, unwatched) = results[results.len() / 2];
     Measurement::must_be_at_least(
@@ -179,7 +179,7 @@ fn connect(port: u16) -> TcpStream {
     stream
 }
 
-/// Sends `count` pipelined requests and reads their responses.
+/// Sends `count` pipelined requests, then reads all responses.
 fn exchange(stream: &mut TcpStream, count: usize) {
     const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
     let requests = b"GET / HTTP/1.1\r\nHost: bench.test\r\n\r\n".repeat(count);

@@ -5,7 +5,7 @@ mod watch;
 
 use crate::measurement::Measurement;
 
-/// Runs the benchmarks (`cost` and `watch`) whose names contain `name_filter`. `scale` maps a full round count to this run's count.
+/// Runs the benchmarks whose names contain `name_filter`. `scale` reduces the number of rounds in a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
     if "cost".contains(name_filter) {

@@ -121,8 +121,8 @@ fn top_clients(other_clients: u32) -> [Measurement; 2] {
     ]
 }
 
-/// Sends batch number `batch`, and reads the responses, which come from HAProxy itself. The spec makes HAProxy read each
-/// client's address from the `X-Client` header.
+/// Sends batch number `batch`, and reads the responses. HAProxy responds to `/denied` without a backend server. The
+/// spec makes HAProxy take each client's address from the `X-Client` header.
 fn send_batch(stream: &mut TcpStream, batch: u32) {
     let request = |index: u32| {
         let client = match index < FREQUENT_CLIENTS {

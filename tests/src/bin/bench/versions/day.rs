@@ -12,8 +12,8 @@ use super::start_fleet;
 use crate::measurement::{Measurement, progress};
 use crate::reloads::{ReloadCounter, to_f64};
 
-/// The descriptions from [`DailyChanges`] of changes that may need a reload: settings that HAProxy reads only at
-/// startup, and backends that need a new template.
+/// The kinds of [`DailyChanges`] that may need a reload. HAProxy reads timeouts only at startup, and a new service may
+/// need a new backend template.
 const MAY_NEED_RELOAD: [&str; 2] = ["timeout changed", "service added"];
 
 pub(super) fn measure(haproxy_binary: &Path) -> Vec<Measurement> {

@@ -1,5 +1,5 @@
-//! Benchmarks of changes that need no reload: adding and removing whole services with HAProxy 3.4 (`services`), the
-//! reloads that remain in a day (`day`), and adding servers to large backends (`cost`, `growth_time`).
+//! Benchmarks of changes without a reload. `services` adds and removes whole services with HAProxy 3.4. `day` counts
+//! the reloads that a day's changes still need. `cost` and `growth_time` add servers to large backends.
 
 mod cost;
 mod day;
@@ -20,8 +20,7 @@ use crate::reloads::sleep_for;
 const HAPROXY_BINARY: &str = ".tools/haproxy/3.4/bin/haproxy";
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the benchmarks whose names contain `filter`. `scale` maps a benchmark's full number of rounds to the number for
-/// this run.
+/// Runs the benchmarks whose names contain `filter`. `scale` reduces the number of rounds in a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
     let haproxy_binary = match haproxy_3_4() {
         Ok(binary) => binary,
@@ -44,7 +43,6 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
         .collect()
 }
 
-/// Returns the absolute path of HAProxy 3.4, or the reason that it is unavailable.
 pub(crate) fn haproxy_3_4() -> Result<PathBuf, &'static str> {
     let binary = PathBuf::from(HAPROXY_BINARY).canonicalize();
     binary.map_err(|_| "HAProxy 3.4 is missing; run `make haproxy-versions`")

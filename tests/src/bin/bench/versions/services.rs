@@ -18,15 +18,15 @@ use crate::reloads::{ReloadCounter, sleep_for, to_f64};
 const RATE: u32 = 1_500;
 /// The duration of each latency measurement.
 const LOAD_DURATION: Duration = Duration::from_secs(10);
-/// The number of latency comparisons, of which the median is reported.
+/// How often [`added_latency`] repeats its comparison.
 const RUNS: u32 = 5;
 const SMALL_SPEC_BACKENDS: u32 = 10;
 const LARGE_SPEC_BACKENDS: u32 = 1_000;
 const NO_NEW_SERVICES: Range<u32> = 0..0;
-/// The number of the first service that [`added_latency`] adds. It is above the numbers of all earlier services.
+/// [`added_latency`] numbers its services from here, to avoid the numbers of earlier services.
 const FIRST_LATENCY_SERVICE: u32 = 2_000;
 
-/// Measures a small and a large spec. `scale` maps the default number of rounds to the number for this run.
+/// Measures a small and a large spec. `scale` reduces the number of rounds in a quick run.
 pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (backends, percentile, limit_ms) in [
@@ -57,7 +57,6 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
             Measurement::must_be_below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
         results.push(result.with_note(note));
 
-        // Each spec size has one further measurement, under load.
         results.push(match backends {
             SMALL_SPEC_BACKENDS => service_churn(&fleet, &mut api, scale(100)),
             _ => added_latency(&fleet, &mut api, backends),
@@ -66,8 +65,8 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
     results
 }
 
-/// Returns a spec with `backends` idle services of three unreachable servers each, plus one working service at
-/// `/new<N>/` for each number in `new_services`.
+/// Returns a spec with `backends` idle services, each with three unreachable servers. For each number N in
+/// `new_services`, the spec also has a service at `/new<N>/`.
 fn spec(fleet: &Fleet, backends: u32, new_services: Range<u32>) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n- name: web\n  binds: [{address: node, port: 8080}]\n  default_backend: app\n  routes:\n",
@@ -166,7 +165,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
     }
 }
 
-/// Measures the p99.9 request latency that one new service per second adds, as the median of [`RUNS`] runs.
+/// Measures how much the p99.9 latency rises when one service is added per second. Reports the median of [`RUNS`] runs.
 fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measurement {
     let mut next_service = FIRST_LATENCY_SERVICE;
     // Returns the p99.9 latency in milliseconds over `LOAD_DURATION`.
