@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .extern_path(".google.protobuf", "::pbjson_types")
         .compile_well_known_types(true)
-        // Keep the released JSON field names and values. `standing` is the wire name of a check's status.
+        // Keep the JSON output of checks compatible with earlier releases. The field `standing` is a check's status.
         .message_attribute("CheckAnswer", "#[derive(serde::Serialize)]")
         .field_attribute("CheckAnswer.standing", SERIALIZE_AS_STATUS_NAME)
         .field_attribute("CheckAnswer.problems", SERIALIZE_AS_PROBLEMS)
@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_client(false)
         .build_server(false)
         .compile_fds(files)?;
-    // The JSON of the fleet status embeds `Problem` in the standard protobuf mapping, which pbjson generates.
+    // The fleet status also contains `Problem`, but in protobuf's standard JSON mapping. pbjson generates that mapping.
     pbjson_build::Builder::new()
         .register_descriptors(&descriptors)?
         .preserve_proto_field_names()

@@ -1,9 +1,9 @@
-//! Check results in the format of monitoring plugins: a status, a summary line with performance data, and details.
+//! Check results in the format of Nagios plugins: a status, a summary line with performance data, and details.
 //!
 //! A [`CheckResult`] is the result of one check. It contains:
 //!
-//! - [`CheckStatus`]: the status, such as OK or CRITICAL. Its protobuf fields are named `standing`.
-//! - [`Verdict`]: one node's result, with its message in `words`.
+//! - [`CheckStatus`]: the status, such as OK or CRITICAL. Protobuf fields of this type are named `standing`.
+//! - [`Verdict`]: one node's result. Its field `words` is the message.
 //! - [`Missing`]: a node that did not respond.
 //! - [`Datum`]: one value of the performance data.
 
@@ -21,7 +21,7 @@ pub use crate::v1::{
 pub const MAX_VERDICTS: usize = 100;
 
 impl CheckStatus {
-    /// Returns the exit status of a monitoring plugin.
+    /// Returns the exit code that Nagios expects for this status.
     pub fn exit_status(self) -> u8 {
         match self {
             Self::Ok => 0,
@@ -44,8 +44,8 @@ impl CheckStatus {
         !matches!(self, Self::Unknown | Self::Unspecified)
     }
 
-    /// Returns the more severe of two statuses. CRITICAL outranks UNKNOWN, because one failure fails the check, and
-    /// UNKNOWN outranks WARNING and OK.
+    /// Returns the more severe of two statuses. CRITICAL outranks UNKNOWN, because one known failure fails the check
+    /// regardless of any missing data.
     #[must_use]
     pub fn worst(self, other: Self) -> Self {
         if other.severity() > self.severity() {
@@ -55,7 +55,6 @@ impl CheckStatus {
         }
     }
 
-    /// Returns a rank that is higher for a more severe status.
     pub(crate) fn severity(self) -> u8 {
         match self {
             Self::Ok => 0,
@@ -72,7 +71,7 @@ impl fmt::Display for CheckStatus {
     }
 }
 
-/// Serializes a status, which protobuf stores as an integer, as its released JSON name, such as `ok`.
+/// Serializes a protobuf status field, which is an integer, as a lowercase name such as `ok`.
 pub(crate) fn serialize_standing<S: Serializer>(
     standing: &i32,
     serializer: S,
@@ -111,7 +110,7 @@ impl fmt::Display for Datum {
 }
 
 impl CheckResult {
-    /// Creates an UNKNOWN result whose summary gives the reason. `check` may be empty if the caller sets it later.
+    /// Creates an UNKNOWN result. `check` is the name of the check, and may be empty if the caller sets it later.
     pub fn unknown(check: &str, summary: impl Into<String>) -> Self {
         Self {
             check: check.to_owned(),
@@ -121,7 +120,8 @@ impl CheckResult {
         }
     }
 
-    /// Returns whether `verdict` needs its own line. If problems are listed, they explain all verdicts except UNKNOWN.
+    /// Returns whether `verdict` needs its own line. If the result lists problems, only UNKNOWN verdicts are printed,
+    /// because the problems already explain the other verdicts.
     fn should_print(&self, verdict: &Verdict) -> bool {
         self.problems.is_empty() || !verdict.standing().is_known()
     }
@@ -173,7 +173,7 @@ fn format_problem(problem: &Problem) -> String {
     text
 }
 
-/// Replaces control characters and `|`, which would end the line or start the performance data.
+/// Replaces control characters and `|` with spaces. They would otherwise end the line or start the performance data.
 fn sanitize(text: &str) -> String {
     let is_safe = |c: char| c != '|' && !c.is_control();
     text.chars()
@@ -189,7 +189,7 @@ mod tests {
     use crate::v1;
 
     #[test]
-    fn critical_outranks_unknown_which_outranks_warning() {
+    fn severity_order_is_ok_warning_unknown_critical() {
         use CheckStatus::{Critical, Ok, Unknown, Warning};
         for (left, right, expected) in [
             (Ok, Ok, Ok),

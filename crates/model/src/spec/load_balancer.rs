@@ -1,7 +1,7 @@
 //! The model of AWS Classic Load Balancers (Elastic Load Balancing API version 2012-06-01).
 //!
 //! API clients edit load balancers through an agent's ELB endpoint, and users edit the same data in the spec. The `elb`
-//! module of `hafleet-haproxy-config` expands them into frontends and backends.
+//! module of `hafleet-haproxy-config` expands each load balancer into frontends and backends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoints::Endpoint;
 
-/// The predefined AWS security policies. The first is the strictest, and applies to listeners without a policy.
+/// The predefined AWS security policies. The first is the strictest, and is the default for TLS listeners.
 pub const SECURITY_POLICIES: [&str; 9] = [
     "ELBSecurityPolicy-TLS-1-2-2017-01",
     "ELBSecurityPolicy-TLS-1-1-2017-01",
@@ -50,7 +50,8 @@ pub struct LoadBalancer {
     /// IDs of subnets whose instances receive no traffic. Subnet membership is queried from EC2.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_subnets: Vec<String>,
-    /// Request hosts routed to this load balancer when several share a port. Its own DNS name is always included.
+    /// The hostnames that are routed to this load balancer when several load balancers share a port. The load
+    /// balancer's own DNS name is always included.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
     /// The health check for instances. By default, an instance is healthy if it accepts TCP connections.
@@ -155,7 +156,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Returns the protocol for connections to the instances, applying the default.
+    /// Returns the `instance_protocol` field, which defaults to `protocol` without TLS.
     pub fn instance_protocol(&self) -> Protocol {
         self.instance_protocol
             .unwrap_or(match self.protocol.is_http() {
@@ -182,7 +183,7 @@ pub struct InstanceCheck {
 }
 
 impl InstanceCheck {
-    /// Returns the AWS default health check for instances that listen on `port`.
+    /// Returns the health check that AWS uses by default.
     pub fn default_for_port(port: u16) -> Self {
         Self {
             target: format!("TCP:{port}"),
@@ -201,7 +202,7 @@ impl InstanceCheck {
         let (port, path) = rest.split_at(path_start);
         let path = Some(path).filter(|path| !path.is_empty());
         let port = port.parse().ok().filter(|port| *port > 0)?;
-        // HTTP and HTTPS targets require a path, and the others forbid one.
+        // HTTP and HTTPS targets must have a path. TCP and SSL targets must not.
         (path.is_some() == protocol.is_http()).then_some((protocol, port, path))
     }
 }
@@ -281,8 +282,8 @@ pub struct Attributes {
     pub cross_zone: bool,
     /// The number of seconds after which an idle connection is closed.
     pub idle_timeout: u16,
-    /// Whether open connections to a deregistered instance are closed after `draining_timeout`. Otherwise, they are left to
-    /// finish.
+    /// Whether open connections to a deregistered instance are closed after `draining_timeout`. If `false`, the
+    /// connections stay open until they finish.
     pub connection_draining: bool,
     /// The connection draining timeout, in seconds.
     pub draining_timeout: u16,
@@ -314,7 +315,6 @@ impl Attributes {
 }
 
 impl LoadBalancer {
-    /// Returns the configured health check, or else the AWS default for the first listener's instance port.
     pub fn effective_health_check(&self) -> InstanceCheck {
         let port = self
             .listeners
@@ -338,7 +338,7 @@ impl LoadBalancer {
     /// Returns whether a discovered instance is excluded, individually or through its zone or subnet.
     pub fn excludes(&self, instance: &Endpoint) -> bool {
         let zone = instance.zone.as_ref();
-        // Discovery reports instances in excluded subnets with weight 0.
+        // An `Endpoint` has no subnet field. Instead, discovery sets the weight to 0 if the subnet is excluded.
         let is_subnet_excluded = !self.except_subnets.is_empty() && instance.weight == 0;
         is_subnet_excluded
             || self.except_instances.contains(&instance.name)
@@ -350,7 +350,7 @@ impl LoadBalancer {
         format!("elb-{}-{port}", self.name)
     }
 
-    /// Returns the load balancer's DNS name, if the spec publishes a wildcard record.
+    /// Returns `NAME.DOMAIN` if the spec publishes a wildcard record `*.DOMAIN`.
     pub fn dns_name(&self, spec: &super::Spec) -> Option<String> {
         let (_, domain) = wildcard_record(spec)?;
         Some(format!("{}.{domain}", self.name).to_ascii_lowercase())
@@ -363,7 +363,7 @@ impl LoadBalancer {
     }
 }
 
-/// Returns the first wildcard record and its domain, under which load balancers get their DNS names.
+/// Returns the spec's first wildcard DNS record, and the record's name without the leading `*.`.
 fn wildcard_record(spec: &super::Spec) -> Option<(&super::PublishedName, &str)> {
     let mut records = spec.dns.records.iter();
     records.find_map(|record| {
@@ -387,7 +387,7 @@ pub struct AccessLog {
 }
 
 impl AccessLog {
-    /// Returns the relative directory for the bucket and prefix, or `None` if they contain unsafe path components.
+    /// Returns the relative path `bucket/prefix`, or `None` if a path component is unsafe, such as `..`.
     pub fn directory(&self) -> Option<PathBuf> {
         let is_safe = |part: &str| {
             let allowed = |c: char| c.is_ascii_alphanumeric() || "!-_.*'()".contains(c);
@@ -411,7 +411,7 @@ impl AccessLog {
     }
 }
 
-/// An entry of `instances`, classified by its syntax.
+/// An entry of [`LoadBalancer::instances`], classified by its syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Instance<'a> {
     /// An EC2 instance ID, such as `i-0123456789abcdef0`.
@@ -423,7 +423,6 @@ pub enum Instance<'a> {
 }
 
 impl<'a> Instance<'a> {
-    /// Classifies `text`. Returns `None` if it is not a valid instance.
     pub fn parse(text: &'a str) -> Option<Self> {
         if let Some(id) = text.strip_prefix("i-")
             && id.len() >= 8

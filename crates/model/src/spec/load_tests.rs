@@ -66,7 +66,7 @@ fn unknown_field_has_location_and_suggestion() {
 }
 
 #[test]
-fn type_error_names_actual_and_expected() {
+fn type_error_shows_actual_value_and_expected_type() {
     let error = single_error(&SMALL.replace("port: 9002", "port: http"));
     assert_eq!(
         (error.line, error.path.as_str()),
@@ -76,7 +76,7 @@ fn type_error_names_actual_and_expected() {
         error.message.contains("\"http\"") && error.message.contains("0 to 65535"),
         "{error}"
     );
-    // The message shows the corrected field, or names the expected type.
+    // The message either suggests a corrected value or states the expected type.
     for (value, expected) in [
         ("access: [{allow: 10.0.0.0/8}]", "allow: [10.0.0.0/8]"),
         ("routes: [{headers: {X-A: 2}, backend: a}]", "X-A: \"2\""),
@@ -86,7 +86,7 @@ fn type_error_names_actual_and_expected() {
         let error = single_error(&text);
         assert!(error.message.contains(expected), "{error}");
     }
-    // A number that is out of range is quoted too.
+    // The message also includes the actual value if that value is out of range.
     let error = single_error(&SMALL.replace("port: 9002", "port: 70000"));
     assert!(error.message.contains("70000"), "{error}");
 }
@@ -101,7 +101,7 @@ fn syntax_error_has_line() {
 }
 
 #[test]
-fn paste_artifacts_are_reported() {
+fn pasted_code_fences_and_no_break_spaces_are_reported() {
     let fenced = format!("```yaml\n{SMALL}```\n");
     let error = single_error(&fenced);
     assert_eq!(error.line, Some(1));
@@ -179,7 +179,7 @@ fn all_broken_references_are_reported() {
 }
 
 #[test]
-fn diagnostic_from_a_later_stage_is_located() {
+fn diagnostic_created_after_loading_gets_a_line_number() {
     let loaded = load(SMALL).unwrap();
     let diagnostic = loaded.locate(Diagnostic::new("backends[1].health_check", "a message"));
     assert_eq!(diagnostic.line, Some(14));
@@ -190,7 +190,7 @@ fn diagnostic_from_a_later_stage_is_located() {
 
 #[test]
 fn position_tracking_does_not_change_values() {
-    // Unusual keys, scalars, tags and merge keys, which the two parsers could interpret differently.
+    // Unusual keys, scalars, tags and merge keys. `deserialize` and `parse_with_positions` must agree on them.
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
     let without_positions: Value = deserialize(text, budget(100)).unwrap();
     assert_eq!(
@@ -214,7 +214,7 @@ fn anchor_can_be_used_any_number_of_times() {
         let aliases = vec!["*office"; aliases].join(", ");
         format!("version: 1\nvars: {{office: &office 192.0.2.0/24, all: [{aliases}]}}\n")
     };
-    // Older agents allow about 100 aliases of a single anchor.
+    // Older agent versions allow only about 100 aliases of a single anchor.
     for (aliases, rejected_by_older_agents) in [(99, false), (101, true), (60_000, true)] {
         load(&spec(aliases)).unwrap();
         assert_eq!(
@@ -252,7 +252,7 @@ fn thousands_of_errors_are_summarised() {
     let diagnostics = errors(&format!(
         "version: 1\nbackends: [{{name: app}}]\nfrontends: [{{name: web, binds: [{{port: 80}}], routes: [{routes}]}}]\n"
     ));
-    // The additional entry counts the omitted errors.
+    // The last diagnostic reports how many errors were omitted.
     assert_eq!(diagnostics.len(), Diagnostics::MAX + 1);
     // Only the first errors get a spelling suggestion.
     assert!(
@@ -275,7 +275,7 @@ fn error_explains_a_cyclic_alias() {
 }
 
 #[test]
-fn line_of_a_block_is_located_in_the_file() {
+fn line_within_a_block_scalar_maps_to_a_line_of_the_file() {
     // The field starts on line 2 of the file, and the diagnostic refers to line 3 of the field.
     for (field, expected_line) in [
         ("|\n  a\n  b\n  c\n", 5),

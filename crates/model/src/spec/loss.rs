@@ -9,7 +9,7 @@ use crate::overrides::ServerPath;
 
 /// Describes the ports, backends and DNS names that `before` serves and `after` does not.
 ///
-/// Backends are not compared if either spec uses a template or `haproxy_cfg`, because their servers are unknown.
+/// Backends are not compared if either spec uses `template` or `haproxy_cfg`. The servers of such a spec are unknown.
 pub fn service_losses(before: &Spec, after: &Spec) -> Vec<String> {
     let mut lost = Vec::new();
     if let (Some(old_ports), Some(new_ports)) = (listening_ports(before), listening_ports(after)) {
@@ -111,7 +111,7 @@ fn has_servers(backend: &Backend) -> bool {
         || raw_lines.any(|line| line.trim_start().starts_with("server"))
 }
 
-/// Returns the addresses of the backend's servers that have a non-zero weight.
+/// Returns the address and port of each active server. A server is active if its weight is not 0.
 fn active_addresses(backend: &Backend) -> HashSet<(&str, u16)> {
     let used = backend.servers.iter().filter(|server| server.weight > 0);
     used.map(|server| server_address(server)).collect()
@@ -121,7 +121,8 @@ fn server_address(server: &Server) -> (&str, u16) {
     (&server.address, server.port)
 }
 
-/// Returns the servers that `after` removes without replacement, from backends that still have other servers.
+/// Returns the servers that `after` removes without replacement. A backend that loses all its servers is left to
+/// [`service_losses`].
 pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
     let new_backends: HashMap<_, _> = after
         .backends
@@ -134,7 +135,8 @@ pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
             continue;
         };
         let still_active = active_addresses(new_backend);
-        // Any new address in the backend counts as a replacement for all removed servers.
+        // Skip a backend that has no active server left. Also skip a backend that gains an address, because any new
+        // address counts as a replacement for all removed servers.
         if still_active.is_empty() || !still_active.is_subset(&active_addresses(backend)) {
             continue;
         }
@@ -195,8 +197,8 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
             ]
         );
         // A backend is also lost if all its servers have weight 0, or if no route leads to it.
-        let weightless = BASE_SPEC.replace("192.0.2.1, port: 80", "192.0.2.1, port: 80, weight: 0");
-        assert_eq!(losses(&weightless), ["the servers of app"]);
+        let weight_0 = BASE_SPEC.replace("192.0.2.1, port: 80", "192.0.2.1, port: 80, weight: 0");
+        assert_eq!(losses(&weight_0), ["the servers of app"]);
         let route = "routes: [{path_prefix: /api, backend: api}], ";
         assert_eq!(
             losses(&BASE_SPEC.replace(route, "")),
@@ -207,16 +209,14 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
     #[test]
     fn changes_that_keep_serving_are_not_losses() {
         assert_eq!(losses(BASE_SPEC), NONE);
-        // A renamed backend keeps its servers.
         let renamed = BASE_SPEC.replace("name: api,", "name: api2,");
         assert_eq!(
             losses(&renamed.replace("backend: api}", "backend: api2}")),
             NONE
         );
-        // No frontend uses the backend `spare`.
+        // Removing the backend `spare` is not a loss, because no frontend uses it.
         let spare = BASE_SPEC.find("- {name: spare").unwrap()..BASE_SPEC.find("dns:").unwrap();
         assert_eq!(losses(&BASE_SPEC.replace(&BASE_SPEC[spare], "")), NONE);
-        // The same server, written as a raw line.
         let raw_server = "raw: [server s1 192.0.2.1:80]";
         let structured_server = "servers: [{name: s1, address: 192.0.2.1, port: 80}]";
         assert_eq!(
@@ -250,19 +250,19 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
         let second_server = ", {name: s2, address: 192.0.2.3, port: 80}";
         assert_eq!(removed(&BASE_SPEC.replace(second_server, "")), ["api/s2"]);
         assert_eq!(removed(&BASE_SPEC.replace("192.0.2.3", "192.0.2.5")), NONE);
-        // The loss of a whole backend is left to `service_losses`.
+        // Only `service_losses` reports the removal of a whole backend.
         assert_eq!(removed("version: 1"), NONE);
     }
 
     #[test]
     fn unchanged_server_with_weight_zero_is_not_removed() {
         let spec = |text: &str| load(text).unwrap().spec;
-        let weightless = BASE_SPEC.replace("192.0.2.3, port: 80", "192.0.2.3, port: 80, weight: 0");
-        let weightless = spec(&weightless);
-        assert_eq!(removed_servers(&weightless, &weightless), []);
-        assert_eq!(removed_servers(&spec(BASE_SPEC), &weightless).len(), 1);
-        // An override may have given the server a weight, so its deletion counts.
+        let weight_0 = BASE_SPEC.replace("192.0.2.3, port: 80", "192.0.2.3, port: 80, weight: 0");
+        let weight_0 = spec(&weight_0);
+        assert_eq!(removed_servers(&weight_0, &weight_0), []);
+        assert_eq!(removed_servers(&spec(BASE_SPEC), &weight_0).len(), 1);
+        // Deleting a server with weight 0 counts as a removal, because an override may have raised its weight.
         let deleted = BASE_SPEC.replace(", {name: s2, address: 192.0.2.3, port: 80}", "");
-        assert_eq!(removed_servers(&weightless, &spec(&deleted)).len(), 1);
+        assert_eq!(removed_servers(&weight_0, &spec(&deleted)).len(), 1);
     }
 }

@@ -128,26 +128,25 @@ pub struct Spec {
     /// Server pools, and how traffic is balanced across them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backends: Vec<Backend>,
-    /// Teams that apply their own services as part files, within the hosts and networks that they are granted.
+    /// Teams that manage their own services in part files. Each team is limited to the hosts and networks of its grant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub teams: Vec<Team>,
-    /// The current version of each team's parts. These records are stored outside the spec's text, so users cannot
-    /// set them.
+    /// The current version of each part. These records are stored outside the spec's text, so users cannot set them.
     #[serde(skip)]
     pub parts: PartRecords,
-    /// Load balancers managed through the API that is compatible with Elastic Load Balancing (ELB).
+    /// Emulated AWS load balancers, which can be managed through hafleet's Elastic Load Balancing (ELB) API.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub load_balancers: Vec<LoadBalancer>,
     /// Service discovery settings.
     #[serde(default)]
     pub discovery: Discovery,
-    /// DNS records that point to the load balancers.
+    /// DNS records that point to the fleet's nodes.
     #[serde(default)]
     pub dns: Publication,
     /// Virtual IPs (VIPs) and Elastic IPs that fail over to a node in service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<FloatingIp>,
-    /// The canary rollout strategy for spec changes. By default, all load balancers apply a change at the same time.
+    /// The canary rollout strategy for spec changes. By default, all nodes apply a change at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutRules>,
     /// Certificates that the fleet obtains and renews automatically from Let's Encrypt or another ACME CA.
@@ -156,7 +155,7 @@ pub struct Spec {
     /// Settings for `hafleet backup`.
     #[serde(default, skip_serializing_if = "BackupSettings::is_empty")]
     pub backup: BackupSettings,
-    /// The OpenID Connect providers with which users and CI jobs obtain short-lived certificates (`hafleet login`).
+    /// The OpenID Connect providers that users and CI jobs can sign in with (`hafleet login`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sign_in: Vec<SignInProvider>,
     /// Whether HTTP frontends have the rules that `hafleet tail` and `hafleet top clients` need. Defaults to `true`.
@@ -185,28 +184,26 @@ pub struct Spec {
 }
 
 impl Spec {
-    /// The spec format version that this build supports.
     pub const VERSION: u32 = 1;
 
-    /// Returns `traffic_capture`, applying the default.
     pub fn captures_traffic(&self) -> bool {
         self.traffic_capture.unwrap_or(true)
     }
 
-    /// Returns the names or paths in all `deny_file` fields.
+    /// Returns the values of all `deny_file` fields. Each value is a key of `files` or a path.
     pub fn deny_lists(&self) -> BTreeSet<&str> {
         let rules = self.frontends.iter().flat_map(|frontend| &frontend.access);
         rules.filter_map(|rule| rule.deny_file.as_deref()).collect()
     }
 
-    /// Returns the names or paths in all `deny_file` and `allow_file` fields.
+    /// Returns the values of all `deny_file` and `allow_file` fields. Each value is a key of `files` or a path.
     pub fn address_lists(&self) -> BTreeSet<&str> {
         let rules = self.frontends.iter().flat_map(|frontend| &frontend.access);
         let files = rules.flat_map(|rule| [&rule.allow_file, &rule.deny_file]);
         files.flatten().map(String::as_str).collect()
     }
 
-    /// Returns whether the specs differ only in servers and discovery sources, and so route requests identically.
+    /// Returns whether the specs are equal apart from servers and discovery sources. Such specs route identically.
     pub fn eq_ignoring_servers(&self, other: &Self) -> bool {
         let without_servers = |spec: &Self| {
             let mut spec = spec.clone();
@@ -214,14 +211,14 @@ impl Spec {
                 backend.servers.clear();
                 backend.sources.clear();
             }
-            // A part's record changes with any edit of the part, even of its servers alone.
+            // Ignore the part records too, because they change even if an edit affects only a part's servers.
             spec.parts.clear();
             spec
         };
         without_servers(self) == without_servers(other)
     }
 
-    /// Returns the content of the entry of `files` that an optional field names.
+    /// Returns the content of `files[name]`.
     pub fn file_text(&self, name: Option<&str>) -> Option<Arc<str>> {
         self.files.get(name?)?.text().cloned()
     }

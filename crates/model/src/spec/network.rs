@@ -49,8 +49,8 @@ impl Network {
         std::iter::successors(self.0.supernet(), IpNet::supernet).map(Self)
     }
 
-    /// Returns whether the network contains all IPv4 addresses, either directly or as the IPv4-mapped IPv6 range
-    /// (`::ffff:0:0/96`), against which HAProxy also matches IPv4 clients.
+    /// Returns whether the network matches every IPv4 client. HAProxy also matches IPv4 clients against the IPv4-mapped
+    /// IPv6 range (`::ffff:0:0/96`), so a network that contains this range counts too.
     pub fn contains_all_of_ipv4(&self) -> bool {
         let first_and_last = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
         let contains_as_ipv4 = |address: &Ipv4Addr| self.contains((*address).into());
@@ -73,7 +73,8 @@ impl Network {
 }
 
 impl From<IpNet> for Network {
-    /// Clears the host bits. An IPv4-mapped network (`::ffff:192.0.2.7`, as dual-stack programs log it) becomes an IPv4 network.
+    /// Clears the host bits, and converts IPv4-mapped networks to IPv4. Dual-stack programs log IPv4 clients in the
+    /// mapped form, such as `::ffff:192.0.2.7`.
     fn from(net: IpNet) -> Self {
         if let IpNet::V6(net) = net
             && let Some(address) = net.addr().to_ipv4_mapped()
@@ -118,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlap_width_and_client_subnet() {
+    fn networks_are_compared_and_ipv6_clients_widen_to_their_subnet() {
         let network = |text: &str| text.parse::<Network>().unwrap();
         assert!(network("10.0.0.0/8").overlaps(&network("10.1.2.3")));
         assert!(network("10.1.2.3").overlaps(&network("10.0.0.0/8")));

@@ -8,8 +8,8 @@
 //! | start, end, prefix length and further columns | `192.0.2.0 192.0.2.255 24 1337 EXAMPLE-AS` |
 //! | JSON lines | `{"cidr": "192.0.2.0/24", "sblid": "SBL1"}` |
 //!
-//! Comments start with `#` or `;`. The output has one CIDR per line, because HAProxy and agents before 0.4.0 cannot
-//! read the other formats.
+//! Comments start with `#` or `;`. The output has one CIDR per line, because neither HAProxy nor agents older than
+//! 0.4.0 can read the other formats.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ use crate::ParseValueError;
 
 /// If a list with at least this many networks loses more than half of them, its feed is probably broken.
 const MIN_SIZE_FOR_SHRINK_CHECK: usize = 10;
-/// The number of problems that a message describes in full.
+/// The maximum number of problems that a message describes. Further problems are only counted.
 const MAX_REPORTED: usize = 3;
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
@@ -33,7 +33,7 @@ const INVALID: &str = "is not an address, CIDR or range";
 pub struct NetworkList {
     /// The list in the format that HAProxy reads.
     pub text: String,
-    /// Descriptions of the first few lines that were not accepted in full. `problem_count` counts all such lines.
+    /// Descriptions of the first `MAX_REPORTED` problems. A problem is a line that was skipped or only partly used.
     problems: Vec<String>,
     problem_count: usize,
 }
@@ -54,7 +54,7 @@ impl NetworkList {
         Self::parse_guarded(text, |_| None)
     }
 
-    /// Like [`Self::parse`], but also skips each line with a network for which `reject` returns a reason.
+    /// Like [`Self::parse`], but also skips a line if `reject` returns a reason for any network on that line.
     pub fn parse_guarded(text: &str, mut reject: impl FnMut(Network) -> Option<String>) -> Self {
         let mut list = Self::default();
         for (number, line) in numbered_lines(text) {
@@ -102,13 +102,12 @@ impl NetworkList {
         list
     }
 
-    /// Converts a list to plain CIDRs strictly: unlike in [`Self::parse`], a line that is not understood is an error.
-    /// Returns `None` if HAProxy can read `text` as it is.
+    /// Converts a list to one CIDR per line. Returns `None` if HAProxy can already read `text`.
     ///
-    /// Host names and irregular netmasks, which only HAProxy understands, are copied unchanged.
+    /// Host names and irregular netmasks, such as `255.0.0.255`, are copied unchanged, because HAProxy accepts them.
     ///
     /// # Errors
-    /// Names the lines that are not understood completely.
+    /// Unlike [`Self::parse`], fails if a line cannot be parsed completely or the result is too large.
     pub fn convert(text: &str) -> Result<Option<String>, String> {
         let mut list = Self::default();
         let mut is_haproxy_readable = !text.starts_with(BYTE_ORDER_MARK);
@@ -152,9 +151,9 @@ impl NetworkList {
         }
     }
 
-    /// Returns the address or CIDR at the start of each line, and skips other lines. Release 0.3.0 read lists this way.
+    /// Returns the address or CIDR at the start of each line that has one. Release 0.3.0 read lists this way.
     ///
-    /// In a list that this module has converted, this finds every network, because each line has at most one.
+    /// No network of a converted list is missed, because such a list has at most one network per line.
     pub fn leading_networks(text: &str) -> impl Iterator<Item = Network> {
         text.lines().filter_map(|line| {
             let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
@@ -162,7 +161,7 @@ impl NetworkList {
         })
     }
 
-    /// Returns a warning if replacing a list of `previous_count` networks with this one needs the user's confirmation.
+    /// Returns a warning if this list is empty or much smaller than its predecessor of `previous_count` networks.
     pub fn shrink_warning(&self, previous_count: usize) -> Option<String> {
         let count = Self::leading_networks(&self.text).count();
         if count == 0 && previous_count > 0 {
@@ -175,7 +174,7 @@ impl NetworkList {
             .then(|| format!("the list shrank from {previous_count} networks to {count}"))
     }
 
-    /// Describes the lines that were not accepted in full.
+    /// Describes the lines that were skipped or only partly used.
     pub fn problems(&self) -> Option<String> {
         let reported = self.problems.join("; ");
         match self.problem_count.saturating_sub(MAX_REPORTED) {
@@ -190,7 +189,7 @@ impl NetworkList {
         }
     }
 
-    /// Keeps blank lines and `#` comments, the only comment syntax that HAProxy supports.
+    /// Appends `line` if it is blank or a `#` comment. HAProxy supports no other comment syntax.
     fn push_comment(&mut self, line: &str) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -209,7 +208,6 @@ impl NetworkList {
         self.problem_count += 1;
     }
 
-    /// Counts a problem, and describes it if it is among the first `MAX_REPORTED`.
     fn report(&mut self, problem: impl FnOnce() -> String) {
         self.problem_count += 1;
         if self.problems.len() < MAX_REPORTED {
@@ -233,8 +231,8 @@ pub fn parse_networks(text: &str) -> Result<Vec<Network>, ParseValueError> {
     }
 }
 
-/// Returns whether `line` starts with a very short prefix that has host bits set, such as `198.51.100.9/4`. That is
-/// probably a truncated `/24`, and would match a 16th of all addresses.
+/// Returns whether `line` starts with a CIDR that has a very short prefix and non-zero host bits. For example,
+/// `198.51.100.9/4` is probably a typo for `/24`, and would match one sixteenth of all IPv4 addresses.
 fn has_truncated_prefix(line: &str) -> bool {
     let word = line.trim().split([' ', '\t', '#', ';']).next();
     let network = word.and_then(|word| word.parse::<IpNet>().ok());
@@ -303,7 +301,7 @@ fn parse_json(line: &str) -> Line {
     };
     match object["cidr"].as_str().map(str::parse) {
         Some(Ok(network)) => Line::Networks(vec![network]),
-        // The last line of the Spamhaus feeds.
+        // The Spamhaus feeds end with such a metadata line.
         None if object["type"] == "metadata" => Line::Empty,
         _ => Line::Invalid,
     }
@@ -317,12 +315,13 @@ fn parse_netmask(address: &str, mask: &str) -> Option<Vec<Network>> {
     (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
 }
 
-/// Parses a range in two columns. It must span exactly one CIDR, or the columns might be two unrelated addresses.
+/// Parses a range in two columns. The range must equal one CIDR, because the columns could otherwise be two unrelated
+/// addresses.
 fn parse_unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
     range_to_cidrs(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
 }
 
-/// Parses the three columns of the DShield feed, which must describe the same network. Octets may be zero-padded.
+/// Parses the DShield feed's columns. `start/length` must be a CIDR that ends at `end`. Octets may be zero-padded.
 fn parse_dshield_columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
     let address = |text: &str| {
         let octets: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();
@@ -351,7 +350,7 @@ fn range_to_cidrs(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
     Some(networks.into_iter().map(Network::from).collect())
 }
 
-/// Returns whether `word` is a host name, or has a netmask that `parse_netmask` rejects. HAProxy accepts both.
+/// Returns whether `word` is a host name or `address/netmask`. HAProxy accepts both, even if `parse_line` does not.
 fn is_haproxy_only_syntax(word: &str) -> bool {
     let (host, mask) = word.split_once('/').unwrap_or((word, ""));
     let is_name = is_host_name(host) && host.contains(|c: char| c.is_ascii_alphabetic());

@@ -1,5 +1,5 @@
-//! Tests of the address list parser. `NetworkList::parse` skips and reports bad lines, whereas `NetworkList::convert`
-//! fails on them, and returns `Ok(None)` if HAProxy can already read the list.
+//! Tests of the address list parser. `NetworkList::parse` skips and reports bad lines. `NetworkList::convert` fails on
+//! bad lines, and returns `Ok(None)` if HAProxy can already read the list.
 
 use proptest::prelude::*;
 
@@ -12,7 +12,7 @@ fn cidrs(line: &str) -> String {
 }
 
 #[test]
-fn published_formats_become_cidrs() {
+fn feed_formats_are_converted_to_cidrs() {
     for (line, expected) in [
         ("192.0.2.0/24 ; SBL1", "192.0.2.0/24"),
         ("\u{feff} 203.0.113.7\t# scans \r\n", "203.0.113.7"),
@@ -65,7 +65,7 @@ fn line_that_is_not_fully_understood_is_reported() {
 }
 
 #[test]
-fn rejected_network_skips_its_whole_line() {
+fn whole_line_is_skipped_if_one_of_its_networks_is_rejected() {
     let too_wide = |network: Network| {
         network
             .is_wider_than(4, 12)
@@ -83,7 +83,7 @@ fn rejected_network_skips_its_whole_line() {
 }
 
 #[test]
-fn list_that_haproxy_reads_is_not_converted() {
+fn list_is_converted_only_if_haproxy_cannot_read_it() {
     let plain = "# offices\n\n 10.1.2.3/8\nlocalhost\n10.0.0.1/255.0.0.255\r\n";
     assert_eq!(NetworkList::convert(plain), Ok(None));
     let converted = NetworkList::convert("localhost\n192.0.2.1 \n");
@@ -125,8 +125,8 @@ proptest! {
 }
 
 #[test]
-fn truncated_prefix_is_skipped() {
-    // The first `/4` has host bits set, so it is probably a truncated `/24`. A `/8` with host bits is still plausible.
+fn cidr_with_implausibly_short_prefix_is_skipped() {
+    // The first `/4` has host bits set, so it is probably a typo for `/24`. A `/8` with host bits is still plausible.
     let list = NetworkList::parse("198.51.100.9/4\n224.0.0.0/4\n10.1.2.3/8\n");
     assert_eq!(list.text, "224.0.0.0/4\n10.0.0.0/8\n");
     assert!(list.problems().unwrap().starts_with("line 1 is skipped"));

@@ -15,7 +15,7 @@ pub(super) type Position = (u64, u64);
 /// The source position of each field path.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Positions {
-    /// The position of each path's value, or of the field's key if the value is a list or a mapping.
+    /// The position of each value. For a field that contains a list or a mapping, this is the position of its key.
     values: BTreeMap<String, Position>,
     /// The position of each mapping field's key.
     keys: BTreeMap<String, Position>,
@@ -40,7 +40,7 @@ impl Positions {
         self.keys.get(path).copied()
     }
 
-    /// Sets the diagnostic's position from its path, unless it already has one.
+    /// Sets the diagnostic's line and column from its path, unless the line is already set.
     pub(super) fn locate(&self, mut diagnostic: Diagnostic) -> Diagnostic {
         if diagnostic.line.is_none() {
             (diagnostic.line, diagnostic.column) = self.nearest(&diagnostic.path).unzip();
@@ -48,7 +48,7 @@ impl Positions {
         diagnostic
     }
 
-    /// Like [`Self::locate`]. If the path's value is a block, points at the 1-based `field_line` within that block.
+    /// Like [`Self::locate`], but if the value is a block, points at line `field_line` (1-based) of that block.
     pub(super) fn locate_line(
         &self,
         diagnostic: Diagnostic,
@@ -88,8 +88,7 @@ impl Node {
         }
     }
 
-    /// Indexes the positions of all descendants by path. `source` has the lines of the parsed text, and is needed only
-    /// to find blocks.
+    /// Indexes the positions of all descendants by path. `source` is the lines of the text, and is used to find blocks.
     pub(super) fn positions(&self, source: &[&str]) -> Positions {
         let mut positions = Positions::default();
         self.collect_positions("", source, &mut positions);
@@ -132,8 +131,8 @@ impl Node {
     }
 }
 
-/// Returns the source line on which `text` starts, or `None` if `source` folds or escapes its line breaks.
-/// `reported_line` is the parser's position for `text`: the source line of its first line that is not blank.
+/// Returns the source line on which `text` starts, or `None` if the line breaks of `text` are folded or escaped.
+/// `reported_line` comes from the parser, which skips any blank lines at the start of `text`.
 fn block_start(text: &str, reported_line: u64, source: &[&str]) -> Option<u64> {
     let blank_lines = text
         .lines()
@@ -147,7 +146,7 @@ fn block_start(text: &str, reported_line: u64, source: &[&str]) -> Option<u64> {
         .then_some(first_line)
 }
 
-/// Returns where a value is used, which for an alias is the alias and not its anchor.
+/// Returns the position of a value. For a YAML alias, this is the position of the alias, not of its anchor.
 fn position_of<T>(spanned: &Spanned<T>) -> Position {
     (spanned.referenced.line(), spanned.referenced.column())
 }

@@ -1,7 +1,7 @@
 //! Checks that apply to a proposed spec, but not to a stored one.
 //!
-//! Validating a spec makes HAProxy and the template engine evaluate the files, variables and code that it refers to. A
-//! caller who may not apply specs must therefore not introduce such content. Other checks catch likely mistakes.
+//! During validation, HAProxy and the template engine evaluate the files, variables and code that a spec refers to. A
+//! caller who may only preview specs must therefore not add such content. Other checks catch likely mistakes.
 //!
 //! Every check exempts what the fleet's `current` spec already contains, so that a rule added in a later release
 //! never blocks changes to an existing fleet.
@@ -20,7 +20,7 @@ use super::{
 /// The caller's permission to apply or preview a spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpecPermission {
-    /// The caller may apply specs, and thereby controls the fleet's machines.
+    /// The caller may apply specs, which amounts to control over the fleet's machines.
     Apply,
     /// The caller may only validate and preview specs.
     Preview,
@@ -29,9 +29,8 @@ pub enum SpecPermission {
 /// Checks whether a caller with `permission` may propose the valid spec `loaded`.
 ///
 /// # Errors
-/// Reports invalid hosts, likely mistakes such as redirect loops, Route 53 health checks of private addresses, and embedded
-/// private keys. For a caller who may only preview, also reports raw HAProxy configuration and templates. Anything that
-/// `current` already contains is exempt.
+/// Reports invalid hosts, private keys in `files`, Route 53 health checks of private addresses, and likely mistakes
+/// such as redirect loops. If the caller may only preview, also reports new raw HAProxy configuration and templates.
 pub fn check_proposal(
     loaded: &LoadedSpec,
     permission: SpecPermission,
@@ -55,7 +54,7 @@ pub fn check_proposal(
 
 /// Warns about backends that use hash-based balancing without choosing a `hash_type`.
 ///
-/// Backends that are unchanged from `current` are exempt, because changing their hashing would remap all clients.
+/// A backend is exempt if it has the same `balance` in `current`. Changing its `hash_type` would remap all clients.
 pub fn hash_type_warnings(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = current.into_iter().flat_map(|current| &current.backends);
     let existing: BTreeSet<_> = existing
@@ -145,10 +144,11 @@ fn is_valid_host(host: &str) -> bool {
 }
 
 /// A text that HAProxy or the template engine evaluates verbatim, as `(section or field, text)`. For example, a
-/// backend's `raw` line is `("backend", "option redispatch")`. The same text in another kind of section counts as new.
+/// backend's `raw` line is `("backend", "option redispatch")`. The section is included so that a text counts as new
+/// if it moves to another kind of section.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
-/// Returns all verbatim texts of `spec`, each preceded by its field path.
+/// Returns all verbatim texts of `spec` with their field paths.
 pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let frontends = frontends.flat_map(|(index, frontend)| {
@@ -189,7 +189,6 @@ fn hash_expressions(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)>
         })
 }
 
-/// Returns the entries of the `raw` list of the section at `path`.
 fn raw_lines<'a>(
     path: String,
     section: &'static str,
@@ -199,8 +198,8 @@ fn raw_lines<'a>(
     raw.map(move |(index, text)| (format!("{path}.raw[{index}]"), (section, text.as_str())))
 }
 
-/// Returns the `allow_file` and `deny_file` paths of access rules. They count as verbatim texts because HAProxy quotes
-/// invalid lines of these files in its errors, which could disclose any file on the node.
+/// Returns the `allow_file` and `deny_file` values of access rules. These values count as verbatim texts, because they
+/// could disclose any file on the node: HAProxy's error messages quote the file's invalid lines.
 fn access_list_files(
     path: String,
     access: &[Access],
@@ -221,11 +220,11 @@ fn access_list_files(
 const REMEDY: &str = "keep it as in the current spec (`hafleet spec get`), ask a user with the admin role, or \
      validate the file locally (`hafleet spec validate` without --endpoint)";
 
-/// Returns the errors of `rejection` without their remedy, if all of them are about content that only an admin may
-/// introduce. Such errors end in `REMEDY`. Returns `None` if there is any other error.
+/// Returns the errors of `rejection`, with the `REMEDY` suffix removed. That suffix marks errors about content that
+/// only an admin may add. Returns `None` if any error lacks the suffix.
 pub fn admin_only_content(rejection: &Diagnostics) -> Option<Vec<Diagnostic>> {
-    // Skip the count that `Diagnostics::truncated` may append. Truncation cannot hide an error of another kind, because
-    // `check_proposal` lists those first.
+    // Skip the "N more errors" entry that `Diagnostics::truncated` may append. Truncation cannot hide the presence of
+    // errors without the suffix, because `check_proposal` lists such errors first.
     let errors = rejection.0.iter().take(Diagnostics::MAX);
     let content = errors.map(|error| {
         let reason = error.message.strip_suffix(REMEDY)?;
@@ -240,8 +239,8 @@ pub fn admin_only_content(rejection: &Diagnostics) -> Option<Vec<Diagnostic>> {
 /// Finds content that would be evaluated during validation, and that `current` does not contain.
 fn new_evaluated_content(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     let mut diagnostics = new_verbatim_texts(spec, current);
-    // Even unchanged texts can evaluate new content, through Lua files or template variables. Only the first kind of
-    // problem is reported.
+    // Unchanged verbatim texts can still load changed Lua files or use changed template variables. Only the first of
+    // the three checks that fails is reported.
     if diagnostics.is_empty() {
         diagnostics.extend(changed_lua_files(spec, current));
     }
@@ -272,7 +271,7 @@ fn new_verbatim_texts<'a>(spec: &'a Spec, current: Option<&'a Spec>) -> Vec<Diag
         .collect()
 }
 
-/// Reports every changed file if the spec loads Lua, because any file may be a script or be loaded by one.
+/// Reports every changed file if the spec loads Lua. Any file could be a script, or a script could load it.
 fn changed_lua_files(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     if !verbatim_texts(spec).any(|(_, (_, text))| text.contains("lua-load")) {
         return Vec::new();
@@ -286,8 +285,8 @@ fn changed_lua_files(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
         .collect()
 }
 
-/// Rejects changes to the files that HAProxy evaluates, for a caller who is not an admin. This is separate from
-/// [`check_proposal`], because only the rendered configuration shows how a file is used (`is_evaluated`).
+/// Checks that a non-admin caller has not changed any file that HAProxy evaluates. This check is separate from
+/// [`check_proposal`], because `is_evaluated` needs the rendered configuration to see how a file is used.
 ///
 /// # Errors
 /// Returns a diagnostic for each such file that differs from the `current` spec.
@@ -310,8 +309,8 @@ pub fn check_evaluated_files(
     }
 }
 
-/// Finds indented or quoted private keys in new or changed files. The parser cannot reject such keys, because stored
-/// specs may contain them.
+/// Finds private keys that are indented or quoted inside new or changed files. `load` cannot reject such keys, because
+/// specs that are already stored may contain them and must still load.
 fn embedded_keys(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     changed_files(spec, current)
         .filter_map(|(name, file)| {
@@ -321,7 +320,6 @@ fn embedded_keys(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
         .collect()
 }
 
-/// Returns the entries of `files` that are new or differ from `current`.
 fn changed_files<'a>(
     spec: &'a Spec,
     current: Option<&'a Spec>,
@@ -332,10 +330,11 @@ fn changed_files<'a>(
         .filter(move |(name, file)| stored(name) != Some(*file))
 }
 
-/// The number of characters of a verbatim text that a diagnostic quotes.
+/// A diagnostic quotes at most this many characters of a verbatim text.
 const MAX_EXCERPT_CHARS: usize = 60;
 
-/// Reports the first template variable that differs from `current`, because the template can turn it into directives.
+/// Reports the first template variable that differs from `current`. The template could turn the variable's new value
+/// into HAProxy directives.
 fn changed_template_input(spec: &Spec, current: Option<&Spec>) -> Option<Diagnostic> {
     let current = current?;
     let unchanged_by_variable = [
@@ -355,7 +354,8 @@ fn changed_template_input(spec: &Spec, current: Option<&Spec>) -> Option<Diagnos
     Some(Diagnostic::new(path, message))
 }
 
-/// Finds new or changed DNS records whose Route 53 health checks, which come from the internet, cannot reach any node.
+/// Finds new or changed DNS records that have a health check but publish only private addresses. Route 53 sends its
+/// health checks from the internet, so they cannot reach those addresses.
 fn unreachable_health_checks(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = current.map(|current| current.dns.records.as_slice());
     let existing = existing.unwrap_or_default();
@@ -370,7 +370,6 @@ fn unreachable_health_checks(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnos
     diagnostics
 }
 
-/// Returns an error if `record` has a health check but publishes only private addresses.
 fn unreachable_health_check(index: usize, record: &PublishedName) -> Option<Diagnostic> {
     let is_private_only = record
         .addresses
@@ -390,7 +389,6 @@ fn unreachable_health_check(index: usize, record: &PublishedName) -> Option<Diag
     Some(Diagnostic::new(path, message))
 }
 
-/// Loads `text`, and checks it as a proposal.
 #[cfg(test)]
 pub(super) fn propose(
     text: &str,

@@ -62,7 +62,7 @@ fn host_must_be_dns_name_or_ip_address() {
 }
 
 #[test]
-fn stored_invalid_host_is_exempt() {
+fn invalid_host_is_accepted_if_already_stored() {
     let stored = spec_with_host("example.com:80");
     let current = spec(&stored);
     assert_eq!(
@@ -119,7 +119,7 @@ fn viewer_cannot_introduce_raw_config() {
         proposal_errors(&changed, SpecPermission::Preview, Some(&current)),
         []
     );
-    // A line that the stored spec has only in a frontend counts as new in a backend.
+    // A raw line counts as new if it is copied from a frontend to a backend.
     let moved = SPEC_WITH_RAW.replace("option redispatch", "option httplog");
     let errors = proposal_errors(&moved, SpecPermission::Preview, Some(&current));
     assert_eq!(errors[0].path, "backends[0].raw[0]");
@@ -210,7 +210,7 @@ fn health_check_of_private_addresses_is_rejected() {
         errors[0].contains("failover depends on the checks"),
         "{errors:?}"
     );
-    // A public address, or the absence of a health check, makes the record valid.
+    // The record is valid if it also has a public address, or if it has no health check.
     let private_and_public =
         format!(", routing: multivalue, addresses: [private, public], {check}");
     assert_eq!(health_check_errors(&private_and_public, None), [""; 0]);
@@ -218,7 +218,7 @@ fn health_check_of_private_addresses_is_rejected() {
 }
 
 #[test]
-fn stored_unreachable_health_check_is_exempt() {
+fn unreachable_health_check_is_accepted_if_already_stored() {
     let record = "{zone: a.test, name: a.test, routing: multivalue, addresses: [private], health_check: {port: 80}}";
     let spec = load(&format!("version: 1\ndns: {{records: [{record}]}}\n")).unwrap();
     assert_eq!(unreachable_health_checks(&spec.spec, None).len(), 1);

@@ -10,7 +10,7 @@ use super::TimeSpan;
 use super::time::deserialize_seconds;
 use crate::name::NodeId;
 
-/// DNS records that point to the load balancers. Without `records`, nothing is published.
+/// DNS records that point to the fleet's nodes. Without `records`, nothing is published.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Publication {
@@ -19,10 +19,10 @@ pub struct Publication {
     pub records: Vec<PublishedName>,
     /// The handling of records that were changed outside hafleet.
     pub drift: Drift,
-    /// How long a leader without a quorum must see no changes by another leader before it takes over a DNS name or
-    /// moves an Elastic IP.
+    /// How long a leader without a quorum waits before it takes over a DNS name or moves an Elastic IP. The wait
+    /// restarts whenever another leader makes a change.
     pub lease_ttl: TimeSpan,
-    /// The maximum number of Route 53 record requests per second. An AWS account allows 10.
+    /// The maximum number of Route 53 API requests for records, per second. AWS allows 10 per account.
     pub requests_per_second: u16,
 }
 
@@ -68,13 +68,13 @@ pub struct PublishedName {
     /// The node addresses to publish, as A or AAAA records depending on the address family.
     #[serde(default = "PublishedName::default_addresses")]
     pub addresses: Vec<NodeAddress>,
-    /// The spec's VIPs, if this name publishes them. The DNS controller fills this in; users cannot set it.
+    /// The VIPs to publish under this name. The DNS controller sets this field; users cannot.
     #[serde(skip)]
     pub vips: BTreeSet<IpAddr>,
     /// The routing policy that distributes clients across the nodes.
     #[serde(default)]
     pub routing: Routing,
-    /// The minimum number of published nodes. If fewer are in service, the last published nodes are kept.
+    /// The minimum number of published nodes. If fewer nodes are in service, the last published nodes stay in DNS.
     #[serde(default = "PublishedName::default_min_published")]
     pub min_published: u32,
     /// Route 53 health checks, one per node, so that DNS failover works even if all agents are down.
@@ -113,8 +113,8 @@ pub enum DnsProvider {
 impl DnsProvider {
     /// Returns `zone` without its `/hostedzone/` prefix if it is a Route 53 zone ID, or `None` if it is a zone name.
     ///
-    /// An ID consists of uppercase letters and digits, and either starts with `Z` or has the prefix. Other providers
-    /// have no zone IDs.
+    /// An ID consists of uppercase letters and digits. Without the prefix, it must start with `Z`. Only Route 53 has
+    /// zone IDs.
     pub fn zone_id<'a>(&self, zone: &'a str) -> Option<&'a str> {
         let after_prefix = zone.strip_prefix("/hostedzone/");
         let id = after_prefix.unwrap_or(zone);
@@ -151,7 +151,7 @@ pub enum NodeAddress {
     Private,
     /// The node's IPv6 address.
     Ipv6,
-    /// The spec's virtual IPs (VIPs) instead of a node address, regardless of which node holds them.
+    /// The spec's virtual IPs (VIPs). They are published regardless of which node holds them.
     #[serde(rename = "moving")]
     Vip,
 }

@@ -1,7 +1,4 @@
 //! The `rollout` section of a spec: the waves in which a change reaches the nodes, and how each wave is analysed.
-//!
-//! `settle` is the minimum duration of a wave, and `patience` is the timeout for collecting enough traffic. `then` is
-//! the action after an *inconclusive* wave, which has neither passed nor failed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,24 +14,24 @@ use super::TimeSpan;
 use crate::ParseValueError;
 use crate::name::NodeId;
 
-/// Rolls out each change in waves. The traffic of each wave is analysed before the next one begins.
+/// Rolls out each change in waves. The traffic of each wave is analysed before the next wave starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RolloutRules {
-    /// The load balancers that run the change after each wave: a count, a percentage such as 25%, or names. The last wave is
-    /// 100%.
+    /// The nodes that run the change in each wave. An entry is a total count, a percentage such as 25%, or node names.
+    /// The last wave is 100%.
     #[serde(default = "default_waves")]
     pub waves: Vec<Wave>,
-    /// The shortest time for which each wave is analysed.
+    /// The minimum duration of each wave's analysis.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
-    /// The longest time to wait for 100 successful requests at each changed frontend and backend.
+    /// The timeout for collecting enough traffic, which is 100 successful requests per changed frontend and backend.
     #[serde(default = "default_patience")]
     pub patience: TimeSpan,
-    /// The action to take after an inconclusive wave.
+    /// The action to take after an inconclusive wave, which has neither passed nor failed.
     #[serde(default)]
     pub then: Then,
-    /// The tolerated increase in failures, as a multiple of the baseline rate.
+    /// The highest tolerated failure rates, as multiples of the baseline rates.
     #[serde(default)]
     pub stop_at: StopAt,
 }
@@ -68,7 +65,7 @@ impl Default for RolloutRules {
     }
 }
 
-/// The action to take after an inconclusive wave.
+/// The action to take after an inconclusive wave, which has neither passed nor failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Then {
@@ -80,7 +77,7 @@ pub enum Then {
     Pause,
 }
 
-/// The tolerated increase in failures, as a multiple of the baseline rate.
+/// The highest tolerated failure rates, as multiples of the baseline rates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopAt {
@@ -109,7 +106,7 @@ impl Serialize for Times {
 
 impl<'de> Deserialize<'de> for Times {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // A bare number is accepted too: 2 means 2x. Any other type of value fails to parse.
+        // Append `x` to a value that is not a string, so that 2 means 2x. Only an integer parses after that.
         match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::String(text) => text.parse(),
             other => format!("{other}x").parse(),
@@ -143,7 +140,7 @@ impl FromStr for Times {
     }
 }
 
-/// The load balancers that run a spec after one wave.
+/// The nodes that run the candidate spec in one wave.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(
     with = "serde_json::Value",
@@ -151,11 +148,11 @@ impl FromStr for Times {
     extend("type" = ["integer", "string", "array"], "examples" = [1, "25%", "lb3", ["lb3", "lb4"]])
 )]
 pub enum Wave {
-    /// A number of load balancers.
+    /// A total number of nodes, including those of earlier waves.
     Count(usize),
-    /// A percentage of the load balancers.
+    /// A percentage of all nodes.
     Share(u8),
-    /// Specific load balancers.
+    /// Specific nodes.
     Nodes(BTreeSet<NodeId>),
 }
 

@@ -11,9 +11,9 @@ const PERSISTENCE_DIRECTIVES: [&str; 4] = ["cookie", "hash-type", "stick", "stic
 
 /// Warns about two kinds of changes from `before` to `after`:
 ///
-/// - Changes to session persistence. The traffic analysis cannot detect the sessions that they break.
-/// - New restrictions on requests. The analysis may mistake the rejected requests for a regression. There is no warning
-///   for `accepted_frontends` (`--accept`), whose restrictions are intended.
+/// - Changes to session persistence. These changes can break sessions, and the traffic analysis cannot detect that.
+/// - New restrictions on requests. The analysis may mistake the rejected requests for a regression. Frontends in
+///   `accepted_frontends` get no warning, because the user has confirmed their restrictions with `--accept`.
 pub fn canary_warnings(
     before: &Spec,
     after: &Spec,
@@ -66,7 +66,7 @@ fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
     warnings.collect()
 }
 
-/// Returns the path of the first raw persistence line that was changed or removed.
+/// Finds the first raw line that configures persistence in `before` but is missing from `after`, and returns its path.
 fn first_lost_persistence_line(before: &Spec, after: &Spec) -> Option<String> {
     let lines_after: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
     let (path, _) = raw_lines(before)
@@ -86,7 +86,7 @@ fn changed_persistence_field(before: &Backend, after: &Backend) -> Option<&'stat
     }
 }
 
-/// Returns the paths at which a server keeps its address but gets another cookie value, typically by being renamed.
+/// Returns the field paths of servers that keep their address but get a new cookie value, typically through a rename.
 fn changed_cookie_values(before: &Spec, after: &Spec) -> BTreeSet<String> {
     let (old, new) = (sticky_servers(before), sticky_servers(after));
     let dropped = old.keys().filter(|server| !new.contains_key(*server));
@@ -110,7 +110,7 @@ fn sticky_servers(spec: &Spec) -> HashMap<StickyServer<'_>, String> {
     for (index, backend) in spec.backends.iter().enumerate() {
         let mut lines = backend.raw.iter().flat_map(|text| text.lines());
         if backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie ")) {
-            // The cookie value of a structured server is its name.
+            // An entry of `servers` uses its name as its cookie value.
             for server in &backend.servers {
                 let sticky = StickyServer {
                     address: format!("{}:{}", server.address, server.port),
@@ -134,7 +134,7 @@ fn sticky_servers(spec: &Spec) -> HashMap<StickyServer<'_>, String> {
     paths
 }
 
-/// Returns each trimmed line of the spec's raw texts, preceded by its field path.
+/// Returns each line of the spec's raw HAProxy configuration as `(field path, trimmed line)`.
 fn raw_lines(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     verbatim_texts(spec).flat_map(|(path, (_, text))| {
         let lines = text.lines().map(str::trim);
@@ -195,12 +195,12 @@ fn count_removed_routes(before: &Frontend, after: &Frontend) -> usize {
         .count()
 }
 
-/// Returns the host and path prefix. A frontend may have thousands of routes, so they are looked up by this key.
+/// Returns a hash key for `route`. A linear search would be too slow for a frontend with thousands of routes.
 fn route_key(route: &Route) -> (Option<&str>, Option<&str>) {
     (route.host.as_deref(), route.path_prefix.as_deref())
 }
 
-/// Returns whether two routes have the same conditions, apart from the host and path prefix.
+/// Compares the conditions that `route_key` does not cover.
 fn has_same_conditions(route: &Route, other: &Route) -> bool {
     route.methods == other.methods
         && route.headers == other.headers

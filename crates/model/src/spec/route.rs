@@ -33,7 +33,7 @@ pub struct Route {
     /// The TLS server name (SNI), ignoring case (`tcp` mode only). `*.example.com` matches all subdomains.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sni: Option<String>,
-    /// The percentage of otherwise matching traffic that takes this route, 0 to 100. Also supported in `tcp` mode.
+    /// The percentage of matching traffic that takes this route, 0 to 100. Also supported in `tcp` mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<u8>,
     /// The method of splitting traffic for `share`.
@@ -58,13 +58,12 @@ impl Route {
         *self == without_other_conditions
     }
 
-    /// Returns whether the route matches every request.
     pub fn is_unconditional(&self) -> bool {
         self.host.is_none() && self.path_prefix.is_none() && self.matches_only_host_and_path()
     }
 }
 
-/// Returns the form in which rules are compared: a lowercase host, and a path prefix without a trailing slash.
+/// Normalizes a rule's host and path prefix for comparison.
 pub(crate) fn rule_key(host: Option<&str>, path_prefix: Option<&str>) -> (Option<String>, String) {
     let host = host.map(|host| host.trim_end_matches('.').to_ascii_lowercase());
     let path = path_prefix.unwrap_or_default();
@@ -78,7 +77,8 @@ enum HostMatch {
     Any,
 }
 
-/// Returns a sort key that orders exact hosts before wildcards before rules without a host, and longer patterns first.
+/// Returns a sort key that puts the most specific rule first. Exact hosts come first, then wildcard hosts, then rules
+/// without a host. Longer wildcards and longer path prefixes come before shorter ones.
 pub(crate) fn specificity(host: Option<&str>, path_prefix: Option<&str>) -> impl Ord + use<> {
     let (host, path) = rule_key(host, path_prefix);
     let (host_match, wildcard_length) = match &host {

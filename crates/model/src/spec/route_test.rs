@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Diagnostic;
 
-/// A routing test: a request and its expected result. HAProxy evaluates it, without contacting servers, before a spec change is
-/// applied.
+/// A routing test: a request and its expected result. HAProxy runs the test before a spec change is applied. No server
+/// is contacted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RouteTest {
@@ -27,7 +27,7 @@ pub struct RouteTest {
     /// The client IP. Defaults to 203.0.113.1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<IpAddr>,
-    /// The load balancer address that the client connects to, if several frontends listen on the same port.
+    /// The load balancer address that the client connects to. Set this if several frontends listen on the same port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<IpAddr>,
     /// The backend that is expected to receive the request.
@@ -58,7 +58,7 @@ pub struct RequestTarget {
     pub protocol: ClientProtocol,
     /// The host, without IPv6 brackets.
     pub host: String,
-    /// The value of the `Host` header, which includes the port unless that is the scheme's default.
+    /// The value of the `Host` header. The port is omitted if it is the scheme's default.
     pub authority: String,
     pub port: u16,
     /// The path and query.
@@ -66,10 +66,10 @@ pub struct RequestTarget {
 }
 
 impl RouteTest {
-    /// The maximum number of tests in a spec. They run before each change, and must finish within a second or two.
+    /// The maximum number of tests in a spec. All tests run before each change, and must finish within about 2 s.
     pub const MAX_COUNT: usize = 10_000;
 
-    /// Creates a request for `url` without any expectations.
+    /// Creates a test that requests `url` and has no expected result.
     pub fn for_url(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -101,7 +101,6 @@ impl RouteTest {
             _ => return Err(invalid("does not start with http://, https:// or tcp://")),
         };
         let authority = uri.authority().map(Authority::as_str).unwrap_or_default();
-        // This error has its own remedy, so it does not use `invalid`.
         if authority.contains('@') {
             let reason = "contains credentials, which browsers send as a header: use `headers: {Authorization: …}`";
             return Err(format!("{url:?} {reason}"));
@@ -122,7 +121,7 @@ impl RouteTest {
         })
     }
 
-    /// Validates the URL, method and headers, but not whether there is an expectation.
+    /// Validates the URL, method and headers. Does not require an expected result.
     ///
     /// `prefix`, such as `tests[0].`, is prepended to the field names in diagnostics.
     pub fn validate(&self, prefix: &str) -> Vec<Diagnostic> {

@@ -1,7 +1,7 @@
 //! Reports all schema errors in a spec, although serde stops at the first.
 //!
-//! After each error, the untyped value is repaired with a best guess and deserialized again. Errors that may be caused
-//! by a repair are suppressed.
+//! After each error, this module *repairs* the untyped value by guessing a fix, and then deserializes it again. Errors
+//! that a repair may have caused are suppressed.
 
 use std::collections::BTreeSet;
 
@@ -18,14 +18,15 @@ const MAX_ERRORS: usize = 20;
 /// The number of path segments that identify a top-level item, such as `frontends[0]`.
 const ITEM_PATH_LEN: usize = 2;
 
-/// In a spec with at least this many values, only the first error is reported, because each costs another pass.
+/// A spec with at least this many values gets only its first error reported. Finding each further error would require
+/// deserializing the whole spec again.
 const MAX_VALUES_FOR_RECOVERY: usize = 50_000;
 
 pub(super) type PathError = serde_path_to_error::Error<serde_json::Error>;
 
 /// Returns the errors in the YAML tree `root` in source order, given the `first` error from deserializing it.
 pub(super) fn collect_errors<T: DocumentSchema>(root: &Node, first: PathError) -> Vec<Diagnostic> {
-    // The source lines are needed only to locate lines within multi-line strings, which schema errors never do.
+    // Pass no source lines. They serve only to locate a line inside a multi-line string, which is not needed here.
     let positions = root.positions(&[]);
     let mut diagnostics = Vec::new();
     let mut value = root.to_value();
@@ -74,7 +75,7 @@ struct Repairs {
 }
 
 impl Repairs {
-    /// Returns whether the error is about a missing field that a repair removed.
+    /// Returns whether `message` reports a field that is missing only because a repair removed it.
     fn caused_missing_field(&self, path: &[Segment], message: &str) -> bool {
         let field = message.strip_prefix("missing field `");
         let field = field.and_then(|rest| rest.split('`').next());
@@ -101,14 +102,14 @@ impl Repairs {
         if message.starts_with("unknown field") {
             self.repair_unknown_field::<T>(value, path, message)
         } else if message.starts_with("missing field") {
-            // There is no value from which to guess.
+            // The value of a missing field cannot be guessed.
             false
         } else {
             self.repair_invalid_value(value, path, message)
         }
     }
 
-    /// Renames an unknown field to the one that was probably meant, or else removes it.
+    /// Renames an unknown field to the name that the user probably meant. Removes the field if there is no such name.
     fn repair_unknown_field<T: DocumentSchema>(
         &mut self,
         value: &mut Value,
@@ -137,15 +138,14 @@ impl Repairs {
         })
     }
 
-    /// Replaces an invalid value with a placeholder. Removes its field if there is no placeholder, or if the
-    /// placeholder itself was rejected.
+    /// Replaces an invalid value with a placeholder of the expected type. If no placeholder works, removes the field.
     fn repair_invalid_value(&mut self, value: &mut Value, path: &[Segment], message: &str) -> bool {
         self.record_repair(path);
         let (Some(placeholder), Some(current)) = (placeholder_for(message), value_at(value, path))
         else {
             return self.remove_field(value, path);
         };
-        // A variant's name alone cannot replace a variant with content.
+        // The placeholder for an enum is a bare variant name, which cannot replace a mapping such as `{dns: {...}}`.
         let is_variant_with_content = current.is_object() && message.starts_with("unknown variant");
         let was_placeholder_rejected = *current == placeholder;
         if is_variant_with_content || was_placeholder_rejected {
@@ -155,7 +155,8 @@ impl Repairs {
         true
     }
 
-    /// Removes the innermost field on `path`. For a list item, that is the whole list, so that no indexes shift.
+    /// Removes the innermost field on `path`. If `path` ends at a list item, removes the whole list, because removing
+    /// only the item would shift the indexes in later errors.
     fn remove_field(&mut self, value: &mut Value, path: &[Segment]) -> bool {
         let mut path = path.to_vec();
         while !path.is_empty() && mapping_key(path.last()).is_none() {
@@ -173,7 +174,8 @@ impl Repairs {
     fn record_repair(&mut self, path: &[Segment]) {
         let item = path.get(..ITEM_PATH_LEN).unwrap_or(path);
         self.changed_items.insert(format_path(item));
-        // Other items may refer to this one by name, so replacing the name, the item or its list can break references.
+        // Items refer to each other by name. A repair can break such references if it changes a name, a whole item or a
+        // whole top-level list.
         self.affects_references |=
             path.len() <= ITEM_PATH_LEN || mapping_key(path.last()) == Some("name");
     }
@@ -212,7 +214,7 @@ fn mapping_key(segment: Option<&Segment>) -> Option<&str> {
 fn value_at<'v>(value: &'v mut Value, path: &[Segment]) -> Option<&'v mut Value> {
     path.iter().try_fold(value, |value, segment| match segment {
         Segment::Seq { index } => value.get_mut(*index),
-        // A variant with content, such as a source, is a mapping whose only key is the variant's name.
+        // An enum variant with data, such as `{dns: {...}}`, is a mapping whose only key is the variant's name.
         Segment::Map { key } | Segment::Enum { variant: key } => value.get_mut(key),
         Segment::Unknown => None,
     })
@@ -255,7 +257,6 @@ fn join_path(path: &str, field: &str) -> String {
     }
 }
 
-/// Converts a serde error message into a diagnostic in the spec's terms.
 fn to_diagnostic<T: DocumentSchema>(
     path: &[Segment],
     message: &str,
@@ -301,7 +302,7 @@ fn to_diagnostic<T: DocumentSchema>(
     positions.locate(Diagnostic::new(path, message))
 }
 
-/// Rewrites a type error, such as `invalid type: string "http", expected u16`, in YAML terms and with an example.
+/// Rewords a serde type error, such as `invalid type: string "http", expected u16`, in YAML terms. Adds an example.
 fn describe_type_error(path: &str, message: &str) -> String {
     let parts = message
         .strip_prefix("invalid type: ")
@@ -368,12 +369,12 @@ fn is_mapping_type(serde_type: &str) -> bool {
     matches!(serde_type, "a map" | "a mapping") || serde_type.starts_with("struct ")
 }
 
-/// Quotes `text` as a JSON string, which YAML parses back unchanged.
+/// Quotes `text` as a JSON string, which is also a valid YAML string.
 fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Examples of structured fields, each with the name of its parent section (empty at the top level).
+/// Examples of list and mapping fields, as `(parent section, example)`. The section is empty for a top-level field.
 const FIELD_EXAMPLES: [(&str, &str); 26] = [
     ("", "global: {maxconn: 20000}"),
     ("", "defaults: {timeouts: {client: 30s}}"),
@@ -412,7 +413,6 @@ const FIELD_EXAMPLES: [(&str, &str); 26] = [
     ("routes", "headers: {X-Beta: '1'}"),
 ];
 
-/// Returns the entry of [`FIELD_EXAMPLES`] for the field at `path`.
 fn example_for(path: &str) -> Option<String> {
     let mut keys = path
         .rsplit('.')
@@ -510,16 +510,16 @@ mod tests {
 
     #[test]
     fn follow_on_errors_are_suppressed() {
-        // The placeholder that replaces the address causes no further error.
+        // The invalid address is replaced with a placeholder, which must not cause a second error.
         let messages = error_messages("", ", servers: [{name: a, address: [1], port: 80}]");
         assert_eq!(messages.len(), 1, "{messages:?}");
-        // The malformed `backends` may have been meant to define `app`, so the reference is not reported.
+        // The reference to `app` is not reported as broken, because the user may have meant `backends` to define it.
         let text = "version: 1\nbackends: 5\nfrontends: [{name: web, binds: [{port: 80}], default_backend: app}]\n";
         assert_eq!(load(text).unwrap_err().0.len(), 1);
     }
 
     #[test]
-    fn error_in_a_source_is_reported_once_at_its_path() {
+    fn error_in_a_discovery_source_is_reported_once_with_its_path() {
         for (source, expected) in [
             (
                 "{dns: {name: a.example, port: http}}",

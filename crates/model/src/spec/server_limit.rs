@@ -26,14 +26,14 @@ pub enum ServerLimit {
 pub struct FleetLimit {
     /// The maximum number of concurrent connections from all load balancers combined.
     pub fleet: u32,
-    /// Whether the limit is divided among the load balancers in service. If `false`, each gets the whole limit, which suits an
-    /// active/passive pair behind one VIP.
+    /// Whether the limit is divided among the load balancers in service. If `false`, each load balancer gets the whole
+    /// limit. Use `false` for an active/passive pair behind one VIP.
     #[serde(
         default = "FleetLimit::default_split",
         skip_serializing_if = "FleetLimit::is_split"
     )]
     pub split: bool,
-    /// The number of load balancers that share the limit, if known.
+    /// The number of load balancers that share the limit. It is 0 until [`ServerLimit::shared_by`] sets it.
     #[serde(skip)]
     node_count: u32,
 }
@@ -49,11 +49,10 @@ impl FleetLimit {
 }
 
 impl ServerLimit {
-    /// Returns the limit for one load balancer. A share of a fleet-wide limit is at least 1.
     pub fn per_node(self) -> u32 {
         match self {
             Self::Each(limit) => limit,
-            // HAProxy would treat a result of 0 as no limit.
+            // Return at least 1, because HAProxy treats 0 as unlimited.
             Self::Fleet(limit) if limit.split => (limit.fleet / limit.node_count.max(1)).max(1),
             Self::Fleet(limit) => limit.fleet,
         }
@@ -66,7 +65,6 @@ impl ServerLimit {
         }
     }
 
-    /// Sets the number of load balancers that share a fleet-wide limit.
     #[must_use]
     pub fn shared_by(self, node_count: u32) -> Self {
         match self {
@@ -113,7 +111,7 @@ impl<'de> Visitor<'de> for LimitVisitor {
 }
 
 impl Spec {
-    /// Returns the fleet-wide connection limits, with their paths.
+    /// Returns the fleet-wide connection limits, with their field paths.
     pub fn shared_limits(&self) -> impl Iterator<Item = (String, FleetLimit)> {
         let backends = self.backends.iter().enumerate();
         backends.flat_map(|(backend_index, backend)| {

@@ -21,11 +21,11 @@ pub enum Source {
     Dns(DnsSource),
     /// Keys in etcd.
     Etcd(EtcdSource),
-    /// Containers in the nodes' local Docker engines. Unlike other sources, this is queried by every node that has an engine.
+    /// Docker containers. Each node queries its own Docker engine, whereas only the leader queries the other sources.
     Docker(DockerSource),
     /// A JSON file on the leader's machine.
     File(FileSource),
-    /// The Nodes or pods behind a Kubernetes Service.
+    /// The Kubernetes Nodes or pods behind a Service.
     Kubernetes(KubernetesSource),
 }
 
@@ -43,8 +43,8 @@ impl Source {
     }
 }
 
-/// Running EC2 instances that match all specified filters, as in `DescribeInstances` (Amazon EC2 API Reference). A list matches
-/// if any of its values matches.
+/// Running EC2 instances that match all specified filters, as in `DescribeInstances` (Amazon EC2 API Reference). If a
+/// filter lists several values, an instance needs to match only one of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ec2Source {
@@ -84,10 +84,10 @@ pub struct Ec2Source {
     /// The name of a tag that contains the weight. Instances without the tag use `weight`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight_tag: Option<String>,
-    /// The name of a tag that contains the server name. If this is omitted or an instance lacks the tag, the instance ID is used.
+    /// The name of a tag that contains the server name. The server name defaults to the instance ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_tag: Option<String>,
-    /// The handling of instances that their Auto Scaling group holds in Standby or is terminating.
+    /// The handling of Auto Scaling instances that are in Standby or are terminating.
     #[serde(default)]
     pub standby: Standby,
     /// Whether to allow loopback addresses, which refer to each load balancer's own machine. By default, they are rejected.
@@ -121,7 +121,7 @@ pub enum Ec2Address {
     Ipv6,
 }
 
-/// The handling of instances that are no longer, or not yet, in service.
+/// The handling of Auto Scaling instances that are not in service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Standby {
@@ -213,12 +213,12 @@ pub enum DnsRecord {
     Srv,
 }
 
-/// Servers registered as etcd keys under `backends/<backend name>/` in the fleet's prefix. The last key segment is the server
-/// name. The value is `address:port`, or a JSON object with `address`, `port`, `weight` and `zone`.
+/// Servers registered in etcd. Each server has the key `backends/<backend name>/<server name>` under the fleet's
+/// prefix. The value is `address:port`, or a JSON object with `address`, `port`, `weight` and `zone`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EtcdSource {
-    /// A key prefix to use instead of the default.
+    /// The full key prefix of this backend's servers, to use instead of the default location.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
     /// The TCP port for servers whose value does not specify a port.
@@ -239,8 +239,8 @@ pub struct DockerSource {
     /// The value of the `hafleet.backend` label to match. Defaults to the backend name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// The Docker network that provides the server addresses. Defaults to the container's `hafleet.network` label, or to its only
-    /// network.
+    /// The Docker network that provides the server addresses. Defaults to the container's `hafleet.network` label.
+    /// Without that label, the container must have exactly one network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
     /// The TCP port for containers that do not specify a port.
@@ -288,7 +288,7 @@ pub struct DiscoveredServers {
     /// Whether to send the client address using PROXY protocol version 2 (`send-proxy-v2`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub send_proxy_v2: bool,
-    /// An alias of the backend's `prefer_own_zone`. It also applies to static servers that have a `zone`.
+    /// An alias for the backend's `prefer_own_zone`. It therefore also affects static servers that have a `zone`.
     #[serde(default)]
     pub prefer_own_zone: bool,
 }
@@ -299,10 +299,10 @@ pub struct DiscoveredServers {
 pub struct Discovery {
     /// The polling interval for sources that do not push changes. Jitter shortens each interval by up to 10%.
     pub poll_interval: TimeSpan,
-    /// The maximum percentage of a backend's servers that one update may remove. An update that removes more, or all servers, is
-    /// held back until it is confirmed.
+    /// The maximum percentage of a backend's servers that one update may remove. If an update exceeds this limit or
+    /// removes all servers, the removal is delayed until `shrink_confirm` responses confirm it.
     pub max_shrink: u8,
-    /// The number of consecutive responses that confirm a held-back removal.
+    /// The number of consecutive discovery responses that must confirm a removal that `max_shrink` has delayed.
     pub shrink_confirm: u32,
     /// The etcd cluster that `etcd` sources read from.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -346,13 +346,13 @@ pub struct ServicesSource {
     /// The frontend that receives the routes of HTTP services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub frontend: Option<String>,
-    /// The frontend for services that have a certificate. The certificates are added to its TLS binds. Defaults to `frontend`.
+    /// The frontend for services that have a certificate. Its TLS binds serve the certificates. Defaults to `frontend`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_frontend: Option<String>,
     /// Whether to remove `url_beg` from the path before forwarding a request to the service.
     #[serde(default)]
     pub strip_prefix: bool,
-    /// A suffix, such as `.internal`, appended to a service's name to resolve its servers in DNS.
+    /// A DNS suffix, such as `.internal`. A service's servers are found by resolving the service name plus this suffix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain_suffix: Option<String>,
     /// The DNS record type to query for a service's servers.

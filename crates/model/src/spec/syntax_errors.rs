@@ -1,6 +1,6 @@
 //! Replaces the YAML parser's technical error messages with hints that name the likely mistake.
 
-/// Fragments of parser messages, each with its replacement. The first match wins.
+/// Pairs of `(fragment, hint)`. A parser message is replaced by the hint of the first fragment that it contains.
 const HINTS: [(&str, &str); 19] = [
     ("illegal placement of ':'", UNEXPECTED_COLON),
     ("mapping values are not allowed", UNEXPECTED_COLON),
@@ -50,7 +50,6 @@ const BAD_LIST_ITEM: &str =
     "a list item must start with '- ' and be indented like the preceding items";
 const UNCLOSED_QUOTE: &str = "unclosed quote. Add the closing quote";
 
-/// Returns a clearer replacement for the parser's `message`, or the message itself.
 pub(super) fn explain(message: String) -> String {
     let entry = HINTS
         .iter()

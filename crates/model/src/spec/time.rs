@@ -13,9 +13,9 @@ use crate::ParseValueError;
 /// The maximum value of an HAProxy timer (`INT_MAX` milliseconds: 24 days, 20 hours and 31 minutes).
 const MAX_MS: u128 = i32::MAX as u128;
 
-/// A duration: an integer and one of the units `ms`, `s`, `m`, `h` and `d` (HAProxy's Configuration Manual, section 2.5, "Time
-/// format"). A number without a unit is rejected where it is ambiguous, because HAProxy would read it as milliseconds while users
-/// usually mean seconds.
+/// A duration: an integer and one of the units `ms`, `s`, `m`, `h` and `d` (HAProxy's Configuration Manual, section
+/// 2.5, "Time format"). The unit is required, except for 0 and in fields that are conventionally in seconds. HAProxy
+/// would read a bare number as milliseconds, whereas users usually mean seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema)]
 #[schemars(
     with = "String",
@@ -102,7 +102,7 @@ impl<'de> Deserialize<'de> for TimeSpan {
     }
 }
 
-/// Deserializes a duration for a field that is conventionally in seconds, such as a TTL, and so may omit the unit.
+/// Deserializes a duration whose unit defaults to seconds. Use this for fields such as DNS TTLs.
 pub(super) fn deserialize_seconds<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<TimeSpan, D::Error> {

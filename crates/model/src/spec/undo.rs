@@ -1,4 +1,5 @@
-//! Finds the changes of earlier revisions that a proposed spec would undo, typically because it is an outdated copy.
+//! Detects that a proposed spec would undo the changes of earlier revisions. This typically happens when a user applies
+//! a stale copy of the spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,8 @@ pub struct SpecItems(BTreeMap<Key, Value>);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     path: String,
-    /// Identifies an item without a name, such as a route or a line. Such items share the path of their list or text.
+    /// Set only for an *unnamed* item, such as a route or a line of text. All unnamed items of a list or text have the
+    /// same `path`, so the digest tells them apart.
     content_digest: Option<Digest>,
 }
 
@@ -80,8 +82,9 @@ impl SpecItems {
         self.0.insert(key, Value::Null);
     }
 
-    /// Returns the paths that an earlier revision changed from `before` to `after`, and that this spec changes back.
-    /// Omits paths that the fleet's `current` spec has already changed back, and paths nested in another result.
+    /// Returns the paths at which this spec undoes an earlier revision. That revision changed `before` into `after`.
+    ///
+    /// A path is omitted if the fleet's `current` spec has already undone its change, or if its parent is returned.
     pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
         let edited_again = self.paths_edited_again(before, after);
         let mut paths = Vec::new();
@@ -102,11 +105,11 @@ impl SpecItems {
         without_repeated_or_nested(paths)
     }
 
-    /// Returns the paths at which `before` has an unnamed item that both `after` and this spec lack.
+    /// Returns the paths of unnamed items that the revision edited and that this spec has not restored.
     ///
-    /// Editing an unnamed item changes its key, so the edit looks like a removal and an addition. Suppose that the
-    /// revision edited item A to B, and this spec has C instead. The spec lacks B, which seems to undo the addition,
-    /// but it has not restored A.
+    /// Editing an unnamed item changes its key, so the edit looks like a removal plus an addition. Suppose that the
+    /// revision changed route A to B, and this spec has C instead. The absence of B looks like an undone addition.
+    /// But A is absent too, so this spec contains a further edit and undoes nothing.
     fn paths_edited_again<'a>(&self, before: &'a Self, after: &Self) -> BTreeSet<&'a str> {
         before
             .0
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_file_undoes_added_and_changed_items() {
+    fn stale_spec_undoes_added_and_changed_items() {
         let before = items(&["a.test"], &["s1"], "5s");
         let after = items(&["a.test", "b.test"], &["s1", "s2"], "9s");
         let stale = items(&["a.test", "c.test"], &["s1"], "5s");
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_file_undoes_an_item_that_changed_twice() {
+    fn undo_is_detected_even_if_the_item_has_changed_again() {
         let [first, second, third] =
             ["5s", "6s", "7s"].map(|timeout| items(&["a.test"], &[], timeout));
         assert_eq!(
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn file_that_builds_on_a_revision_undoes_nothing() {
+    fn spec_that_builds_on_a_revision_undoes_nothing() {
         let before = items(&["a.test"], &["s1"], "5s");
         let after = items(&["a.test", "b.test"], &["s2"], "9s");
         let merged = items(&["c.test", "a.test", "b.test"], &["s2", "s3"], "20s");

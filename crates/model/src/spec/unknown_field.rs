@@ -1,6 +1,6 @@
 //! Suggestions for unknown fields: a synonym, an equivalent raw HAProxy line, or the most similar field name.
 
-/// A table row: the section, the unknown names that users may write in it, and the field or raw line to suggest.
+/// `(section, unknown field names, suggestion)`. The suggestion is a spec field or a raw HAProxy line.
 type Suggestion = (&'static str, &'static [&'static str], &'static str);
 
 /// Maps the terms of HAProxy and other programs to spec fields.
@@ -217,7 +217,7 @@ const RAW_EQUIVALENTS: [Suggestion; 34] = [
 
 const SECTIONS_WITH_RAW: [&str; 4] = ["frontends", "backends", "global", "defaults"];
 
-/// Returns which of the valid `fields` the user probably meant by `name`. `path` ends with `name`.
+/// Returns the valid field that the user probably meant by the unknown field `name`. `path` includes `name`.
 pub(super) fn intended_field<'a>(
     path: &str,
     name: &str,
@@ -228,13 +228,13 @@ pub(super) fn intended_field<'a>(
     let normalized = normalize(name);
     match context.lookup(&SYNONYMS, &normalized) {
         Some(synonym) if fields.contains(&synonym) => Some(synonym),
-        // The name is an HAProxy feature without a field, not a misspelling.
+        // `name` is not a misspelling. It names an HAProxy feature for which the spec has no field.
         _ if context.raw_equivalent(&normalized).is_some() => None,
         _ => most_similar(&normalized, &fields),
     }
 }
 
-/// Returns the advice for the unknown field `name` in the section at `path`, which accepts `fields`.
+/// Returns advice for the unknown field `name`. `path` is the enclosing section, and `fields` are its valid fields.
 pub(super) fn remedy(path: &str, name: &str, fields: &[&str]) -> String {
     let context = FieldContext::from_path(path);
     let normalized = normalize(name);
@@ -285,7 +285,6 @@ impl<'p> FieldContext<'p> {
         Self(names.collect())
     }
 
-    /// Returns the suggestion of `table` for the field `name` in the innermost section.
     fn lookup(&self, table: &[Suggestion], name: &str) -> Option<&'static str> {
         let innermost = self.0.last().copied().unwrap_or_default();
         let entry = table
@@ -300,7 +299,7 @@ impl<'p> FieldContext<'p> {
             .filter(|_| self.raw_section().is_some())
     }
 
-    /// Returns the innermost enclosing section that accepts raw lines, worded for a message, such as "the frontend".
+    /// Names the innermost enclosing section that accepts raw lines, for use in a message. An example is "the backend".
     fn raw_section(&self) -> Option<&'p str> {
         let section = self
             .0

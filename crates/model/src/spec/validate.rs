@@ -1,7 +1,7 @@
 //! Semantic validation of a spec: cross-references, and HAProxy constraints that the types cannot express.
 //!
 //! Validation is pure, and continues after an error so that all errors are reported. `haproxy -c` remains the final
-//! check, but these rules run earlier and report errors in the spec's own terms.
+//! check, but these rules run earlier, and their errors refer to spec fields instead of `haproxy.cfg` lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,7 +29,6 @@ use super::{
     RouteTest, Server, ServerLimit, Spec, SpecFile,
 };
 
-/// Returns all semantic errors in `spec`.
 pub(super) fn validate(spec: &Spec) -> Vec<Diagnostic> {
     let mut validator = Validator {
         backend_modes: backend_modes(spec),
@@ -59,7 +58,6 @@ pub(super) fn validate(spec: &Spec) -> Vec<Diagnostic> {
     validator.diagnostics
 }
 
-/// Returns only the errors for duplicate section names and conflicting binds.
 pub fn name_and_bind_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     let mut validator = Validator::new(spec);
     validator.check_unique_names();
@@ -67,24 +65,24 @@ pub fn name_and_bind_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     validator.diagnostics
 }
 
-/// Returns only the errors in `certificates`.
 pub(super) fn certificate_errors(spec: &Spec) -> Vec<Diagnostic> {
     let mut validator = Validator::new(spec);
     validator.check_certificates();
     validator.diagnostics
 }
 
-/// Returns whether the servers in `range` are valid and uniquely named, assuming that the backend's other `servers` are.
-/// Server validation uses nothing else in the spec, so an empty spec suffices.
+/// Returns whether `servers[range]` are valid, and whether their names are unique among all of a backend's `servers`.
+/// The servers outside `range` must have been validated already.
 pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
+    // `check_server` does not read the spec.
     let empty = Spec::default();
     let mut validator = Validator::new(&empty);
     let changed = servers.get(range).unwrap_or_default();
     for server in changed {
-        // The diagnostics are only counted, so they need no path.
+        // The path is empty because the diagnostics are never shown.
         validator.check_server("", server);
     }
-    // Each distinct name matches at least one server, so any further match is a duplicate.
+    // If more servers have these names than there are distinct names, some name is used twice.
     let names: BTreeSet<_> = changed.iter().map(|server| server.name.as_str()).collect();
     let same_name = servers
         .iter()
@@ -104,7 +102,7 @@ fn is_dns_name(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// Returns whether `host` is a DNS name, or a wildcard for its subdomains.
+/// Returns whether `host` is a DNS name, or a wildcard such as `*.example.com`.
 pub(super) fn is_host_pattern(host: &str) -> bool {
     is_dns_name(host.strip_prefix("*.").unwrap_or(host))
 }
@@ -116,12 +114,12 @@ fn is_status_list(text: &str) -> bool {
     text.split(',').all(is_range)
 }
 
-/// Returns the backends that routes can refer to, with their modes. The mode of a backend in a raw section is unknown.
+/// Maps the name of each backend to its mode. The mode is `None` for a backend that the `raw` text defines.
 fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
     let sections = sections(spec.raw.as_deref().unwrap_or_default()).into_iter();
     let raw = sections.filter(|section| ["backend", "listen"].contains(&section.kind()));
     let raw = raw.filter_map(|section| Some((section.name()?, None)));
-    // Later map entries replace earlier ones, so reversing lets the first of two backends with the same name win.
+    // If two backends have the same name, keep the first. Reverse the list, because `collect` keeps the last entry.
     let declared = spec.backends.iter().rev();
     raw.chain(declared.map(|backend| (backend.name.as_str(), Some(backend.mode))))
         .collect()
@@ -142,7 +140,7 @@ struct Validator<'a> {
 }
 
 impl<'a> Validator<'a> {
-    /// Creates a validator without `backend_modes` and `has_global_log`, which only the checks of frontends need.
+    /// Creates a validator. A caller that checks frontends must also set `backend_modes` and `has_global_log`.
     fn new(spec: &'a Spec) -> Self {
         Self {
             spec,
@@ -437,7 +435,6 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Checks `address` and `port`, which depend on whether the server is a UNIX socket.
     fn check_server_address(&mut self, path: &str, server: &Server) {
         if let Some(socket) = server.socket() {
             self.check_word(&format!("{path}.address"), socket);
@@ -472,7 +469,7 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Checks that names are unique across frontends and backends, because statistics and routes refer to them.
+    /// Checks that no two frontends or backends share a name, because statistics and routes identify them by name.
     fn check_unique_names(&mut self) {
         let mut path_by_name: BTreeMap<&str, String> = BTreeMap::new();
         let frontends = self.spec.frontends.iter().enumerate();
@@ -494,7 +491,7 @@ impl<'a> Validator<'a> {
 
     /// Checks that no two binds use the same address and port. `*` conflicts with every address.
     fn check_bind_conflicts(&mut self) {
-        // Both maps hold the address and path of the first bind with each key.
+        // Each map's value is the `(address, field path)` of the first bind that had the key.
         let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
         let mut by_address: BTreeMap<(u16, String), (BindAddress, String)> = BTreeMap::new();
         for (index, frontend) in self.spec.frontends.iter().enumerate() {
@@ -555,7 +552,6 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Checks that `text` is a non-empty word of printable ASCII, without spaces.
     fn check_word(&mut self, path: &str, text: &str) {
         if text.is_empty() || !text.chars().all(|c| c.is_ascii_graphic()) {
             self.error(
@@ -565,7 +561,7 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Checks that `text` is non-empty and has no spaces or control characters. Unlike `check_word`, allows non-ASCII text.
+    /// Like `check_word`, but also allows non-ASCII text.
     fn check_printable(&mut self, path: &str, text: &str) {
         if text.is_empty() || text.chars().any(|c| c.is_control() || c == ' ') {
             self.error(
@@ -593,7 +589,8 @@ impl<'a> Validator<'a> {
     }
 }
 
-/// Returns the `known` name that is most similar to the misspelled `word`, if its Jaro-Winkler similarity exceeds 0.7.
+/// Returns the `known` name that is most similar to the misspelled `word`. Names with a Jaro-Winkler similarity of 0.7
+/// or less are ignored (1 means identical).
 pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // Long names are skipped, because a comparison takes time proportional to the product of both lengths.
     let is_short = |name: &str| name.len() <= 128;

@@ -19,7 +19,7 @@ fn errors(text: &str) -> Vec<Diagnostic> {
 }
 
 #[test]
-fn each_rule_is_reported_at_its_path() {
+fn each_error_is_reported_at_its_field_path() {
     let cases = [
         (
             spec_with(", maxconn: 5", ", raw: ['option forwardfor']"),
@@ -96,7 +96,7 @@ fn each_rule_is_reported_at_its_path() {
             ),
             "backends[0].servers[1].name",
         ),
-        // Closes the first backend, and adds a second one with the frontend's name.
+        // This YAML fragment adds a second backend, which has the same name as the frontend.
         (spec_with("", "}\n- {name: web"), "backends[1].name"),
     ];
     for (text, error_path) in cases {
@@ -132,7 +132,7 @@ fn route_may_refer_to_raw_backend() {
 }
 
 #[test]
-fn haproxy_cfg_excludes_generated_sections() {
+fn haproxy_cfg_cannot_be_combined_with_backends() {
     assert_eq!(errors("version: 1\nhaproxy_cfg: |\n  global\n"), []);
     let diagnostics = errors("version: 1\nhaproxy_cfg: |\n  global\nbackends: [{name: x}]\n");
     assert_eq!(diagnostics[0].path, "haproxy_cfg");

@@ -7,7 +7,7 @@ use super::kubernetes::kubernetes_warnings;
 use super::sign_in::scope::branch_warnings;
 use super::{Diagnostic, Frontend, LogFormat, Spec};
 
-/// Returns the warnings that follow from the spec alone, without a fleet or HAProxy.
+/// Returns the warnings that can be found without contacting a fleet or running HAProxy.
 pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     let mut warnings = certificate_warnings(spec);
     warnings.extend(kubernetes_warnings(spec));

@@ -1,4 +1,4 @@
-//! The `certificates` check: whether a site or node certificate expires soon.
+//! The `certificates` check: whether a certificate that HAProxy serves, or a node's own certificate, expires soon.
 
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use crate::v1::{CertificateEnd, CertificatesCheck};
 use crate::wire::parse_timestamp;
 
 const DAY_SECONDS: i64 = 86_400;
-/// The ratio between the caps on the warning threshold (1/4 of the lifetime) and the critical threshold (1/12).
+/// The warning threshold is capped at 1/4 of a certificate's lifetime. The critical threshold's cap is this many times
+/// smaller, which makes it 1/12.
 const WARN_TO_CRIT_RATIO: u32 = 3;
 
 impl CertificatesCheck {
-    /// Returns the warning and critical thresholds for the remaining lifetime.
+    /// Returns the thresholds for the time until expiry, as `[warning, critical]`.
     pub(super) fn thresholds(&self) -> [Duration; 2] {
         [self.warn, self.crit].map(|limit| {
             let limit = limit.unwrap_or_default();
@@ -25,9 +26,10 @@ impl CertificatesCheck {
     }
 }
 
-/// Evaluates the certificates that the nodes reported, and combines the verdicts into one result.
+/// Computes the check's result from the nodes' responses, `gathered.parts`. Each listed certificate gets a *verdict*,
+/// which is a status (`standing`) and a message (`words`).
 pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> CheckResult {
-    // Each node counts all of its certificates, but lists only those that are unreadable or expire within a threshold.
+    // Each node reports its total number of certificates, but lists only those that are unreadable or close to expiry.
     let mut total = 0_u64;
     let mut verdicts = Vec::new();
     for node_response in &gathered.parts {
@@ -46,7 +48,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Che
 
 fn summarize(verdicts: &[Verdict], total: u64, check: &CertificatesCheck) -> String {
     let all_certificates = pluralize(total, "certificate");
-    // A listed certificate can still be OK, because nodes do not lower the thresholds for short-lived certificates.
+    // A listed certificate can still be OK. Nodes list certificates by the fixed thresholds, but `evaluate` may use
+    // lower thresholds for a short-lived certificate.
     let failing: Vec<_> = verdicts
         .iter()
         .filter(|verdict| verdict.standing() != CheckStatus::Ok)
@@ -81,7 +84,7 @@ fn nagios_performance_data(gathered: &GatheredParts, total: u64) -> Vec<Datum> {
         .min();
     let mut performance = vec![Datum::count("certificates", total)];
     performance.extend(fewest_days_left.map(|days| Datum {
-        // The number of days is negative after expiry.
+        // This value has no minimum, because it is negative after expiry.
         min: None,
         ..Datum::count("least_days", days)
     }));
@@ -132,6 +135,7 @@ fn evaluate(
 /// Caps `warn` at 1/4 of `lifetime` and `crit` at 1/12, so that a newly issued short-lived certificate is OK.
 fn cap_by_lifetime([warn, crit]: [Duration; 2], lifetime: Duration) -> [Duration; 2] {
     [
+        // This function caps its second argument at 1/4 of `lifetime`.
         expiry_warning_period(lifetime, warn),
         expiry_warning_period(lifetime, crit * WARN_TO_CRIT_RATIO) / WARN_TO_CRIT_RATIO,
     ]

@@ -5,7 +5,8 @@ use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::{GatheredParts, Part};
 use crate::v1::ConnectionsCheck;
 
-/// Compares the sum with the thresholds. A [`Part`] is one load balancer's data, and a *verdict* is its line in the result.
+/// Compares the total number of connections with the thresholds. Each [`Part`] is one node's response, and becomes one
+/// line of the result, called a *verdict*.
 pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> CheckResult {
     let (warn, crit) = (check.warn, check.crit);
     let connections = |part: &Part| part.connections().unwrap_or_default();
@@ -15,8 +16,7 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Chec
         .map(connections)
         .fold(0, u64::saturating_add);
 
-    // A threshold of 10 alerts outside the range 0 to 10, so 10 itself is OK (Monitoring Plugins Development
-    // Guidelines, "Threshold and Ranges").
+    // A sum that equals a threshold does not alert (Monitoring Plugins Development Guidelines, "Threshold and Ranges").
     let exceeds = |limit: Option<u64>| limit.is_some_and(|limit| sum > limit);
     let status = if exceeds(crit) {
         CheckStatus::Critical

@@ -5,7 +5,7 @@ use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::GatheredParts;
 use crate::v1::NodePart;
 
-/// Turns each node's data (its *part*) into a status and message (its *verdict*), and summarises them.
+/// Computes the check's result. Each node's response (`part`) is evaluated to a status and a message (`verdict`).
 pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     let newest = &gathered.newest_revision;
     if newest.is_empty() {
@@ -49,7 +49,8 @@ fn evaluate(
     }
     if node.applied_revision != newest_revision {
         let message = match node.applied_revision.as_str() {
-            // A node also reports no revision while it applies one, for example when its canary has just ended.
+            // An empty revision does not imply that the node has no spec. The node may be in the middle of applying a
+            // revision, for example just after a rollout has ended.
             "" => format!("not running {newest_revision} yet"),
             running => format!("running {running}; the latest is {newest_revision}"),
         };
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_between_revisions_is_not_said_to_run_no_spec() {
+    fn node_without_applied_revision_is_reported_as_not_running_the_latest_yet() {
         let expected = (CheckStatus::Warning, "not running 1.4 yet".to_owned());
         assert_eq!(evaluate(&NodePart::default(), "1.4", ""), expected);
     }

@@ -1,5 +1,4 @@
-//! The `health` check: the problems that `hafleet status` reports. A [`CheckResult`] is a check's result, and its
-//! [`CheckStatus`] is the status, such as OK or UNKNOWN.
+//! The `health` check: the problems that `hafleet status` reports. The field `standing` is a result's [`CheckStatus`].
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
@@ -7,14 +6,15 @@ use crate::part::GatheredParts;
 use crate::problem::{Level, Problem};
 
 impl CheckResult {
-    /// Derives the result of a narrower `check` from a `health` result, by keeping the problems whose IDs start with `prefix`.
+    /// Converts a `health` result into the result of the narrower `check`. Keeps only the problems whose IDs start with
+    /// `prefix`.
     pub fn filter_problems(self, check: &str, prefix: &str) -> Self {
         let is_known = self.standing().is_known();
         let problems = self.problems.into_iter().map(Problem::from);
         let problems: Vec<_> = problems
             .filter(|problem| problem.id.starts_with(prefix))
             .collect();
-        // An UNKNOWN result stays UNKNOWN, because missing nodes may have matching problems.
+        // Do not turn UNKNOWN into OK, because the nodes that did not respond may have matching problems.
         if !is_known && problems.is_empty() {
             return Self {
                 check: check.to_owned(),
@@ -30,7 +30,8 @@ impl CheckResult {
     }
 }
 
-/// Summarises the problems in the nodes' responses. The agent that handles the query has already detected them.
+/// Summarises the problems in the nodes' responses, `gathered.parts`. The problems have already been detected by the
+/// agent that handles the query.
 pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     let reported = gathered
         .parts

@@ -10,7 +10,7 @@ use hafleet_haproxy_text::{RawBind, raw_binds};
 use super::Spec;
 use crate::spec::{BindAddress, Diagnostic};
 
-/// A port that a frontend bind or a listener of an emulated ELB (the spec's `load_balancers`) declares.
+/// A port that a spec field declares, either in a frontend's `binds` or in the listeners of `load_balancers`.
 struct DeclaredPort {
     path: String,
     /// The index of the frontend; `None` for a load balancer's listener.
@@ -33,7 +33,7 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
         return Vec::new();
     }
 
-    // Index the raw binds by port. Binds of a port range are compared with every declared port instead.
+    // Index the single-port binds by port. Binds with a port range are compared with every declared port.
     let mut by_single_port: BTreeMap<u16, Vec<_>> = BTreeMap::new();
     let mut port_ranges = Vec::new();
     for (raw_frontend_index, bind) in raw {
@@ -71,7 +71,7 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     declared_ports(spec).filter_map(find_conflict).collect()
 }
 
-/// Returns each raw bind with the index of its frontend, or `None` for the spec's top-level `raw` text.
+/// Returns each raw bind with the index of its frontend. The index is `None` for binds in the top-level `raw` text.
 fn collect_raw_binds<'t>(
     frontend_texts: &'t [String],
     top_level_text: Option<&'t str>,
@@ -97,7 +97,7 @@ fn declared_ports(spec: &Spec) -> impl Iterator<Item = DeclaredPort> {
                 address: match bind.address {
                     BindAddress::Any => None,
                     BindAddress::Ip(address) => Some(address),
-                    // The address differs on each node.
+                    // This address differs on each node, so it cannot be compared with a raw bind.
                     BindAddress::Node => return None,
                 },
                 port: bind.port,
@@ -170,13 +170,13 @@ mod tests {
             conflict_paths(&balancer.replace("{port: 80", "{port: 81"), None),
             NO_CONFLICTS
         );
-        // A conflict in the stored spec is exempt.
+        // A conflict is not reported if the stored spec already has it.
         let stored = load(&frontend).unwrap().spec;
         assert_eq!(conflict_paths(&frontend, Some(&stored)), NO_CONFLICTS);
     }
 
     #[test]
-    fn raw_bind_of_disabled_frontend_is_no_conflict() {
+    fn raw_bind_of_disabled_frontend_does_not_conflict() {
         for (raw, conflict_count) in [
             ("'bind :80'", 1),
             ("disabled, 'bind :80'", 0),

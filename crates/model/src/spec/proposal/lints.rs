@@ -78,7 +78,8 @@ fn overwritten_session_cookies(spec: &Spec) -> Vec<Diagnostic> {
 }
 
 fn line_breaks_in_raw_lines(spec: &Spec) -> Vec<Diagnostic> {
-    // Only entries of `raw` lists, whose paths end in an index, are checked. Other verbatim texts are multi-line.
+    // Check only the entries of `raw` lists, because fields such as `template` may span lines. The path of a list
+    // entry ends in `]`.
     let broken_lines =
         verbatim_texts(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
     let mistakes = broken_lines.map(|(path, _)| {
@@ -89,7 +90,7 @@ fn line_breaks_in_raw_lines(spec: &Spec) -> Vec<Diagnostic> {
     mistakes.collect()
 }
 
-/// Reports a redirect target with an HAProxy sample fetch, such as `%[hdr(host)]`, which would not be expanded.
+/// Reports a redirect target that contains a sample fetch, such as `%[hdr(host)]`. HAProxy would not expand it.
 fn unexpanded_fetch(redirect: &Redirect) -> Option<String> {
     let texts = [
         &redirect.prefix,
@@ -132,7 +133,7 @@ struct RedirectTarget<'a> {
 
 impl<'a> RedirectTarget<'a> {
     fn parse(redirect: &'a Redirect) -> Option<Self> {
-        // `prefix` is followed by the request's path. `replace_prefix` is treated like a fixed `location`.
+        // HAProxy appends the request's path to `prefix`. This check treats `replace_prefix` as a fixed URL.
         let url = redirect
             .prefix
             .as_deref()
@@ -161,7 +162,8 @@ impl<'a> RedirectTarget<'a> {
         };
         match &redirect.host {
             Some(rule_host) => host.eq_ignore_ascii_case(rule_host),
-            // The redirect matches every host, so it loops if this frontend has a route for the target.
+            // The redirect matches any host. Assume that the client returns to this frontend if the frontend has a
+            // route for the target host.
             None => served.hosts.contains(&host.to_ascii_lowercase()),
         }
     }
@@ -199,7 +201,6 @@ fn is_at_or_below(path: &str, prefix: &str) -> bool {
     format!("{}/", path.trim_end_matches('/')).starts_with(&prefix)
 }
 
-/// The hosts and schemes that a frontend serves.
 struct ServedUrls {
     /// The hosts of the frontend's routes, in lowercase.
     hosts: BTreeSet<String>,
@@ -270,7 +271,7 @@ mod tests {
         find_mistakes(&load(text).unwrap_or_else(|error| panic!("{error}")).spec)
     }
 
-    /// Counts the mistakes of `redirect` in a frontend that serves www.example.com over HTTP only.
+    /// Adds `redirect` to a frontend that serves www.example.com over HTTP only, and counts the reported mistakes.
     fn count_redirect_mistakes(redirect: &str) -> usize {
         let text = format!(
             "version: 1\nfrontends:\n- name: web\n  binds: [{{port: 80}}]\n  redirects: [{redirect}]\n  \
@@ -289,7 +290,7 @@ mod tests {
             "{prefix: /shop}",
             "{prefix: 'http://www.example.com'}",
             "{host: old.example.com, location: 'http://OLD.example.com/x'}",
-            // This one does not loop, but its sample fetch would not be expanded.
+            // This redirect does not loop. It is reported because its sample fetch would not be expanded.
             "{host: example.com, prefix: 'https://www.%[hdr(host)]'}",
             "{path_prefix: /old, replace_prefix: /old/new}",
         ] {
@@ -325,7 +326,7 @@ mod tests {
             .map(|mistake| mistake.path)
             .collect();
         assert_eq!(paths, ["backends[0].cookie.name", "backends[0].raw[0]"]);
-        // Mistakes in the stored spec are exempt.
+        // A mistake is not reported if the stored spec already has it.
         let spec = load(&text("JSESSIONID", "")).unwrap().spec;
         assert_eq!(new_mistakes(&spec, None).len(), 1);
         assert_eq!(new_mistakes(&spec, Some(&spec)), []);
@@ -347,7 +348,7 @@ mod tests {
         );
         let valid = text.replace("myshop", "blog").replace("1.2", "1-2");
         propose(&valid, SpecPermission::Apply, None).unwrap();
-        // Mistakes in the stored spec are exempt.
+        // A mistake is not reported if the stored spec already has it.
         let stored = load(text).unwrap().spec;
         propose(text, SpecPermission::Apply, Some(&stored)).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Describes how a spec changes who can sign in, so that such a change is not overlooked in a long diff.
+//! Summarizes the changes to `sign_in` between two specs, so that reviewers do not overlook them in a long diff.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ pub fn sign_in_changes(before: &Spec, after: &Spec) -> Vec<String> {
 
 /// Lists the changed fields other than `rules`.
 fn setting_changes(old: &SignInProvider, new: &SignInProvider) -> Vec<String> {
-    // Compare the providers as JSON objects, from which fields with their default value are omitted.
+    // Compare the providers as JSON objects. Serialization omits the fields that are unset.
     let [old_fields, new_fields] = [json!(old), json!(new)];
     let objects = [&old_fields, &new_fields].map(|fields| fields.as_object());
     let fields = objects.into_iter().flatten().flat_map(|map| map.keys());
@@ -56,7 +56,7 @@ fn setting_changes(old: &SignInProvider, new: &SignInProvider) -> Vec<String> {
 }
 
 fn file_changes(provider: &SignInProvider, before: &Spec, after: &Spec) -> Vec<String> {
-    // `ca` and `keys` name entries of `files`, whose content can change while the name stays the same.
+    // `ca` and `keys` refer to entries of `files`. An entry's content can change even if the reference does not.
     let files = provider.ca.iter().chain(&provider.keys);
     let files = files.filter(|name| before.files.get(*name) != after.files.get(*name));
     files
@@ -66,7 +66,7 @@ fn file_changes(provider: &SignInProvider, before: &Spec, after: &Spec) -> Vec<S
 
 /// Formats a rule as `groups=shop -> viewer, teams shop`.
 fn describe(rule: &SignInRule) -> String {
-    // Quoting keeps a crafted value from posing as several claims or as a role.
+    // Without quotes, a crafted value such as `x -> viewer` would look like further claims or a role.
     let quote = |text: &str| match text.chars().all(|c| c.is_ascii_graphic() && c != '"') {
         true => text.to_owned(),
         false => format!("{text:?}"),

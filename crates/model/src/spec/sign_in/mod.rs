@@ -39,16 +39,19 @@ pub struct SignInProvider {
     /// The scopes to request in addition to `openid`. Defaults to `profile` and `email`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scopes: Option<Vec<String>>,
-    /// Whether users may use the device flow, whose tokens are not bound to the user's key.
+    /// Whether users may sign in with the OAuth device flow. Unlike browser sign-in, this flow does not bind the ID
+    /// token to the key of the requested certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub device: bool,
-    /// The loopback URL to which the browser returns. Defaults to `http://127.0.0.1/callback`. Without a port, any free port is used.
+    /// The loopback URL that the provider redirects the browser to. Defaults to `http://127.0.0.1/callback`. If the URL
+    /// has no port, any free port is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redirect_uri: Option<String>,
-    /// The client secret of a provider that requires one even from public clients. Anyone who can reach the join port can read it.
+    /// The client secret, for providers that require a secret even from public clients. Anyone who can reach the join
+    /// port can read this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_client_secret: Option<String>,
-    /// The claim that contains the user name. Defaults to the first of `preferred_username`, `email` and `sub` that the token has.
+    /// The claim that contains the user name. By default, `preferred_username`, `email` and `sub` are tried in order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_claim: Option<String>,
     /// The lifetime of certificates, at most 24h. Defaults to 8h for users and 1h for CI jobs.
@@ -60,7 +63,7 @@ pub struct SignInProvider {
     /// The entry of `files` that contains the provider's JSON Web Key Set. By default, agents fetch the keys from the issuer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<String>,
-    /// The rules that admit callers. A caller gets the highest role and all teams of the matching rules.
+    /// The rules that admit callers. If several rules match, the caller gets their highest role and all of their teams.
     pub rules: Vec<SignInRule>,
 }
 
@@ -68,7 +71,8 @@ pub struct SignInProvider {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SignInRule {
-    /// The claims that must all match exactly. A list claim must contain the value. A name that starts with `/` is a JSON pointer.
+    /// The required claims and their exact values. If a claim in the token is a list, the list must contain the value.
+    /// A claim name that starts with `/` is a JSON pointer.
     pub claims: BTreeMap<String, ClaimValue>,
     /// A fixed user name, which takes precedence over `name_claim`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -139,7 +143,6 @@ impl SignInProvider {
         audience.map_or("", String::as_str)
     }
 
-    /// Returns `openid` followed by `scopes`, applying the default.
     pub fn requested_scopes(&self) -> Vec<String> {
         let default = || vec!["profile".to_owned(), "email".to_owned()];
         let mut scopes = self.scopes.clone().unwrap_or_else(default);
@@ -148,13 +151,11 @@ impl SignInProvider {
         scopes
     }
 
-    /// Returns `redirect_uri`, applying the default.
     pub fn effective_redirect_uri(&self) -> &str {
         let configured = self.redirect_uri.as_deref();
         configured.unwrap_or("http://127.0.0.1/callback")
     }
 
-    /// Returns `valid_for`, applying the default.
     pub fn certificate_lifetime(&self) -> Duration {
         let default = Duration::from_hours(if self.is_for_users() { 8 } else { 1 });
         self.valid_for.map_or(default, TimeSpan::duration)
@@ -171,7 +172,7 @@ impl Spec {
             .collect()
     }
 
-    /// Returns `sign_in` for a spec that has no teams.
+    /// Returns a copy of `sign_in` with the teams removed from every rule.
     pub(super) fn sign_in_without_teams(&self) -> Vec<SignInProvider> {
         let mut providers = self.sign_in.clone();
         let rules = providers

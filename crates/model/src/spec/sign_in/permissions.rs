@@ -10,7 +10,7 @@ use crate::name::MAX_NAME_LEN;
 
 /// The claims that supply the user name if the provider has no `name_claim`, in order of preference.
 const DEFAULT_NAME_CLAIMS: [&str; 3] = ["preferred_username", "email", "sub"];
-/// The length of the digest that keeps shortened user names distinct.
+/// The length of the digest suffix that `to_user_name` adds to keep converted names distinct.
 const NAME_DIGEST_LEN: usize = 8;
 
 /// The payload of an ID token, a JSON object.
@@ -27,7 +27,7 @@ impl Claims {
         value.filter(|value| !value.is_null())
     }
 
-    /// Returns a string, number or boolean claim as text, unless it is empty.
+    /// Returns a string, number or boolean claim as text. Returns `None` for an empty string.
     pub fn text(&self, name: &str) -> Option<String> {
         scalar_text(self.get(name)?).filter(|text| !text.is_empty())
     }
@@ -54,10 +54,10 @@ fn scalar_text(value: &Value) -> Option<String> {
     }
 }
 
-/// The result of a provider's rules for one token.
+/// The user name and permissions that a provider's rules give to the holder of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignInPermissions {
-    /// A valid user name. Many providers let users choose their name, so no permission derives from it.
+    /// A valid user name. Permissions must not depend on this name, because many providers let users choose it.
     pub user: String,
     pub role: SignInRole,
     pub teams: BTreeSet<String>,
@@ -80,7 +80,7 @@ pub enum SignInDenial {
 }
 
 impl SignInProvider {
-    /// Evaluates the rules against the `claims` of a verified token.
+    /// Evaluates the provider's rules. The caller must have verified the token that `claims` come from.
     ///
     /// # Errors
     /// Fails if no rule matches, or the token lacks the claim for the user name.
@@ -119,7 +119,7 @@ impl SignInProvider {
     }
 
     fn mismatch_hint(&self, claims: &Claims) -> &'static str {
-        // Entra ID replaces the list of groups with a reference, which only its own API resolves.
+        // If a user has too many groups, Entra ID replaces `groups` with a reference that only its own API can resolve.
         if claims.get("/_claim_names/groups").is_some() {
             "the provider omitted `groups`, because the user has too many groups: configure it to send only the groups \
              that are assigned to this application"
@@ -143,8 +143,8 @@ impl SignInRule {
     }
 }
 
-/// Converts `text` to a valid user name by replacing forbidden characters with `_`. If that would lose more than ASCII
-/// punctuation, appends a digest of `text`.
+/// Converts `text` to a valid user name by replacing forbidden characters with `_`. If `text` is empty, too long, not
+/// ASCII, or starts with punctuation, also appends a digest of `text` to keep different users distinct.
 pub(in crate::spec) fn to_user_name(text: &str) -> String {
     let is_forbidden = |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c);
     let replaced = text.replace(is_forbidden, "_");

@@ -1,7 +1,7 @@
 //! Detects sign-in rules that admit more callers than their author intends.
 //!
-//! A *shared issuer* (GitHub Actions, for example) gives a token with any audience to every one of its customers, so only
-//! the rules keep other customers out. In this module, a *claim* is a field of an ID token.
+//! A *shared issuer*, such as GitHub Actions, serves many customers, and each customer can request a token for any
+//! audience. Only the rules keep other customers out. In this module, a *claim* is a field of an ID token.
 
 use super::{SignInProvider, SignInRole, SignInRule};
 use crate::spec::{Diagnostic, Spec};
@@ -9,7 +9,7 @@ use crate::spec::{Diagnostic, Spec};
 /// The issuer of GitHub Actions tokens.
 pub const GITHUB_ISSUER: &str = "https://token.actions.githubusercontent.com";
 
-/// Claims that describe a CI job, but that any other project can reproduce.
+/// Claims that do not identify a project, because a CI job in any other project can have the same values.
 const GENERIC_CLAIMS: &[&str] = &[
     "aud",
     "base_ref",
@@ -29,7 +29,7 @@ const GENERIC_CLAIMS: &[&str] = &[
     "runner_environment",
     "workflow",
 ];
-/// The numeric IDs of GitHub's and GitLab's repositories and their owners.
+/// Claims that contain the numeric ID of a GitHub or GitLab repository, or of the repository's owner.
 const REPOSITORY_CLAIMS: [&str; 4] = [
     "repository_id",
     "repository_owner_id",
@@ -47,8 +47,8 @@ const BRANCH_CLAIMS: [&str; 7] = [
     "workflow_ref",
 ];
 
-/// Returns the claims that identify a customer of a shared issuer, or `None` for any other issuer. For CI jobs these
-/// are IDs, because a name can be registered again by someone else.
+/// Returns the claims that identify a customer of a shared issuer, or `None` for any other issuer. For CI jobs, only
+/// IDs qualify, because another customer can register a repository name after its owner has released it.
 fn customer_claims(provider: &SignInProvider) -> Option<&'static [&'static str]> {
     Some(match provider.issuer.trim_end_matches('/') {
         GITHUB_ISSUER => &["repository_id", "repository_owner_id"],
@@ -61,7 +61,7 @@ fn customer_claims(provider: &SignInProvider) -> Option<&'static [&'static str]>
     })
 }
 
-/// Returns an error message if `rule` does not identify whom it admits.
+/// Returns an error message if `rule` could admit callers from other projects or organizations.
 pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule) -> Option<String> {
     if rule.claims.is_empty() {
         let message = "the rule has no claims, so it would admit every token of the issuer: add a claim, such as `groups`";
@@ -85,7 +85,8 @@ pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule)
         return Some(message.to_owned());
     }
 
-    // Report a name in place of a repository ID, but only for shared issuers, whose IDs are known to be numeric.
+    // Report an ID claim whose value is a name instead of a number. This check is limited to shared issuers, because
+    // other issuers may have non-numeric IDs.
     let mut claims = rule.claims.iter();
     let (name, value) = claims.find(|(name, value)| {
         REPOSITORY_CLAIMS.contains(&name.as_str()) && value.to_string().parse::<u64>().is_err()
@@ -97,7 +98,7 @@ pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule)
     })
 }
 
-/// Warns about rules that let any branch of a repository change the fleet.
+/// Warns about rules that give write access to CI jobs from any branch of a repository.
 pub(in crate::spec) fn branch_warnings(spec: &Spec) -> impl Iterator<Item = Diagnostic> {
     const MESSAGE: &str = "the rule gives write access to jobs of any branch, including unreviewed ones: add the claim \
          `ref` or `environment`";

@@ -96,7 +96,7 @@ fn email_rule_needs_a_verified_email() {
 }
 
 #[test]
-fn denial_explains_omitted_groups() {
+fn denial_explains_that_the_provider_omitted_the_groups_claim() {
     let claims = json!({"sub": "1", "_claim_names": {"groups": "src1"}});
     let denial = evaluate(USER_PROVIDER, "{claims: {groups: shop}}", claims).unwrap_err();
     assert!(denial.contains("too many groups"), "{denial}");
@@ -121,7 +121,7 @@ fn user_name_comes_from_the_rule_or_the_name_claim() {
 }
 
 #[test]
-fn shortened_and_non_ascii_names_stay_distinct() {
+fn long_and_non_ascii_user_names_stay_distinct() {
     let long = "a".repeat(70);
     let names = [
         "李",
@@ -141,14 +141,14 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_text_becomes_a_valid_name(text in "([a._@-]|\\PC){0,80}") {
+    fn any_text_becomes_a_valid_user_name(text in "([a._@-]|\\PC){0,80}") {
         // Node IDs have the same syntax as user names.
         prop_assert!(crate::NodeId::new(to_user_name(&text)).is_ok());
     }
 }
 
 #[test]
-fn rules_that_admit_strangers_are_rejected() {
+fn overly_broad_rules_are_rejected() {
     let gitlab = "issuer: 'https://gitlab.com', audience: shop";
     let google = "issuer: 'https://accounts.google.com', client_id: hafleet";
     for (settings, claims, expected) in [
@@ -186,7 +186,7 @@ fn rules_that_admit_strangers_are_rejected() {
         assert!(error.to_string().contains(expected), "{claims}: {error}");
     }
 
-    // Rules that identify a customer of the issuer are valid; `spec` would panic otherwise.
+    // Rules that identify a customer of the issuer are valid. `spec()` panics if a rule is invalid.
     spec(GITHUB, "{claims: {repository_owner_id: 7}}");
     spec(gitlab, "{claims: {project_id: '7'}}");
     spec(google, "{claims: {hd: example.com}}");
@@ -257,7 +257,7 @@ fn replacing_haproxy_cfg_keeps_providers_and_their_files() {
 }
 
 #[test]
-fn changes_list_providers_rules_settings_and_files() {
+fn change_summary_covers_providers_rules_settings_and_files() {
     let shop = "{claims: {groups: shop}, teams: [shop]}";
     let admins = "{claims: {groups: 'lb admins'}, role: admin}";
     let before = spec(

@@ -1,6 +1,6 @@
 //! Finds conflicts among a team's parts, and between parts and the admin's spec.
 //!
-//! Parts of different teams cannot conflict, because their hosts and their backend prefixes are disjoint.
+//! Parts of different teams cannot conflict, because each team has its own hosts and its own prefix for backend names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::{LoadedPart, Part, host_covers};
 use crate::spec::route::rule_key;
 use crate::spec::{Diagnostic, LoadedSpec, Route, Spec, closest_match};
 
-/// Returns the names of the proxies in the unmerged `spec`, including those in `raw` sections.
+/// Returns the names of the admin's frontends, backends and `listen` sections. `spec` must not have parts merged in.
 pub(super) fn proxy_names(spec: &Spec) -> BTreeSet<&str> {
     let raw = sections(spec.raw.as_deref().unwrap_or_default()).into_iter();
     let raw = raw.filter(|section| ["frontend", "backend", "listen"].contains(&section.kind()));
@@ -21,7 +21,7 @@ pub(super) fn proxy_names(spec: &Spec) -> BTreeSet<&str> {
     raw.chain(frontends).chain(backends).collect()
 }
 
-/// Reports the conflicts among one team's `parts`, and with the `reserved` proxy names of the admin's spec.
+/// Reports the conflicts in one team's `parts`. `reserved` has the names that the admin's spec already uses.
 pub(super) fn conflicts(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) -> Vec<Diagnostic> {
     let backends = duplicates(
         parts,
@@ -76,8 +76,8 @@ fn never_coexist<T>(_: &T, _: &T) -> bool {
     false
 }
 
-/// Reports items of the list `field` that have the same `key`, unless they `can_coexist`. `problem` is the text that
-/// follows the other item's name in the error message.
+/// Reports items that have the same `key`, unless `can_coexist` returns `true` for them. `field` is the name of the
+/// items' list. Each error refers to the other item, as in `{field}[{index}] of part {id} {problem}`.
 ///
 /// Both items get an error, because either part may be the one that the user is changing.
 fn duplicates<'a, T: 'a, K: Ord>(
@@ -111,7 +111,7 @@ fn duplicates<'a, T: 'a, K: Ord>(
     errors
 }
 
-/// Reports backends whose name the admin's spec uses, and routes to backends that none of the team's parts defines.
+/// Reports backends that have a `reserved` name, and routes whose backend is not defined in any of the team's parts.
 fn reference_errors(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) -> Vec<Diagnostic> {
     let backends = parts.iter().flat_map(|loaded| &loaded.part.backends);
     let defined: BTreeSet<_> = backends.map(|backend| backend.name.as_str()).collect();
@@ -144,7 +144,7 @@ fn reference_errors(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) -> Vec
 }
 
 impl LoadedSpec {
-    /// Warns about teams' routes that never match, because one of the admin's routes takes all their requests first.
+    /// Warns about each team route that can never match because an earlier admin route matches all the same requests.
     pub fn part_warnings(&self) -> Vec<Diagnostic> {
         let mut warnings = Vec::new();
         let frontends = self.spec.frontends.iter().zip(&self.own_spec().frontends);

@@ -9,7 +9,7 @@ use crate::AgentPorts;
 use crate::spec::proposal::verbatim_texts;
 use crate::spec::{Diagnostic, Spec};
 
-/// Reports everything in `parts`, which all belong to `team`, that the unmerged `spec` does not permit.
+/// Reports everything in the `parts` of `team` that is not permitted. `spec` is the admin's spec, before the merge.
 pub(super) fn grant_errors(spec: &Spec, team: &Team, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
     let mut errors = quota_errors(team, parts);
     for loaded in parts {
@@ -23,7 +23,6 @@ pub(super) fn grant_errors(spec: &Spec, team: &Team, parts: &[Arc<LoadedPart>]) 
     errors
 }
 
-/// Reports the hosts of rules, tests and certificates that are outside the team's grant.
 fn host_errors(team: &Team, part: &Part) -> impl Iterator<Item = Diagnostic> {
     let ungranted = hosts_with_paths(part).filter(|(_, host)| !team.has_host(host));
     ungranted.map(|(path, host)| {
@@ -52,7 +51,8 @@ fn hosts_with_paths(part: &Part) -> impl Iterator<Item = (String, String)> {
     rules.chain(tests).chain(names)
 }
 
-/// Reports references to anything but the spec's `files`, because HAProxy would read them from each node's disk.
+/// Reports file references that a part may not make. A part may refer only to entries of the spec's `files`, because
+/// HAProxy would read any other name as a path on the node's disk.
 fn file_errors(spec: &Spec, part: &Part) -> impl Iterator<Item = Diagnostic> {
     part.files().into_iter().filter_map(|(path, name)| {
         let problem = if !spec.files.contains_key(name) {
@@ -66,14 +66,14 @@ fn file_errors(spec: &Spec, part: &Part) -> impl Iterator<Item = Diagnostic> {
     })
 }
 
-/// Returns whether the admin's spec uses the file `name`, but never in the same way as the part does. `path` is the
-/// part's field, and ends in `allow_file` or `deny_file`. For example, the admin may use the part's denylist as a map.
+/// Returns whether the admin's spec uses the file `name` only for other purposes than the part does, for example as a
+/// map. `path` is the part's field path, which ends in `allow_file` or `deny_file`.
 ///
-/// The leader rewrites allowlists and denylists when they change, so a team's reference would alter the file for the
-/// admin's rules too.
+/// A part must not refer to such a file. The leader converts each file in `allow_file` or `deny_file` to a list of
+/// CIDRs, so the part's reference could change the content that the admin's rules read.
 fn has_other_purpose(spec: &Spec, name: &str, path: &str) -> bool {
     let mut is_used_by_admin = false;
-    // `verbatim_texts` yields the raw configuration and the access list files.
+    // `verbatim_texts` yields the admin's raw configuration and the values of `allow_file` and `deny_file`.
     for (_, (admin_field, text)) in verbatim_texts(spec) {
         if !text.contains(name) {
             continue;
@@ -86,7 +86,6 @@ fn has_other_purpose(spec: &Spec, name: &str, path: &str) -> bool {
     is_used_by_admin
 }
 
-/// Reports certificates in `part` if the team's frontend has no TLS bind to serve them.
 fn missing_tls_error(spec: &Spec, team: &Team, part: &Part) -> Option<Diagnostic> {
     if part.certificates.is_empty() {
         return None;
@@ -101,7 +100,7 @@ fn missing_tls_error(spec: &Spec, team: &Team, part: &Part) -> Option<Diagnostic
     (!has_tls).then(|| Diagnostic::new("certificates", message))
 }
 
-/// Reports each exceeded quota. The errors have no location, because no single part is at fault.
+/// Reports each exceeded quota. The errors have no field path, because a quota covers all of the team's parts.
 fn quota_errors(team: &Team, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
     let parts = || parts.iter().map(|loaded| &loaded.part);
     let backends = || parts().flat_map(|part| &part.backends);

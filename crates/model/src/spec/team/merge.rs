@@ -27,7 +27,7 @@ pub struct PartRecord {
     /// The user who last changed the part; empty if unknown.
     pub changed_by: String,
     pub changed_at: Option<Timestamp>,
-    /// The spec revision that the last change was based on. Unlike `changed_at`, it orders changes.
+    /// The spec revision that the part's last change was based on. Order changes by this field, not by `changed_at`.
     pub previous: Option<Revision>,
 }
 
@@ -42,7 +42,7 @@ pub(in crate::spec) struct MergedParts {
     added: BTreeMap<String, AddedItems>,
 }
 
-/// The items at the end of one list in the merged spec.
+/// The items that parts have appended to one list of the spec.
 #[derive(Debug)]
 struct AddedItems {
     /// The index of the first added item in the merged list.
@@ -58,7 +58,7 @@ struct Origin {
 }
 
 impl LoadedSpec {
-    /// Merges `parts` into an unmerged spec, without recording who changed them. If two have the same ID, the last wins.
+    /// Merges `parts` into the admin's spec, without recording an author. If two parts have the same ID, the last wins.
     ///
     /// # Errors
     /// Fails like [`Self::merge_parts`].
@@ -80,7 +80,7 @@ impl LoadedSpec {
         self.merge_parts(|id, _| by_id.remove(id))
     }
 
-    /// Adds the parts that `spec.parts` records to the spec. `find` returns the part for a record.
+    /// Merges the parts listed in `spec.parts` into the spec. `find` returns the content of each listed part.
     ///
     /// # Errors
     /// Reports missing parts, violations of grants and quotas, and conflicts.
@@ -119,23 +119,23 @@ impl LoadedSpec {
         Ok(self)
     }
 
-    /// Returns a copy of the spec without the items of parts, which is the spec that the text describes.
+    /// Returns a copy of the admin's spec, without the items that parts have added.
     pub fn unmerged(&self) -> Spec {
         Spec {
-            // Attachments may have been resolved since the merge.
+            // Use the current `files`, because their content may have been loaded from attachments after the merge.
             files: self.spec.files.clone(),
             parts: PartRecords::new(),
             ..self.own_spec().clone()
         }
     }
 
-    /// Borrows the admin's spec as it was before the merge. Unlike in [`Self::unmerged`], its `files` may be outdated.
+    /// Like [`Self::unmerged`], but does not copy. Its `files` may lack content that was loaded after the merge.
     pub(in crate::spec) fn own_spec(&self) -> &Spec {
         let merged = self.merged.as_ref();
         merged.map_or(&self.spec, |merged| &merged.unmerged)
     }
 
-    /// Returns the merged parts in the order of their IDs.
+    /// Returns the merged parts, sorted by ID.
     pub fn parts(&self) -> impl Iterator<Item = &Arc<LoadedPart>> {
         self.merged.iter().flat_map(|merged| &merged.parts)
     }
@@ -173,7 +173,8 @@ fn part_errors(spec: &Spec, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
 }
 
 impl MergedParts {
-    /// Locates `diagnostic` in a part's file, if its path in the merged spec refers to an item of that part.
+    /// Translates a diagnostic about the merged spec into a diagnostic about a part file. Returns `None` if the
+    /// diagnostic's path does not refer to an item that a part added.
     pub(in crate::spec) fn locate(&self, diagnostic: &Diagnostic) -> Option<Diagnostic> {
         self.added.iter().find_map(|(list, added)| {
             // Split a path such as `frontends[0].routes[7].host` into the list, the index and the rest.
@@ -192,7 +193,7 @@ impl MergedParts {
         })
     }
 
-    /// Appends `items` to the merged spec's `list` at `path`, and records their origins.
+    /// Appends `items` to `list`, and records their origins. `path` is the field path of `list` in the merged spec.
     fn append<T>(&mut self, path: String, list: &mut Vec<T>, items: Vec<(T, Origin)>) {
         let (items, origins): (Vec<_>, _) = items.into_iter().unzip();
         let first_index = list.len();
@@ -235,8 +236,8 @@ impl MergedParts {
         }
     }
 
-    /// Adds each certificate once, even if several parts list it. On each bind, the teams' certificates go last, because
-    /// a bind's first certificate is the default for all other hosts.
+    /// Adds each certificate once, even if several parts list it. On each bind, the teams' certificates follow the
+    /// admin's, because HAProxy serves a bind's first certificate to any host that has no certificate of its own.
     fn add_certificates(&mut self, spec: &mut Spec) {
         let mut orders = BTreeMap::new();
         for (certificate, origin) in
@@ -261,7 +262,6 @@ impl MergedParts {
     }
 }
 
-/// Returns the `items` of all `parts`, each with its origin.
 fn items_with_origins<'a, I: Iterator>(
     parts: &'a [Arc<LoadedPart>],
     items: impl Fn(&'a Part) -> I,
@@ -276,8 +276,8 @@ fn items_with_origins<'a, I: Iterator>(
     parts.iter().flat_map(with_origins).collect()
 }
 
-/// Returns a route's sort key. Among routes with the same host and path, those with more conditions go first, and then
-/// those with a `share`.
+/// Returns a route's sort key. For the same host and path, the route with more conditions goes first. If the numbers of
+/// conditions are equal, a route with a `share` goes first.
 fn route_order(route: &Route) -> impl Ord + use<> {
     // A list of methods counts as one condition.
     let conditions = route.headers.len() + route.query.len() + route.methods.len().min(1);
@@ -288,8 +288,8 @@ fn route_order(route: &Route) -> impl Ord + use<> {
     )
 }
 
-/// Returns a redirect's sort key. Among redirects with the same host and path, an exact path goes first, and then a
-/// change of scheme.
+/// Returns a redirect's sort key. For the same host and path, `path` goes before `path_prefix`. Any remaining tie goes
+/// to the redirect that sets `scheme`.
 fn redirect_order(redirect: &Redirect) -> impl Ord + use<> {
     let path = redirect.path.as_ref().or(redirect.path_prefix.as_ref());
     (

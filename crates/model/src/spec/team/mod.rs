@@ -1,7 +1,7 @@
 //! Teams, and the parts of the configuration that they own.
 //!
-//! An admin grants a [`Team`] hosts and networks in the spec. The team applies one [`Part`] file per service. Parts are
-//! stored next to the spec's text, and [`LoadedSpec::merge_parts`](super::LoadedSpec::merge_parts) adds their content.
+//! In the spec, an admin grants hosts and networks to a [`Team`]. The team applies one [`Part`] file per service. Parts
+//! are stored separately, and [`LoadedSpec::merge_parts`](super::LoadedSpec::merge_parts) merges them into the spec.
 
 mod conflicts;
 mod grant;
@@ -31,10 +31,11 @@ pub struct Team {
     pub frontend: String,
     /// The team's hosts. `*.example.com` grants all subdomains. The hosts of different teams must not overlap.
     pub hosts: Vec<String>,
-    /// The CIDRs in which the team's servers may be. Loopback, node and virtual IPs are granted only if listed explicitly.
+    /// The CIDRs that the team's server addresses must be in. A wide CIDR does not grant loopback addresses, node
+    /// addresses or VIPs; list those explicitly.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<Network>,
-    /// The users who may change the team's parts, by the name in their client certificate. The viewer role is sufficient.
+    /// The users who may change the team's parts, as named in their client certificates. The viewer role is sufficient.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<String>,
     /// Whether members may watch the live requests that are routed to the team's backends, including client addresses.
@@ -46,12 +47,12 @@ pub struct Team {
         skip_serializing_if = "CertificateOrder::is_default"
     )]
     pub issuers: Vec<AcmeDirectory>,
-    /// Limits on the total of the team's parts.
+    /// Limits that apply to all of the team's parts combined.
     #[serde(default)]
     pub quotas: Quotas,
 }
 
-/// Limits on the total of a team's parts.
+/// Limits that apply to all of a team's parts combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quotas {
@@ -84,7 +85,7 @@ impl Team {
         self.members.iter().any(|member| member == user)
     }
 
-    /// Returns whether the grant includes every request host that the name or wildcard `host` matches.
+    /// Returns whether the grant covers `host`. For a wildcard, the grant must cover every matching name.
     pub fn has_host(&self, host: &str) -> bool {
         self.hosts.iter().any(|granted| host_covers(granted, host))
     }
@@ -102,7 +103,7 @@ impl Spec {
     }
 }
 
-/// Returns whether the name or wildcard `outer` matches every request host that `inner` matches.
+/// Returns whether `outer` matches every request host that `inner` matches. Either argument may be a wildcard.
 pub(super) fn host_covers(outer: &str, inner: &str) -> bool {
     let (outer, inner) = (canonical_name(outer), canonical_name(inner));
     match outer.strip_prefix('*') {

@@ -1,8 +1,8 @@
 //! The schema of a part file.
 //!
-//! The schema is an allow-list. Routes, backends, sources and certificates have their own types, so that a new spec
-//! field is not available to teams by default. Other types are shared with the spec; the test
-//! `part_schema_has_only_reviewed_fields` fails if one of those gains a field.
+//! Teams may use only fields that have been reviewed as safe. Routes, backends, sources and certificates have separate
+//! types here, so a field that is added to the spec does not become available to teams. The remaining types are shared
+//! with the spec. The test `part_schema_has_only_reviewed_fields` fails if a shared type gains a field.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -104,7 +104,7 @@ impl Part {
         schema.to_value()
     }
 
-    /// Returns the field path and the value of the `host` of each route, redirect and access rule.
+    /// Returns `(field path, host)` for each route, redirect and access rule.
     pub(super) fn rule_hosts(&self) -> impl Iterator<Item = (String, Option<&str>)> {
         let routes = self.routes.iter().map(|route| Some(route.host.as_str()));
         let redirects = self.redirects.iter().map(|rule| rule.host.as_deref());
@@ -115,7 +115,7 @@ impl Part {
             .chain(access.enumerate().map(with_path("access")))
     }
 
-    /// Returns the field path and the file name of each reference to a file.
+    /// Returns `(field path, file name)` for each file that the part refers to.
     pub(super) fn files(&self) -> Vec<(String, &str)> {
         let mut files = Vec::new();
         for (index, rule) in self.access.iter().enumerate() {
@@ -159,8 +159,9 @@ pub struct PartRoute {
     /// Required query parameters and their values. An entry without a value tests only for presence.
     #[serde(default)]
     pub query: BTreeMap<String, Option<String>>,
-    /// The percentage of otherwise matching requests that take this route, 0 to 100.
-    // There is no `share_by: address`. Its hash depends on the route's index, which other teams' routes would shift.
+    /// The percentage of matching requests that take this route, 0 to 100.
+    // Parts do not support `share_by: address`. That mode hashes the client address together with the route's index, so
+    // clients would be reassigned whenever another team's change shifted the index.
     #[serde(default)]
     pub share: Option<u8>,
     /// The name of a backend in any of the team's parts.
@@ -198,7 +199,7 @@ pub struct PartBackend {
     /// The hashing method for `source` and `uri`.
     #[serde(default)]
     pub hash_type: Option<HashType>,
-    /// The protocol to use to the servers instead of HTTP/1.1. gRPC requires `h2`.
+    /// The protocol for connections to the servers. Defaults to HTTP/1.1. gRPC requires `h2`.
     #[serde(default)]
     pub proto: Option<Proto>,
     /// The active health check. If omitted, all servers count as up.
@@ -231,7 +232,7 @@ pub struct PartBackend {
 }
 
 impl PartBackend {
-    /// The algorithms that need no argument, and so cannot contain a sample expression.
+    /// The `balance` values that a part may use. They take no argument, so a team cannot inject a sample expression.
     pub(super) const ALGORITHMS: [&'static str; 7] = [
         "roundrobin",
         "static-rr",
@@ -262,7 +263,7 @@ impl PartBackend {
     }
 }
 
-/// A service discovery source. Other kinds than `dns` would use the leader's files or credentials.
+/// A service discovery source. Parts support only `dns`, because other sources use the leader's files or credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PartSource {
@@ -316,7 +317,8 @@ pub struct PartCertificate {
 }
 
 impl PartCertificate {
-    /// Returns the order, named `TEAM@FIRST_NAME` so that it cannot replace a certificate that is named after a host.
+    /// Converts this certificate to a spec entry named `TEAM@HOST`, where `HOST` is the first of `names`. The prefix
+    /// keeps the entry from replacing an admin's certificate that is named after the same host.
     pub(super) fn to_order(&self, team: &Team) -> CertificateOrder {
         let first = self.names.first().map_or("", String::as_str);
         CertificateOrder {

@@ -1,4 +1,4 @@
-//! Parses a part file, and applies the rules that do not depend on the fleet's spec.
+//! Parses a part file, and runs the checks that do not depend on the fleet's spec.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::spec::{
 
 pub const MAX_PART_BYTES: usize = 256 * 1024;
 
-/// A part that is valid by itself, together with its source text.
+/// A parsed part and its source text. The part has not been checked against the fleet's spec.
 #[derive(Debug, Clone)]
 pub struct LoadedPart {
     pub part: Part,
@@ -44,7 +44,7 @@ impl LoadedPart {
         hosts.map(canonical_name).collect()
     }
 
-    /// Adds this part's ID, and the line and column, to a diagnostic whose path refers to this part's file.
+    /// Sets the part ID, line and column of `diagnostic`. The diagnostic's path must be relative to this part's file.
     pub fn locate(&self, diagnostic: Diagnostic) -> Diagnostic {
         let positions = self.positions.get_or_init(|| index_positions(&self.text));
         Diagnostic {
@@ -58,10 +58,10 @@ impl LoadedPart {
     }
 }
 
-/// Returns whether `text` has a top-level `part` key, and so is meant as a part file. Unindented block-style YAML is
-/// recognized even if it has syntax errors.
+/// Returns whether `text` is a part file, which means that it has a top-level `part` key. If the top-level keys start
+/// in the first column, this works even for a file with syntax errors.
 pub fn is_part(text: &str) -> bool {
-    // Skips blank lines, comments, YAML directives and document markers.
+    // Skip blank lines, comments, YAML directives (`%YAML`) and document markers.
     let is_content = |line: &&str| {
         let line = line.trim_start_matches("---").trim_start();
         !line.is_empty() && !line.starts_with(['#', '%'])
@@ -108,14 +108,15 @@ impl DocumentSchema for Part {
     fn validate(&self) -> Vec<Diagnostic> {
         let mut errors = host_errors(self);
         errors.extend(backend_errors(self));
-        // Each field is reported once: the rules for parts take precedence over the general rules for specs.
+        // Report each field only once. If a part-specific check has reported a field, drop that field's general errors.
         let reported: BTreeSet<_> = errors.iter().map(|error| error.path.clone()).collect();
         let general = spec_errors(self).filter(|error| !reported.contains(&error.path));
         errors.extend(general);
         errors
     }
 
-    /// Accepts only near misses, because most unknown fields in a part are spec fields that teams may not use.
+    /// Suggests a field only if its name is very close to `name`. In a part, an unknown field is usually not a typo,
+    /// but a spec field that teams may not use.
     fn intended_field<'a>(path: &str, name: &str, valid: &[&'a str]) -> Option<&'a str> {
         let intended = unknown_field::intended_field(path, name, valid.iter().copied());
         intended.filter(|field| field.contains(name) || strsim::osa_distance(field, name) <= 2)
@@ -132,7 +133,6 @@ impl DocumentSchema for Part {
     }
 }
 
-/// Reports rules whose host is missing or malformed.
 fn host_errors(part: &Part) -> Vec<Diagnostic> {
     let errors = part.rule_hosts().filter_map(|(path, host)| {
         let message = match host {
@@ -147,7 +147,6 @@ fn host_errors(part: &Part) -> Vec<Diagnostic> {
     errors.collect()
 }
 
-/// Reports backend names without the team's prefix, forbidden algorithms, and server addresses that are not IPs.
 fn backend_errors(part: &Part) -> Vec<Diagnostic> {
     let team = part.id.team();
     let prefix = format!("{team}.");
@@ -192,8 +191,8 @@ fn backend_errors(part: &Part) -> Vec<Diagnostic> {
 
 /// Validates `part` with the general rules for specs, by wrapping it in a minimal spec.
 ///
-/// Placeholders stand in for files and for other parts' backends; the merge checks those references. The merge also
-/// checks the certificates, because they depend on the team's ACME CAs.
+/// The wrapper has placeholders for the files and the other parts' backends that `part` refers to. Those references are
+/// checked later, during the merge. Certificates are also checked then, because they depend on the team's ACME CAs.
 fn spec_errors(part: &Part) -> impl Iterator<Item = Diagnostic> {
     let spec = wrap_in_spec(part);
     // Keep only the errors in the part's own fields, not those in the wrapper or the placeholders.

@@ -1,4 +1,4 @@
-//! The addresses that a team's servers may have, whether they are static or discovered.
+//! Restricts the addresses of a team's static and discovered servers.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -9,7 +9,8 @@ use crate::spec::{
 };
 use crate::{AddressVerdict, AgentPorts};
 
-/// The IPv6 address of the EC2 instance metadata service. Unlike the IPv4 address, it is not link-local.
+/// The IPv6 address of the EC2 instance metadata service. It needs its own check, because it is not link-local. The
+/// IPv4 address is link-local, so `AgentPorts::check` already rejects it.
 const EC2_METADATA: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254));
 
 /// The rules for the servers of one team's backend.
@@ -23,7 +24,7 @@ pub struct ServerPolicy {
 }
 
 impl ServerPolicy {
-    /// Returns the policy for a backend of the merged `spec`, or `None` if the backend is not a team's.
+    /// Returns the policy for a backend of the merged `spec`, or `None` if no team owns the backend.
     pub fn for_backend(spec: &Spec, backend: &Backend) -> Option<Self> {
         let team = spec.team(backend.part.as_ref()?.team())?;
         Some(Self::new(spec, team, backend.health_check.as_ref()))
@@ -40,7 +41,7 @@ impl ServerPolicy {
         }
     }
 
-    /// Returns the reason and the remedy if the team may not use `server`, or its health check's port.
+    /// Returns an error message if the team may not use `server`. The health check's port is checked too.
     pub fn rejection(&self, server: SocketAddr, agents: &AgentPorts) -> Option<String> {
         let mut ports = [server.port()].into_iter().chain(self.health_check_port);
         ports.find_map(|port| self.socket_rejection(SocketAddr::new(server.ip(), port), agents))
@@ -62,7 +63,7 @@ impl ServerPolicy {
             ));
         }
 
-        // `to_canonical` unwraps only IPv4-mapped addresses. `canonical_ip` also unwraps forms such as NAT64 and 6to4.
+        // Extract any IPv4 address that `ip` embeds. Unlike `to_canonical`, `canonical_ip` also handles NAT64 and 6to4.
         let target = canonical_ip(ip);
         if target == EC2_METADATA {
             return Some(format!(
@@ -75,7 +76,7 @@ impl ServerPolicy {
             return None;
         }
 
-        // Services on a load balancer often trust local clients, so a wide network does not grant access to them.
+        // Services on a load balancer often trust local clients, so a wide CIDR does not grant access to such services.
         // The grant must list a single address (/32 or /128) or a loopback network.
         let is_explicit =
             |network: &Network| network.address().is_loopback() || !network.is_wider_than(32, 128);
@@ -85,7 +86,8 @@ impl ServerPolicy {
             ));
         }
 
-        // A request that re-enters HAProxy comes from a node's address, which could bypass the admin's access rules.
+        // Even an explicit grant excludes frontends. A request that re-enters HAProxy comes from a node's address, so
+        // the request could bypass the admin's access rules.
         self.is_frontend(target, socket.port(), agents).then(|| {
             format!("{socket} is a frontend of this fleet: use the application's address and port")
         })
@@ -102,7 +104,8 @@ impl ServerPolicy {
 }
 
 impl LoadedSpec {
-    /// Checks the static servers of the merged part `id` against the nodes' addresses, which the merge does not know.
+    /// Checks the static servers of part `id` against the nodes' addresses in `agents`. The merge cannot run this
+    /// check, because it does not know those addresses.
     ///
     /// # Errors
     /// Reports each server whose address or health check would reach an agent, a node or a frontend.
@@ -119,7 +122,6 @@ impl LoadedSpec {
     }
 }
 
-/// Reports the static servers of `part` that `team` may not use.
 pub(super) fn server_errors(
     spec: &Spec,
     team: &Team,

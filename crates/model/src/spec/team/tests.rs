@@ -54,13 +54,12 @@ fn body_with_server(address: &str, port: u16) -> String {
 }
 
 #[test]
-fn each_pitfall_is_rejected_with_line_and_remedy() {
+fn invalid_parts_are_rejected_with_line_and_remedy() {
     let backend = |fields: &str| format!("backends: [{{name: shop.a, {fields}}}]");
     let route = |fields: &str| format!("routes: [{{{fields}}}]\nbackends: [{{name: shop.a}}]");
     let host = |host: &str| route(&format!("host: '{host}', backend: shop.a"));
-    // Each case is a part body. The closures above wrap fields in a body, and `line` takes the body as it is.
+    // Each case is `(part body, expected remedy)`. `line` uses its text as the whole body.
     let line = |text: &str| text.to_owned();
-    // The remedies that several error messages share.
     let admin_only = "which an admin applies";
     let extend = "extend the grant";
     #[rustfmt::skip]
@@ -196,7 +195,7 @@ fn conflict_is_reported_in_both_parts() {
     }
 }
 
-/// Merges the parts `shop/a` and `shop/b`, which share a certificate and list their routes out of order.
+/// Merges the parts `shop/a` and `shop/b`. Both list the same certificate. Their routes are not sorted by specificity.
 fn two_parts() -> LoadedSpec {
     let certificate = "certificates: [{names: [shop.example.com]}]";
     let a = format!(
@@ -217,7 +216,7 @@ tests: [{{url: 'http://shop.example.com/', backend: shop.b}}]\n{certificate}"
 }
 
 #[test]
-fn team_routes_come_after_the_admins_and_are_sorted_by_specificity() {
+fn team_routes_follow_admin_routes_and_are_sorted_by_specificity() {
     let merged = two_parts();
     // Identify each merged route by the file and line that define it.
     let origins = (0..6).map(|index| {
@@ -235,7 +234,7 @@ fn team_routes_come_after_the_admins_and_are_sorted_by_specificity() {
 }
 
 #[test]
-fn merge_appends_certificates_and_leaves_out_tests() {
+fn merge_appends_certificates_but_not_routing_tests() {
     let spec = two_parts().spec;
     let tls = spec.frontends[0].binds[1].tls.as_ref().unwrap();
     assert_eq!(tls.certificates, ["default.pem", "shop@shop.example.com"]);
@@ -245,10 +244,10 @@ fn merge_appends_certificates_and_leaves_out_tests() {
 }
 
 #[test]
-fn incremental_load_after_a_merge_has_no_parts() {
+fn incremental_load_does_not_inherit_merged_parts() {
     let merged = two_parts();
     assert_eq!(merged.unmerged(), load(SPEC).unwrap().spec);
-    // One change for each fast path: a server, and a line outside the backends.
+    // `load_incremental` has two fast paths: one for a changed server, and one for a change outside the backends.
     for text in [
         SPEC.replace("10.0.0.1", "10.0.0.2"),
         SPEC.replace("443", "444"),
@@ -259,7 +258,7 @@ fn incremental_load_after_a_merge_has_no_parts() {
 }
 
 #[test]
-fn load_balancer_addresses_need_an_explicit_grant() {
+fn server_on_a_load_balancer_needs_an_explicit_grant() {
     let agent = (
         NodeId::new("lb1").unwrap(),
         "10.20.0.5:7441".parse().unwrap(),
@@ -277,7 +276,7 @@ fn load_balancer_addresses_need_an_explicit_grant() {
             "servers:",
             "health_check: {type: tcp, port: 7441}, servers:",
         );
-        // A broad grant is not enough, and even an explicit one excludes the ports of agents and frontends.
+        // A wide CIDR does not grant the address. Even an explicit grant excludes the ports of agents and frontends.
         for (networks, body, expected) in [
             ("0.0.0.0/0", server, "address of a load balancer"),
             (
@@ -299,7 +298,7 @@ fn load_balancer_addresses_need_an_explicit_grant() {
 }
 
 #[test]
-fn stored_endpoints_outside_the_grant_are_not_served() {
+fn discovered_servers_outside_the_grant_are_ignored() {
     let endpoints = ["10.20.0.1", "10.21.0.1"].map(|address| Endpoint {
         name: address.to_owned(),
         address: address.parse().unwrap(),
@@ -365,8 +364,8 @@ fn to_json(text: &str) -> Value {
     crate::spec::parse_yaml(text, 100).unwrap()
 }
 
-/// Before you add a field here, make sure that it cannot affect other teams' hosts, run HAProxy syntax, read files or
-/// reach addresses outside the grant. If it can, give parts their own type without the field.
+/// Before you add a field to `reviewed`, make sure that a team cannot use it to affect other teams' hosts, inject
+/// HAProxy syntax, read files or reach addresses outside the grant. Otherwise, give parts a type without the field.
 #[test]
 fn part_schema_has_only_reviewed_fields() {
     let reviewed = [

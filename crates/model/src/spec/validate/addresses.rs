@@ -6,10 +6,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::Validator;
 use crate::spec::FloatingIp;
 
+/// The index in `addresses` of each VIP seen so far, for detecting duplicates.
 #[derive(Default)]
 struct VipIndices {
     by_ip: BTreeMap<IpAddr, usize>,
-    /// Keyed by `(is_ipv4, ID)`, because VRRP IDs need to be unique only within an address family.
+    /// Keyed by `(is_ipv4, VRRP ID)`, because VRRP IDs need to be unique only within an address family.
     by_router_id: BTreeMap<(bool, u8), usize>,
 }
 
@@ -73,7 +74,6 @@ impl Validator<'_> {
         }
     }
 
-    /// Rejects the VRRP settings in an entry for an Elastic IP.
     fn check_no_vip_fields(&mut self, path: &str, address: &FloatingIp) {
         for (field, is_set) in [
             ("id", address.id.is_some()),
@@ -98,7 +98,7 @@ impl Validator<'_> {
             self.error(format!("{path}.interface"), message);
         }
         if let Some(interval) = address.advert_interval {
-            // An advertisement states its interval in centiseconds (RFC 9568, section 5.2.7).
+            // Require a multiple of 10 ms, because VRRP encodes the interval in centiseconds (RFC 9568, section 5.2.7).
             let millis = interval.duration().as_millis();
             if !(100..=30_000).contains(&millis) || !millis.is_multiple_of(10) {
                 let message = format!(
@@ -125,6 +125,7 @@ impl Validator<'_> {
     }
 
     fn check_elastic_ip(&mut self, path: &str, allocation_id: &str) {
+        // AWS resource IDs have 8 hex digits in the old format, and 17 in the current format.
         let digits = allocation_id.strip_prefix("eipalloc-").unwrap_or_default();
         if !matches!(digits.len(), 8 | 17) || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             let message = format!(
@@ -136,7 +137,6 @@ impl Validator<'_> {
     }
 }
 
-/// Returns why `ip` cannot be a VIP, or `None` if it can.
 fn vip_error(ip: IpAddr) -> Option<&'static str> {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),

@@ -85,7 +85,7 @@ impl Validator<'_> {
             }
         }
 
-        // Only the first name is checked. The other names may use a CNAME into its zone.
+        // Only the first name must be in a known zone. Other names can delegate their challenges to that zone by CNAME.
         if uses_dns_challenge
             && order.zone.is_none()
             && let Some(first_name) = order.names.first()
@@ -115,11 +115,11 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks the name by which binds refer to the certificate, which defaults to the first entry of `names`.
+    /// Checks `name`, which binds use to refer to the certificate. It defaults to the first entry of `names`.
     fn check_certificate_name(&mut self, path: &str, order: &CertificateOrder) {
         let name = order.name();
         if order.names.is_empty() && order.name.is_none() {
-            // The caller reports the empty list.
+            // `check_certificate_order` reports that `names` is empty.
             return;
         }
         let is_reserved = [IntermediateCaKey::NAME, AcmeAccount::NAME].contains(&name);

@@ -6,7 +6,7 @@ fn error_text(certificates: &str) -> String {
 }
 
 #[test]
-fn only_names_are_required() {
+fn certificate_fields_other_than_names_have_defaults() {
     let text = "version: 1
 certificates:
   - {names: [www.example.com, example.com]}

@@ -35,7 +35,7 @@ fn valid_etcd_settings_are_accepted() {
 }
 
 #[test]
-fn frontend_for_services_needs_no_routes() {
+fn frontend_used_by_etcd_services_needs_no_routes_of_its_own() {
     let error_text = |services: &str| {
         let text = format!(
             "version: 1\ndiscovery: {{{VALID_CLUSTER}, services: {{prefix: /haproxy, {services}}}}}\n\

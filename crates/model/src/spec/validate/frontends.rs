@@ -3,7 +3,7 @@
 use super::{Validator, closest_match};
 use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, Www};
 
-/// The number of errors after which unknown backends get no "did you mean" hint. Each hint scans all backends.
+/// After this many errors, "did you mean" hints for unknown backends are omitted, because each hint scans all backends.
 const MAX_ERRORS_WITH_SUGGESTIONS: usize = 20;
 
 impl Validator<'_> {
@@ -43,8 +43,8 @@ impl Validator<'_> {
         self.check_raw_lines(&format!("{path}.raw"), &frontend.raw);
     }
 
-    /// Returns whether anything other than `default_backend` can handle the requests of `frontend`: its own routes,
-    /// redirects or raw lines, or the routes that services and teams add later.
+    /// Returns whether `frontend` can handle requests without a `default_backend`. Routes that etcd services or teams
+    /// add later count too.
     fn has_rules(&self, frontend: &Frontend) -> bool {
         let mut teams = self.spec.teams.iter();
         !frontend.routes.is_empty()
@@ -54,7 +54,7 @@ impl Validator<'_> {
             || teams.any(|team| team.frontend == frontend.name)
     }
 
-    /// Returns whether the routes of discovered services are added to `frontend`.
+    /// Returns whether `discovery.services` adds routes to `frontend`.
     fn has_service_routes(&self, frontend: &Frontend) -> bool {
         let services = self.spec.discovery.services.as_ref();
         services.is_some_and(|services| {
@@ -253,7 +253,7 @@ impl Validator<'_> {
             self.error(path, format!("unknown backend {name:?}; {hint}"));
             return;
         };
-        // The mode of a backend in a raw section is unknown, and so is not checked.
+        // `backend_mode` is `None` for a backend that the `raw` text defines, because its mode is unknown.
         if let Some(backend_mode) = backend_mode
             && backend_mode != frontend_mode
         {

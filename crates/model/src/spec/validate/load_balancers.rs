@@ -1,4 +1,5 @@
-//! Validation of individual ELB-compatible load balancers. The ELB gateway checks for conflicts between them.
+//! Validation of the `load_balancers` section, which defines emulated AWS ELBs. Conflicts between load balancers, other
+//! than duplicate names, are checked by the ELB gateway.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use crate::spec::load_balancer::{
 };
 use crate::spec::{Diagnostic, LoadBalancer, Spec};
 
-/// The maximum size of metadata: text, such as a tag, that is stored and returned to ELB API clients verbatim.
+/// The maximum length of a free-form text, such as a tag or a policy name, that ELB API clients store and read back.
 const MAX_METADATA_BYTES: usize = 1024;
 
 /// Validates `balancer` independently of any spec. Paths in the result are relative to `balancer`, such as `name`.
@@ -99,7 +100,6 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks the fields that register and exclude instances.
     fn check_instances(&mut self, path: &str, balancer: &LoadBalancer) {
         for (index, instance) in balancer.instances.iter().enumerate() {
             if Instance::parse(instance).is_none() {
@@ -216,7 +216,7 @@ impl Validator<'_> {
             Some((_protocol, _port, Some(url_path))) => {
                 self.check_word(&format!("{path}.target"), url_path);
             }
-            // TCP and SSL targets have no path to check.
+            // TCP and SSL targets have no URL path.
             Some(_) => {}
             None => {
                 let message = format!(

@@ -1,5 +1,5 @@
-//! Validation of the `dns` section against the limits of DNS and of each provider. Each published name also has an
-//! *ownership record*, which hafleet writes to stop a replaced leader from changing the name's records.
+//! Validation of the `dns` section against the limits of DNS and of each provider. For each published name, hafleet
+//! also writes an *ownership record*, which stops a replaced leader from changing that name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,8 +9,8 @@ use crate::spec::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, NodeAddress, PublishedName, Routing,
 };
 
-/// The maximum length of a published name: the limit in RFC 1035, section 2.3.4, minus room for its ownership record.
-/// That record's name adds the prefix `_hafleet.` (9 characters) and spells `*` as `wildcard` (7 more).
+/// The maximum length of a published name. DNS allows 253 characters (RFC 1035, section 2.3.4), but the name of the
+/// ownership record is up to 16 longer: the prefix `_hafleet.` adds 9, and replacing `*` with `wildcard` adds 7.
 const MAX_NAME_LEN: usize = 253 - 16;
 
 /// The maximum TTL, one week. RFC 2181, section 8, allows more, but many resolvers cap TTLs at this value.
@@ -19,8 +19,8 @@ const MAX_TTL_SECS: u64 = 604_800;
 /// The maximum length of a health check path (Amazon Route 53 API Reference, `HealthCheckConfig`, `ResourcePath`).
 const MAX_PATH_LEN: usize = 255;
 
-/// The valid TTLs of the leader's lease on DNS changes. With a shorter TTL, a single slow request would lose the lease.
-/// With a longer one, a leader without a quorum would wait too long for its predecessor's lease to expire.
+/// The valid values of `lease_ttl`. With a shorter TTL, one slow request could cost the leader its lease on a name.
+/// With a longer TTL, a leader without a quorum would wait too long for the previous leader's lease to expire.
 const LEASE_TTL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(20)..=Duration::from_secs(600);
 
@@ -91,7 +91,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks a record that publishes VIPs. They fail over without DNS, so routing and health checks do not apply.
+    /// Checks a record that publishes VIPs. Routing and health checks do not apply, because VIPs fail over without DNS.
     fn check_vip_record(&mut self, path: &str, record: &PublishedName) {
         let is_simple = record.routing == Routing::Simple && record.health_check.is_none();
         if record.addresses.len() > 1 || !is_simple {
@@ -146,7 +146,7 @@ impl Validator<'_> {
             && is_publishable_name(zone)
             && !is_in_zone(name, zone)
         {
-            // An invalid zone name is reported elsewhere, and a zone ID does not reveal the zone's name.
+            // Zone IDs are skipped, because this check needs a name. `check_zone_and_provider` reports invalid names.
             let message =
                 format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
             self.error(path, message);
@@ -261,7 +261,7 @@ fn zone_name(record: &PublishedName) -> Option<&str> {
     record.provider.zone_id(zone).is_none().then_some(zone)
 }
 
-/// Returns a key that identifies a zone: its RFC 2136 server, if any, and its name or ID.
+/// Identifies a zone as `(RFC 2136 server, zone name or ID)`. The server is `None` for Route 53.
 fn zone_key(record: &PublishedName) -> (Option<std::net::SocketAddr>, String) {
     let server = match &record.provider {
         DnsProvider::Route53 => None,
@@ -274,7 +274,6 @@ fn zone_key(record: &PublishedName) -> (Option<std::net::SocketAddr>, String) {
     )
 }
 
-/// Returns whether `name` is a DNS name or wildcard name of at most `MAX_NAME_LEN` characters.
 fn is_publishable_name(name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     name.len() <= MAX_NAME_LEN && is_dns_name(name.strip_prefix("*.").unwrap_or(name))

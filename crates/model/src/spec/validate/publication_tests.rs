@@ -1,6 +1,6 @@
 use crate::spec::load;
 
-/// Returns each error in the `dns` section as its path, a space and its message.
+/// Returns the errors in the `dns` section, each formatted as `PATH MESSAGE`.
 fn errors(dns: &str) -> Vec<String> {
     let text = format!("version: 1\ndns: {{{dns}}}\n");
     let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
@@ -11,7 +11,7 @@ fn errors(dns: &str) -> Vec<String> {
     messages.collect()
 }
 
-/// Returns the errors for one record with `fields`, adding a default zone and name if `fields` has none.
+/// Returns the errors for one record with `fields`. Adds a default `zone` and `name` unless `fields` sets them.
 fn record_errors(fields: &str) -> Vec<String> {
     let zone = match fields.starts_with("zone: ") {
         true => "",
@@ -40,7 +40,7 @@ fn valid_records_are_accepted() {
 }
 
 #[test]
-fn each_rule_is_reported_at_its_path() {
+fn each_error_is_reported_at_its_field_path() {
     let rfc2136 = "provider: {rfc2136: {server: '192.0.2.1:53'}}";
     for (fields, path_and_message) in [
         ("zone: 'a b'", "zone \"a b\" is not a valid zone"),
@@ -138,7 +138,7 @@ fn each_rule_is_reported_at_its_path() {
 
 /// The top-level `addresses` section defines VIPs. A record publishes them with the address kind `moving`.
 #[test]
-fn vips_cannot_be_combined_with_other_options() {
+fn vip_record_needs_a_vip_and_allows_no_other_addresses_or_routing() {
     let error_text = |record: &str, addresses: &str| {
         let record = format!("{{zone: Z1, name: www.example.com, {record}}}");
         let text = format!("version: 1\ndns: {{records: [{record}]}}\naddresses: [{addresses}]\n");
@@ -182,7 +182,7 @@ fn lease_ttl_and_request_rate_are_range_checked() {
 }
 
 #[test]
-fn manual_examples_are_valid() {
+fn examples_in_the_manual_are_valid() {
     let manual = include_str!("../../../../../docs/src/dns.md");
     let blocks = manual.split("```yaml\n").skip(1);
     let examples: Vec<_> = blocks

@@ -11,7 +11,8 @@ use crate::spec::{
     Route,
 };
 
-/// The maximum length of a list that is rendered on one line, because HAProxy allows only 64 words per line.
+/// The maximum number of entries in a list that is rendered on one line. HAProxy allows only 64 words per line, and the
+/// rest of the directive needs some of them.
 const MAX_INLINE_VALUES: usize = 40;
 
 impl Validator<'_> {
@@ -25,7 +26,7 @@ impl Validator<'_> {
         for (index, access) in frontend.access.iter().enumerate() {
             self.check_access(&format!("{path}.access[{index}]"), frontend.mode, access);
         }
-        // Excess rate limits get a single error below, and are not checked individually.
+        // Rate limits beyond `MAX_PER_FRONTEND` are not checked individually. They cause a single error below.
         let limits = frontend
             .rate_limits
             .iter()
@@ -63,7 +64,6 @@ impl Validator<'_> {
         self.check_error_pages(path, frontend.mode, &frontend.error_pages);
     }
 
-    /// Rejects the frontend fields that mode tcp does not support.
     fn check_no_http_fields(&mut self, path: &str, frontend: &Frontend) {
         let has_client_header = frontend.binds.iter().any(|bind| {
             let tls = bind.tls.as_ref();
@@ -91,7 +91,6 @@ impl Validator<'_> {
         }
     }
 
-    /// Rejects the route conditions that mode tcp does not support.
     fn check_no_http_conditions(&mut self, path: &str, route: &Route) {
         let http_conditions = [
             ("host", route.host.is_some()),
@@ -138,7 +137,7 @@ impl Validator<'_> {
                 );
                 self.error(path.as_str(), message);
             }
-            // Query values follow the same rule as header values.
+            // Like header values, query values must not contain control characters.
             self.check_header_value(&path, value.as_deref().unwrap_or_default());
         }
         if let Some(share) = route.share.filter(|share| *share > 100) {
@@ -343,7 +342,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks a header name (RFC 9110, section 5.1), allowing only what HAProxy also accepts in sample fetch arguments.
+    /// Checks a header name. This is stricter than RFC 9110, section 5.1, because the name must also be valid as an
+    /// argument of an HAProxy sample fetch.
     pub(super) fn check_header_name(&mut self, path: &str, name: &str) {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 128 || !name.chars().all(is_name_char) {
@@ -376,7 +376,6 @@ impl Validator<'_> {
         self.check_inline_count(path, words.len());
     }
 
-    /// Rejects a list that has too many entries to be rendered on one line.
     pub(super) fn check_inline_count(&mut self, path: &str, count: usize) {
         if count > MAX_INLINE_VALUES {
             self.error(

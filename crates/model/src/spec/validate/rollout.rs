@@ -24,7 +24,7 @@ impl Validator<'_> {
         if rules.waves.last() != Some(&Wave::ALL) {
             self.error("rollout.waves", "the last wave must be 100%: add it");
         }
-        // `settle` is the shortest analysis of a wave, and `patience` the longest wait for enough traffic.
+        // `settle` is the minimum duration of a wave. `patience` is the timeout for collecting enough traffic.
         let (settle, patience) = (rules.settle.duration(), rules.patience.duration());
         if settle.is_zero() {
             let message = "0 leaves no time to analyse traffic: use a duration such as 30s";
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_round_trip() {
+    fn rollout_rules_round_trip_through_json() {
         let text = "version: 1\nrollout: {waves: [2, [lb3], 25%, 100%], then: pause}\n";
         let rules = load(text).unwrap().spec.rollout.unwrap();
         let json = serde_json::to_string(&rules).unwrap();

@@ -60,7 +60,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks the fields that only the browser and device flows use.
+    /// Checks the fields for user sign-in through the browser or device flow. A provider for CI jobs must not set them.
     fn check_oauth_client(&mut self, path: &str, provider: &SignInProvider) {
         for (field, is_set) in [
             ("scopes", provider.scopes.is_some()),
@@ -95,14 +95,15 @@ impl Validator<'_> {
             self.error(format!("{path}.claims"), message);
         }
         for (name, value) in &rule.claims {
-            // An empty value usually comes from an unset variable, and would match tokens that lack the property.
+            // An empty value usually comes from an unset variable in a script that generated the spec. The rule would
+            // then match any token in which this claim is empty.
             if value.to_string().is_empty() {
                 let message = format!("the value of {name:?} is empty: specify the required value");
                 self.error(format!("{path}.claims"), message);
             }
         }
 
-        // `to_user_name` sanitizes a name, so a name is valid if it comes back unchanged.
+        // A name is valid if `to_user_name`, which sanitizes names, does not change it.
         if let Some(user) = &rule.user
             && to_user_name(user) != *user
         {
@@ -120,7 +121,7 @@ impl Validator<'_> {
     }
 }
 
-/// Returns the host of `url`, if the URL has this `scheme` and neither credentials, a query nor a fragment.
+/// Returns the host of `url`. Returns `None` if the URL has another scheme, credentials, a query or a fragment.
 fn url_host(url: &str, scheme: &str) -> Option<String> {
     let uri: Uri = url.parse().ok()?;
     let is_plain = uri.scheme_str() == Some(scheme) && !url.contains(['@', '?', '#']);

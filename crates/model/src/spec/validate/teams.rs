@@ -1,4 +1,4 @@
-//! Validation of the `teams` section. The content of parts is validated when they are loaded and merged.
+//! Validation of the `teams` section. The teams' part files are validated separately, in `spec::team`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -79,11 +79,11 @@ struct HostGrant<'a> {
     host: &'a str,
 }
 
-/// An index of granted hosts, which finds overlaps without comparing every pair.
+/// An index of granted hosts, for finding overlaps without comparing every pair of hosts.
 #[derive(Default)]
 struct GrantedHosts<'a> {
     by_host: HashMap<String, HostGrant<'a>>,
-    /// Maps each wildcard to the first granted host that it would cover.
+    /// Indexes each granted host under every wildcard that would cover it. Only a wildcard's first host is kept.
     by_covering_wildcard: HashMap<String, HostGrant<'a>>,
 }
 
@@ -102,7 +102,7 @@ impl<'a> GrantedHosts<'a> {
         }
     }
 
-    /// Returns a grant whose host equals `host`, is covered by it, or covers it.
+    /// Returns a grant that overlaps `host`. Two hosts overlap if they are equal, or if either covers the other.
     fn find_overlap(&self, host: &str) -> Option<&HostGrant<'a>> {
         let host = canonical_name(host);
         self.by_host
@@ -112,7 +112,7 @@ impl<'a> GrantedHosts<'a> {
     }
 }
 
-/// Returns the wildcards that cover `host`: `*.example.com` and `*.com` for `www.example.com`.
+/// Returns the wildcards that cover `host`. For `www.example.com`, these are `*.example.com` and `*.com`.
 fn covering_wildcards(host: &str) -> impl Iterator<Item = String> {
     host.match_indices('.')
         .map(|(dot, _)| format!("*{}", &host[dot..]))
