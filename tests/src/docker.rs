@@ -43,14 +43,14 @@ pub struct Docker {
     home: ScratchDir,
     /// The `unshare` process, whose child is PID 1 of the daemon's PID namespace.
     unshare: Child,
-    /// The host PID of that child.
+    /// The PID of that child, as seen from the host.
     init_pid: u32,
     /// The name of the containers' parent cgroup.
     cgroup: String,
 }
 
 impl Docker {
-    /// Starts a daemon in `namespace`.
+    /// Starts a daemon in the network namespace `namespace`.
     ///
     /// # Errors
     /// Returns the reason if this host cannot run Docker.
@@ -74,7 +74,7 @@ impl Docker {
         format!("unix://{}", self.path("docker.sock").display())
     }
 
-    /// Starts a container with `labels` that responds with its name.
+    /// Starts a container with `labels`. The container responds to HTTP requests with its own name.
     ///
     /// # Panics
     /// Panics if the container fails to start.
@@ -189,7 +189,7 @@ impl Docker {
         Ok(())
     }
 
-    /// Runs `docker` with `arguments`. Returns its standard output, or an error with its standard error output.
+    /// Runs `docker` and returns its stdout. If the command fails, the error contains its stderr.
     fn run_cli_checked(&self, arguments: &[&str]) -> Result<String, String> {
         let output = self.run_cli(arguments);
         if output.status.success() {
@@ -210,7 +210,7 @@ impl Docker {
 }
 
 impl Drop for Docker {
-    /// Killing PID 1 kills all other processes in its namespace, and `unshare` exits only after they are gone.
+    /// Kills PID 1, which makes the kernel kill the rest of the PID namespace. `unshare` exits once all are gone.
     fn drop(&mut self) {
         let init_pid = self.init_pid.to_string();
         let _ = Command::new("kill").args(["-9", &init_pid]).status();
@@ -224,8 +224,7 @@ impl Drop for Docker {
     }
 }
 
-/// Creates mount and PID namespaces whose PID 1 reaps orphans. Returns the `unshare` process and the host PID of that
-/// init process.
+/// Creates mount and PID namespaces with an init process that reaps orphans. Returns `unshare` and init's host PID.
 fn create_namespaces(namespace: &Namespace) -> Result<(Child, u32), String> {
     for program in ["dockerd", "docker", "nsenter", "unshare", "cc"] {
         let mut which = Command::new("which");

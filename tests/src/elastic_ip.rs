@@ -11,21 +11,21 @@ use crate::fleet::FLEET_TIMEOUT;
 use crate::request::http_get_from;
 use crate::{Fleet, wait_for};
 
-/// A fleet, and a mock EC2 in `outside`, the clients' network namespace. Each agent has its own [`FaultProxy`] to EC2.
+/// A fleet and a mock EC2 API. The mock runs in `outside`, the clients' network namespace.
 pub struct ElasticIpFleet {
     pub fleet: Fleet,
     /// The EC2 allocation ID of each Elastic IP.
     pub allocation_ids: Vec<String>,
     cloud: MockAws,
-    /// The proxy of each node, in node order.
+    /// The proxy through which each node reaches the mock, in node order.
     proxies: Vec<FaultProxy>,
     /// The EC2 instance ID of each node, in node order.
     instances: Vec<String>,
 }
 
 impl ElasticIpFleet {
-    /// Starts a three-node fleet with `ip_count` Elastic IPs, which stay unassociated until a spec lists them. Each
-    /// Elastic IP needs its own private address, so every instance gets `ip_count` of them.
+    /// Starts a three-node fleet with `ip_count` Elastic IPs, which stay unassociated until a spec lists them. Every
+    /// instance gets `ip_count` secondary private addresses, because each Elastic IP needs its own private address.
     ///
     /// # Panics
     /// Panics if moto, the AWS mock, is missing or the fleet does not form.
@@ -69,7 +69,6 @@ impl ElasticIpFleet {
         let outside = fleet.outside_address();
         let nodes = fleet.node_numbers();
 
-        // In the mock EC2, create an instance and a proxy for each node, and allocate the Elastic IPs.
         let (cloud, proxies, instances, allocation_ids) = fleet.outside().run(|| {
             let cloud = MockAws::start_at(outside.into());
             let group = cloud.add_security_group("lb");
@@ -89,7 +88,6 @@ impl ElasticIpFleet {
             (cloud, proxies, instances, allocation_ids)
         });
 
-        // Point each agent at its own proxy, and tell the agent which instance it runs on.
         for (number, (proxy, instance)) in nodes.iter().zip(proxies.iter().zip(&instances)) {
             let settings = fleet.node_mut(*number).settings_mut();
             settings.environment.extend(cloud.environment());
@@ -127,7 +125,7 @@ impl ElasticIpFleet {
         }
     }
 
-    /// Sets a tag of the instance of node `number`. `strict_moto_server.py` lists the tags that inject faults.
+    /// Tags the instance of node `number`. Some tags make the mock inject faults; `strict_moto_server.py` lists them.
     pub fn set_tag(&self, number: usize, tag: &str, value: &str) {
         let instance = &self.instances[number - 1];
         self.fleet
@@ -167,7 +165,7 @@ impl ElasticIpFleet {
         let addresses = self.allocation_ids.iter();
         let addresses = addresses.map(|id| format!("{{elastic_ip: {id}}}"));
         let addresses: Vec<_> = addresses.collect();
-        // A wildcard bind covers the secondary private addresses.
+        // Without `address: node`, HAProxy binds to all addresses, including the secondary private addresses.
         let spec = self.fleet.spec("first").replace("address: node, ", "");
         format!("{spec}addresses: [{}]\n", addresses.join(", "))
     }
@@ -220,8 +218,8 @@ impl ElasticIpFleet {
         )
     }
 
-    /// Waits until node `number` reports the problem `id` with a cause that contains `cause`. If `cause` is `None`,
-    /// waits until the problem has cleared.
+    /// Waits until node `number` reports the problem `id`, and the problem's cause contains the text `cause`.
+    /// If `cause` is `None`, waits until the problem has cleared instead.
     ///
     /// # Panics
     /// Panics on timeout.

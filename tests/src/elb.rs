@@ -26,7 +26,7 @@ pub fn access_log_dir(settings: &AgentSettings) -> PathBuf {
     settings.home.join("elb-logs")
 }
 
-/// Creates an access key for `user` with `role` that is valid for a day.
+/// Creates an access key for `user` with `role`. The key is valid for one day.
 ///
 /// # Panics
 /// Panics if the command fails.

@@ -15,7 +15,6 @@ use crate::scratch::ScratchDir;
 const PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// Returns the command that runs etcd at `address`.
 pub(crate) fn command(address: Ipv4Addr, data_dir: &Path) -> Command {
     let peer_url = format!("http://{address}:{PEER_PORT}");
     let mut command = Command::new("etcd");

@@ -28,8 +28,8 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Opens `per_second` connections per second from `from` to `target`. A third of them close immediately, a third
-    /// send plain text instead of TLS, and a third stay idle for a while.
+    /// Opens `per_second` connections per second to `target`, from the namespace `from`. A third of them close
+    /// immediately, a third send plain text instead of TLS, and a third stay idle for a while.
     pub fn start(from: &Namespace, target: SocketAddr, per_second: u32) -> Self {
         let (stop, connections) = (
             Arc::new(AtomicBool::new(false)),

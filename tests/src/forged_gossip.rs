@@ -1,4 +1,4 @@
-//! Forged gossip about other nodes, as a compromised node could send with its valid certificate.
+//! Forges gossip about other nodes. This simulates a compromised node that has a valid certificate.
 
 use chitchat::{ChitchatId, Serializable};
 
@@ -32,7 +32,7 @@ struct Entry {
 }
 
 impl ForgedGossip {
-    /// Starts a message about generation `generation` of the node `id` at `address`.
+    /// Creates a message without entries about one generation of the node `id`, whose gossip address is `address`.
     ///
     /// # Panics
     /// Panics if `address` is not `IP:PORT`.
@@ -56,8 +56,7 @@ impl ForgedGossip {
 
     /// Encodes the frames of a `Peer.Gossip` call from the node whose gossip address is `sender`.
     pub fn frames(&self, sender: &str) -> Vec<Vec<u8>> {
-        // See peer.proto. The first frame sets `Frame.opening` (field 1) with `Opening.address` (field 1). The other
-        // frames set `Frame.gossip` (field 2).
+        // The field numbers are from peer.proto: `Frame.opening` = 1, `Opening.address` = 1 and `Frame.gossip` = 2.
         let opening = bytes_field(1, &bytes_field(1, sender.as_bytes()));
         let messages = (1..=HEARTBEATS).map(|heartbeat| bytes_field(2, &self.message(heartbeat)));
         [opening].into_iter().chain(messages).collect()

@@ -77,7 +77,7 @@ pub fn hafleet_without_ec2() -> PathBuf {
 }
 
 /// Returns the binary of an earlier version, which `make upgrade-test FROM=REVISION` passes in `HAFLEET_PREVIOUS`.
-/// Without it, upgrade tests use the current version as its own predecessor.
+/// If the variable is not set, upgrade tests upgrade from the current version to itself.
 ///
 /// # Panics
 /// Panics if the variable is set but the file does not exist.
@@ -94,8 +94,8 @@ pub fn previous_hafleet() -> Option<PathBuf> {
     Some(path)
 }
 
-/// Returns [`previous_hafleet`] if it is release 0.3.0, and otherwise reports that the test is skipped. That release
-/// shows its version as 0.2.0, so its commands identify it.
+/// Returns [`previous_hafleet`] if it is release 0.3.0, and otherwise prints that the test is skipped. Release 0.3.0
+/// wrongly reports its version as 0.2.0, so this function identifies it by its subcommands.
 pub fn release_0_3() -> Option<PathBuf> {
     let is_0_3 = |path: &PathBuf| has_command(path, "rollout") && !has_command(path, "part");
     let previous = previous_hafleet().filter(is_0_3);
@@ -135,8 +135,8 @@ pub fn python() -> Option<PathBuf> {
     None
 }
 
-/// Returns a second HAProxy binary for mixed-version tests. Of that binary and the host's default, exactly one is older
-/// than `threshold` (`[major, minor]`). `make haproxy-versions` installs the candidates.
+/// Returns a second HAProxy binary for mixed-version tests. Its version and the default HAProxy's version are on
+/// opposite sides of `threshold` (`[major, minor]`). `make haproxy-versions` installs the binaries to choose from.
 pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
     let meets_threshold = |program: &Path| {
         let output = Command::new(program).arg("-v").output().ok()?;
@@ -159,7 +159,7 @@ pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
     other
 }
 
-/// Returns whether the kernel supports nftables queues, the only way for a non-root agent to hold packets.
+/// Returns whether the kernel supports nftables queues. A non-root agent needs them to delay SYNs during a reload.
 pub fn supports_nfqueue() -> bool {
     let rule = "add table inet t; add chain inet t c; add rule inet t c queue num 7 bypass";
     let output = Command::new("unshare").args(["-n", "nft", rule]).output();

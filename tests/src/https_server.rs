@@ -48,7 +48,7 @@ impl HttpRequest {
     }
 }
 
-/// Returns the text of a response that closes its connection.
+/// Formats an HTTP/1.1 response with `Connection: close`.
 pub fn format_response(status: u16, headers: &[(&str, String)], body: &str) -> String {
     let headers = headers
         .iter()

@@ -130,7 +130,6 @@ async fn run_client(
     stats
 }
 
-/// Sends one request on `connection`, reconnecting first if necessary.
 async fn send_request(
     connection: &mut Option<TcpStream>,
     target: SocketAddr,
@@ -156,7 +155,7 @@ async fn send_request(
     Ok(())
 }
 
-/// Returns whether the connection is still open, as far as the client can tell.
+/// Returns whether the connection is still open. On an open, idle connection, a read would block.
 fn is_open(stream: &TcpStream) -> bool {
     let result = stream.try_read(&mut [0]);
     result.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)

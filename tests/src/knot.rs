@@ -27,7 +27,7 @@ pub const ZONES: [&str; 2] = ["example.com", "example.test"];
 pub struct Knot {
     child: Child,
     address: SocketAddr,
-    /// The configuration and zone data. The `Arc` keeps them when a failed start attempt is dropped.
+    /// The configuration and zone data. Each start attempt creates a `Knot`, and all attempts share this directory.
     directory: Arc<TempDir>,
     options: StartOptions,
 }
@@ -63,8 +63,9 @@ impl Knot {
         Self::start_with(Ipv4Addr::LOCALHOST, &options)
     }
 
-    /// Starts a server at `address`. Must be called inside a namespace, whose removal kills the server. `environment`
-    /// can give the server a fake clock, because TSIG requires its clock to match that of the agent that signs updates.
+    /// Starts a server at `address`. Must be called in a network namespace; removing the namespace kills the server.
+    ///
+    /// If the agent has a fake clock, pass that clock's variables in `environment`. TSIG requires matching clocks.
     ///
     /// # Panics
     /// Panics if Knot is not installed or fails to start.
@@ -135,13 +136,12 @@ impl Knot {
         lines.map(str::to_owned).collect()
     }
 
-    /// Replaces the record sets of `owner`, a name relative to the zone, with `records` such as `A 192.0.2.1`. A type
-    /// without data deletes that record set.
+    /// Replaces the record sets of `owner`, a name relative to the zone. Each of `records` has the form `A 192.0.2.1`.
+    /// An entry with only a type, such as `A`, deletes the records of that type.
     pub fn set_records(&self, owner: &str, records: &[&str]) {
         self.set_records_in(ZONES[0], owner, records);
     }
 
-    /// Like [`Self::set_records`], but in `zone`.
     pub fn set_records_in(&self, zone: &str, owner: &str, records: &[&str]) {
         let types: BTreeSet<_> = records
             .iter()
@@ -239,7 +239,7 @@ fn spawn_knotd(directory: &Path, options: &StartOptions) -> Child {
         .unwrap()
 }
 
-/// Writes the initial records of each zone, whose name server has the address `ip`.
+/// Writes the initial records of each zone. `ip` is the address of the name server.
 fn write_zone_files(directory: &Path, ip: Ipv4Addr) {
     for zone in ZONES {
         // Resolvers may cache the absence of a record for this many seconds.

@@ -6,8 +6,8 @@
 //! ([`CliClient`]) and through HTTP requests to each HAProxy. A [`FaultRunner`] injects a [`Fault`] under load and
 //! checks that the fleet recovers.
 //!
-//! Guards kill the processes and remove the namespaces and files of a test when it finishes. If a test is killed, the
-//! next test removes its leftovers.
+//! When a test finishes, drop guards kill its processes and remove its namespaces and files. If a test is killed, the
+//! next test removes the leftovers.
 //!
 //! # Infrastructure
 //!
@@ -36,7 +36,8 @@
 //! - [`server_list`], [`etcd`], [`docker`]: service discovery sources.
 //! - [`kubernetes`]: a real control plane, with simulated pods and Nodes.
 //! - [`knot`]: a DNS server that accepts dynamic updates.
-//! - [`pebble`], [`acme`]: a real ACME CA; a mock CA, and a fleet that uses it.
+//! - [`pebble`]: a real ACME CA.
+//! - [`acme`]: a mock ACME CA, and a fleet that uses it.
 //! - [`oidc`]: a real OpenID provider, and a fake one.
 //! - [`https_server`]: the server of the mock CA and the fake OpenID provider.
 //! - [`aws`]: mocks of EC2, Auto Scaling, STS and Route 53, with fault injection.

@@ -1,7 +1,7 @@
 //! An open-loop load generator: it sends requests at a constant rate, without waiting for earlier responses.
 //!
-//! Each request has a scheduled time, from which its latency is measured. A stalled server therefore does not delay
-//! later requests, and the stall shows fully in the percentiles.
+//! Latency is measured from the time at which a request was scheduled. This avoids coordinated omission: a server stall
+//! shows fully in the percentiles.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,7 +48,6 @@ pub struct LoadStats {
 }
 
 impl Load {
-    /// Starts sending requests from `namespace`.
     pub fn start(namespace: &Namespace, plan: LoadPlan) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = Arc::clone(&stop);

@@ -133,8 +133,7 @@ pub(crate) fn ip(arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Kills all processes in the namespace and removes it. Repeats the kill to catch processes that were spawned in the
-/// meantime.
+/// Kills all processes in the namespace and removes it. Kills repeatedly, because a process may fork in the meantime.
 fn remove(name: &str) {
     for _ in 0..10 {
         let processes = Process::all_in(&PathBuf::from(NETNS_DIR).join(name));
@@ -143,7 +142,7 @@ fn remove(name: &str) {
         }
         processes.iter().for_each(Process::kill);
     }
-    // Another test may be removing it concurrently.
+    // Ignore errors, because another test may be removing the namespace concurrently.
     let _ = Command::new("ip").args(["netns", "delete", name]).output();
 }
 

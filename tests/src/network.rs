@@ -35,7 +35,7 @@ const RULES: &str = "table bridge faults {
 pub struct Network {
     switch: Namespace,
     next_port: AtomicU32,
-    /// The names of the bridge ports, by the address that was attached.
+    /// Maps each attached address to the name of its bridge port.
     ports: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
 
@@ -111,7 +111,7 @@ impl Network {
         self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Allows or blocks VRRP, which most cloud networks block.
+    /// Allows or drops VRRP packets. Dropping them simulates a typical cloud network.
     pub fn set_vrrp_allowed(&self, allowed: bool) {
         let verb = if allowed { "delete" } else { "add" };
         let arguments = [verb, "element", "bridge", "faults", "protocols", "{ vrrp }"];

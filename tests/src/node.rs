@@ -63,7 +63,7 @@ impl Node {
         (self.address(), TRAFFIC_PORT).into()
     }
 
-    /// Sets whether the agent's configuration includes seeds, from its next start on.
+    /// Sets whether the agent's configuration includes seeds. Takes effect at the agent's next start.
     pub fn set_seeds_enabled(&self, enabled: bool) {
         self.omits_seeds.store(!enabled, Ordering::Relaxed);
     }

@@ -1,5 +1,5 @@
-//! Builds a Debian package with hafleet's real maintainer scripts. To save packing time, the package contains a symlink
-//! in place of the binary.
+//! Builds a Debian package with hafleet's real maintainer scripts. To speed up the build, the package contains a
+//! symlink in place of the binary.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,7 +9,8 @@ use std::process::Command;
 use crate::host::repository_root;
 use crate::site::{AGENT_UNIT, AgentUnit};
 
-/// Builds `directory/hafleet_<version>.deb` and copies `program` into `directory`, which machines see as `/srv`.
+/// Builds `directory/hafleet_<version>.deb`, and copies `program` into `directory` as the target of the symlink.
+/// Test machines must mount `directory` at `/srv`.
 ///
 /// # Panics
 /// Panics if the package cannot be built.

@@ -75,8 +75,8 @@ impl Process {
         line.split_terminator('\0').map(str::to_owned).collect()
     }
 
-    /// Returns the anonymous resident memory (`RssAnon`). This excludes file-backed pages such as the binary, which the
-    /// kernel can reload.
+    /// Returns the anonymous resident memory (`RssAnon`). File-backed pages, such as those of the binary, are excluded
+    /// because the kernel can evict them.
     pub fn resident_bytes(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let line = status

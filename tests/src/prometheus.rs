@@ -16,7 +16,7 @@ use crate::wait_for;
 /// The bearer token that agents require for their metrics.
 pub const SCRAPE_TOKEN: &str = "a-token-that-is-long-enough-for-this";
 
-/// Enables the agent's dashboard and its metrics endpoint, which requires [`SCRAPE_TOKEN`].
+/// Enables the agent's dashboard and metrics endpoint. Scraping the metrics requires [`SCRAPE_TOKEN`].
 pub fn enable_monitoring(settings: &mut AgentSettings) {
     let token = token_path(settings);
     write_token(&token);
@@ -30,7 +30,6 @@ pub fn token_path(settings: &AgentSettings) -> PathBuf {
     settings.home.join("scrape.token")
 }
 
-/// Writes [`SCRAPE_TOKEN`] to a file that only its owner can read.
 pub fn write_token(file: &Path) {
     fs::write(file, SCRAPE_TOKEN).expect("token file should be writable");
     fs::set_permissions(file, fs::Permissions::from_mode(0o600))
@@ -40,7 +39,7 @@ pub fn write_token(file: &Path) {
 /// How quickly alerts fire and resolve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlertTiming {
-    /// The durations in the shipped rules.
+    /// The unmodified durations from `deploy/prometheus`.
     Shipped,
     /// Every `for` and `keep_firing_for` is shortened to three seconds.
     Shortened,
@@ -54,7 +53,7 @@ pub struct Prometheus<'a> {
 }
 
 impl<'a> Prometheus<'a> {
-    /// Starts Prometheus with service discovery, scrape and evaluation intervals of one second.
+    /// Starts Prometheus. It discovers targets, scrapes them and evaluates the rules once per second.
     pub fn start(fleet: &'a Fleet, timing: AlertTiming) -> Self {
         let directory = fleet.scratch().new_path("prometheus");
         fs::create_dir(&directory).expect("directory should be accessible");
@@ -63,7 +62,6 @@ impl<'a> Prometheus<'a> {
             fs::read_to_string(file).expect("file in deploy/prometheus should be readable")
         };
 
-        // Copy the alert rules, shortening their durations if `timing` requires it.
         let mut rules = String::new();
         for line in read_shipped("hafleet.rules.yml").lines() {
             let (indent, content) = line.split_at(line.len() - line.trim_start().len());

@@ -1,6 +1,6 @@
 //! A minimal protobuf encoder, so that tests can build peer messages without access to the agent's private types.
 
-/// A field starts with a tag, whose low bits are the wire type (0 for a varint) and whose other bits are the number.
+/// Each field starts with the tag `(field_number << WIRE_TYPE_BITS) | wire_type`. The wire type of a varint is 0.
 const WIRE_TYPE_BITS: u8 = 3;
 const LENGTH_DELIMITED: u8 = 2;
 
@@ -15,7 +15,6 @@ pub fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// Encodes an integer field as a varint.
 pub fn varint_field(number: u8, value: u64) -> Vec<u8> {
     [&[number << WIRE_TYPE_BITS][..], &varint(value)].concat()
 }

@@ -1,4 +1,4 @@
-//! A misbehaving peer, which sends bytes that are not HTTP/2 and RPCs with malformed messages to agents under test.
+//! A misbehaving peer. It sends malformed RPCs, or data that is not even HTTP/2, to the agents under test.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -89,8 +89,8 @@ impl<'a> RawPeer<'a> {
         let _ = self.block_on(async { timeout(RESPONSE_TIMEOUT, send).await });
     }
 
-    /// Calls `path` (`/package.Service/Method`) on the agent of `target` with pre-encoded `messages`, and returns the
-    /// first response message, or no bytes if there is none.
+    /// Calls `path` (`/package.Service/Method`) on the agent of `target` with pre-encoded `messages`. Returns the first
+    /// response message, or an empty vector if the agent sends none.
     ///
     /// # Errors
     /// Returns the gRPC status if the call fails.
@@ -128,9 +128,10 @@ impl<'a> RawPeer<'a> {
         })
     }
 
-    /// Calls `AcceptLeave` on the agent of `target`, to announce that this peer, in its run `generation`, is leaving
-    /// the fleet. `user` is the directory of a user's identity. If it is given, the call looks like one that an agent
-    /// forwards on that user's behalf.
+    /// Calls `AcceptLeave` on the agent of `target`, to announce that this peer is leaving the fleet. `generation` is
+    /// the peer's generation number.
+    ///
+    /// If `user` is given, the call appears to be forwarded on behalf of the user whose identity is in that directory.
     ///
     /// # Errors
     /// Returns the gRPC status if the agent rejects the call.
@@ -158,7 +159,7 @@ impl<'a> RawPeer<'a> {
                 generation,
                 ..Default::default()
             });
-            // This adds the caller only when it runs inside `on_behalf_of` below.
+            // `attach_caller` has no effect unless this future runs inside `on_behalf_of` below.
             delegation::attach_caller(&mut request);
             hafleet_api::client(channel).accept_leave(request).await
         };
@@ -171,7 +172,6 @@ impl<'a> RawPeer<'a> {
         response.map(tonic::Response::into_inner)
     }
 
-    /// Runs `work` to completion in the peer's network namespace.
     fn block_on<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
         self.namespace.run(|| runtime().block_on(work))
     }

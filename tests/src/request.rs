@@ -144,7 +144,7 @@ pub struct KeepAliveConnection {
 }
 
 impl KeepAliveConnection {
-    /// Connects to `address` from `namespace`.
+    /// Opens a TCP connection from `namespace` to `address`.
     ///
     /// # Errors
     /// Fails if the connection cannot be established within five seconds.

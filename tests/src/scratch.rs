@@ -1,4 +1,4 @@
-//! Temporary directories for tests, and cleanup of those that killed tests left behind.
+//! Temporary directories for tests. Also removes the directories left behind by killed test processes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -88,7 +88,7 @@ fn remove_leftovers() {
     for entry in entries.flatten() {
         if entry.file_name().to_str().is_some_and(is_leftover) {
             unmount_below(&entry.path());
-            // Another test may be removing it concurrently.
+            // Ignore errors, because another test may be removing the directory concurrently.
             let _ = fs::remove_dir_all(entry.path());
         }
     }

@@ -39,7 +39,7 @@ impl ServerListFile {
         fs::rename(temporary_path, &self.path).expect("server list should be replaced");
     }
 
-    /// Deletes the file, which the source treats as an error rather than as an empty list.
+    /// Deletes the file. The discovery source treats a missing file as an error, not as an empty list.
     pub fn remove(&self) {
         fs::remove_file(&self.path).expect("server list should exist");
     }

@@ -30,7 +30,7 @@ pub const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const DEFAULT_SUBNET: [u8; 3] = [10, 77, 0];
 /// The /24 subnet used in the manual's examples.
 const DOCS_SUBNET: [u8; 3] = [192, 0, 2];
-/// The number of the machine named `witness`, for a node that runs no HAProxy and only counts towards the quorum.
+/// The machine with this number is named `witness`. A witness runs no HAProxy and only counts towards the quorum.
 pub const WITNESS_NUMBER: u8 = 9;
 const HAPROXY_START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -98,7 +98,7 @@ impl Site {
         Self::in_subnet(DEFAULT_SUBNET)
     }
 
-    /// Creates a site for running the manual's examples, whose machines have the manual's addresses in 192.0.2.0/24.
+    /// Creates a site for running the manual's examples. Its machines have addresses in 192.0.2.0/24, as in the manual.
     ///
     /// The outside namespace treats all of [`MockAws::PRIVATE_RANGES`] as local addresses, so tests can start servers
     /// on any private address that an example uses.
@@ -109,7 +109,6 @@ impl Site {
     fn in_subnet(subnet: [u8; 3]) -> Self {
         let (switch, outside) = (Network::new(), Namespace::new("outside"));
         switch.attach(&outside, address_in(subnet, 1));
-        // Only `for_docs` uses another subnet. The manual's examples also need servers on private addresses.
         let is_for_docs = subnet != DEFAULT_SUBNET;
         if is_for_docs {
             for range in MockAws::PRIVATE_RANGES {
@@ -146,8 +145,8 @@ impl Site {
             .to_owned()
     }
 
-    /// Boots the machine `lb<number>` with `files` below `/etc`, and starts HAProxy as `distribution` does. Returns
-    /// `None` if this host cannot boot systemd.
+    /// Boots the machine `lb<number>` with `files` below `/etc`, and starts HAProxy with the unit of `distribution`.
+    /// Returns `None` if this host cannot boot systemd.
     pub fn boot_with_haproxy(
         &self,
         number: u8,
@@ -304,7 +303,6 @@ impl AgentUnit {
         }
     }
 
-    /// Returns the content of the unit file.
     pub fn text(&self) -> &str {
         &self.unit_file
     }
@@ -321,7 +319,7 @@ impl AgentUnit {
 }
 
 impl Distribution {
-    /// Returns the distribution's HAProxy unit, without logging, because the machines have no log daemon.
+    /// Returns the distribution's HAProxy unit. Logging is omitted, because the machines have no log daemon.
     pub fn unit(self) -> String {
         let (config_args, master_socket_args, restart_policy) = match self {
             Self::Debian => ("-f $CONFIG", "-S /run/haproxy-master.sock", "always"),
@@ -367,7 +365,7 @@ impl SiteMachine {
         fs::read_to_string(self.systemd.host_path(path)).unwrap_or_default()
     }
 
-    /// Returns the Runtime API socket (`haproxy-N.sock`) that hafleet added to the configuration file `path`.
+    /// Reads the HAProxy configuration at `path`, and returns hafleet's Runtime API socket (`haproxy-N.sock`).
     pub fn hafleet_socket(&self, path: &str) -> String {
         let text = self.read(path);
         let mut lines = text
@@ -392,7 +390,7 @@ impl SiteMachine {
 
     /// Sends `command` to the Runtime API or master CLI socket at `path` on the machine, and returns the response.
     pub fn runtime_command(&self, path: &str, command: &str) -> String {
-        // Socket paths are limited in length. This path through the machine's PID 1 is short enough.
+        // A socket path is limited to 108 bytes. `host_path` only adds `/proc/PID/root`, so the result still fits.
         let path = self.systemd.host_path(path);
         let mut stream =
             UnixStream::connect(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"));

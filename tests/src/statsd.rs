@@ -29,7 +29,7 @@ struct Flush {
 }
 
 impl Statsd {
-    /// Starts the server in `namespace`.
+    /// Starts the server in `namespace`, without waiting for it to listen.
     ///
     /// # Panics
     /// Panics if StatsD is not installed (`make test-tools`).
@@ -104,7 +104,7 @@ impl Drop for Statsd {
     }
 }
 
-/// The number of responses from node 1 across a series of reloads, as counted by StatsD and by the clients.
+/// The number of HTTP responses from node 1 during a series of reloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResponseCounts {
     /// The responses that the agent reported to StatsD.
@@ -114,7 +114,6 @@ pub struct ResponseCounts {
 }
 
 /// Reloads node 1's HAProxy `reloads` times while clients send `rate` requests per second, each on a new connection.
-/// Returns the number of responses according to StatsD and according to the clients.
 ///
 /// The node's agent must push its metrics to 127.0.0.1 every second, in the plain StatsD format.
 ///
@@ -128,7 +127,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     let revision = fleet.apply(1, &fleet.spec("before"));
     fleet.wait_applied(&[1], &revision);
     fleet.wait_served_by(&[1], "before");
-    // Wait until the server receives metrics, because those pushed before it starts listening are lost.
+    // Metrics that the agent pushes before StatsD listens are lost, so wait until the first ones arrive.
     wait_for("StatsD receives the counter", FLEET_TIMEOUT, || {
         fleet.http_get(1).map_err(|error| error.to_string())?;
         let total = statsd.counter_total(&counter_name);

@@ -1,6 +1,7 @@
 //! A lightweight machine that runs a real systemd as PID 1, with its own units, in a node's network namespace.
 //!
-//! Its root file system is an overlay on the host's, so it has the same programs, and its writes are discarded.
+//! The machine's root file system is an overlay on the host's root. The machine therefore has the host's programs, and
+//! its writes never reach the host.
 
 use std::fs;
 use std::io::Write as _;
@@ -193,14 +194,13 @@ fn cgroup2_mount() -> Option<PathBuf> {
     mount.get(1).map(PathBuf::from)
 }
 
-/// Returns the machine's PID 1, which is the child of `parent`, or `None` until that child has executed systemd.
+/// Returns the machine's PID 1, the child of `parent`. Returns `None` while that child still runs the boot script.
 fn find_init(parent: u32) -> Option<Process> {
     let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
     let pid = children.split_whitespace().next()?.parse().ok()?;
     Process::find(pid).filter(|process| process.program == "systemd")
 }
 
-/// Removes the cgroups that killed tests left in `hierarchy`.
 fn remove_leftover_cgroups(hierarchy: &Path) {
     for entry in fs::read_dir(hierarchy).into_iter().flatten().flatten() {
         if entry.file_name().to_str().is_some_and(is_leftover) {
@@ -221,8 +221,7 @@ fn nsenter_command(init: &Process, program: &str) -> Command {
     command
 }
 
-/// Removes a cgroup and the children that systemd created. Retries, because a cgroup is busy until its last process has
-/// exited.
+/// Removes a cgroup recursively. Retries, because a cgroup is busy until its last process has exited.
 fn remove_cgroup(cgroup: &Path) {
     for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
         if entry.path().is_dir() {

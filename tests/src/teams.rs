@@ -12,10 +12,10 @@ use crate::deadline::wait_until;
 use crate::fleet::{FLEET_TIMEOUT, Fleet};
 use crate::request::{KeepAliveConnection, RequestError};
 
-/// The most parts that one team applies in [`Fleet::apply_parts_while_leader_is_killed`].
+/// The maximum number of `hafleet apply` commands per team in [`Fleet::apply_parts_while_leader_is_killed`].
 const MAX_ATTEMPTS: usize = 20;
 
-/// A team's service, which is one part.
+/// A team's service. Each service is defined by one part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     pub team: String,
@@ -30,7 +30,7 @@ impl Service {
         }
     }
 
-    /// Returns the part's file, with a server on `port` (see [`Fleet::start_servers`]) and one routing test.
+    /// Returns the part's YAML, with a server on `port` (see [`Fleet::start_servers`]) and one routing test.
     pub fn part(&self, fleet: &Fleet, port: u16) -> String {
         let Self { team, name } = self;
         let address = fleet.outside_address();
@@ -65,7 +65,6 @@ tests:
         numbers.all(|number| self.get(fleet, number) == Ok(format!("s{port}")))
     }
 
-    /// Waits until [`Self::is_served`].
     pub fn wait_served(&self, fleet: &Fleet, port: u16) {
         wait_until(
             &format!("{self:?} reaches port {port}"),
@@ -101,7 +100,7 @@ impl Fleet {
         spec
     }
 
-    /// Returns a client for the member of `team`, and issues its viewer certificate on first use.
+    /// Returns a client for the user `<team>-ci`. On first use, issues that user a certificate with the viewer role.
     pub fn member_of(&self, team: &str) -> CliClient<'_> {
         let user = format!("{team}-ci");
         let client = self.client_as(&user, &self.node_numbers());
@@ -131,7 +130,7 @@ impl Fleet {
         let successes = AtomicUsize::new(0);
         let is_killed = AtomicBool::new(false);
 
-        // One team's *pipeline*. For each attempt, it returns the acknowledged service or the command's error output.
+        // Simulates one team's CI pipeline. Each result is an acknowledged service or a failed command's stderr.
         let apply_parts = |team: &str, client: &CliClient<'_>| {
             let mut results = Vec::new();
             for attempt in 0..MAX_ATTEMPTS {
@@ -151,7 +150,6 @@ impl Fleet {
             panic!("{team} applied no part after the leader was killed: {results:#?}")
         };
 
-        // Run all pipelines concurrently, and kill the leader while they run.
         let results: Vec<_> = thread::scope(|scope| {
             let pipelines = teams.iter().zip(&clients);
             let pipelines: Vec<_> = pipelines

@@ -17,7 +17,7 @@ const COLUMNS_WITHOUT_WRAPPING: u16 = 250;
 /// Ctrl-D, which signals the end of input.
 pub const CTRL_D: &str = "\u{4}";
 
-/// A command on a pseudo-terminal, which the `script(1)` utility provides. The command is killed on drop.
+/// A command that runs on a pseudo-terminal provided by `script(1)`. The command is killed on drop.
 #[derive(Debug)]
 pub struct Terminal {
     process: Child,
@@ -34,7 +34,7 @@ impl Drop for Terminal {
 }
 
 impl Terminal {
-    /// Starts `hafleet` with `arguments` and the endpoints and identity of `client`, on a terminal `columns` wide.
+    /// Starts `hafleet` on a terminal that is `columns` wide. `client` supplies the endpoints and the identity.
     pub fn start(client: &CliClient<'_>, columns: u16, arguments: &[&str]) -> Self {
         Self::start_with_term("xterm-256color", client, columns, arguments)
     }

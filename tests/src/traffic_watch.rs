@@ -100,7 +100,7 @@ impl Watcher {
         });
     }
 
-    /// Waits until `top --output json` prints a ranking of all nodes that `accept` accepts.
+    /// Waits until `top --output json` prints a ranking that satisfies `accept` while all nodes are capturing.
     #[track_caller]
     pub fn wait_ranking(&self, accept: impl Fn(&v1::TrafficRanking) -> bool) -> v1::TrafficRanking {
         wait_for("the expected ranking", FLEET_TIMEOUT, || {
@@ -163,7 +163,7 @@ impl Fleet {
         self.spec(marker).replacen("    raw:\n", rules, 1)
     }
 
-    /// Sends a GET request from `client` through node `number`, and waits for the response.
+    /// Sends a GET request to node `number` and waits for the response. `client` is the IP address for `X-Client`.
     pub fn send_request(&self, number: usize, client: &str, host: &str, path: &str) {
         let address = self.node(number).traffic_address();
         let mut stream =

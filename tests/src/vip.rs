@@ -1,4 +1,4 @@
-//! Runs `hafleet vrrp`, which supervises keepalived, on test nodes, and finds the nodes that hold a virtual IP (VIP).
+//! Runs `hafleet vrrp` (the keepalived supervisor) on test nodes, and finds the nodes that hold a virtual IP (VIP).
 
 use std::fs::OpenOptions;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -42,8 +42,9 @@ impl Fleet {
     }
 }
 
-/// Returns whether `address` is assigned to an interface in `namespace`. The kernel selects a local address as the
-/// source of packets to that same address, so this checks which source address a socket gets.
+/// Returns whether `address` is assigned to an interface in `namespace`.
+///
+/// Connects a socket to `address`. The kernel selects `address` as the socket's source only if the address is local.
 pub fn has_address(namespace: &Namespace, address: IpAddr) -> bool {
     let wildcard: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),

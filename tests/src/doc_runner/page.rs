@@ -1,14 +1,13 @@
 //! Parses the code blocks of a page of the manual into the steps that `DocRunner` executes.
 //!
-//! Three kinds of blocks yield steps: `sh` blocks (commands), `console` blocks (commands with expected output), and blocks whose
-//! first line is a comment that names a file (that file's content).
+//! Three kinds of blocks yield steps. A `sh` block contains commands, and a `console` block contains commands and their
+//! expected output. A block that starts with a comment such as `# shop.yaml` is the content of that file.
 
 /// The host on which commands run unless the page names another.
 const DEFAULT_HOST: &str = "lb1";
 /// The wildcard in expected output.
 const ELLIPSIS: char = '…';
 
-/// An action on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step {
     /// The line number in the page, starting at 1.
@@ -30,16 +29,15 @@ pub(super) enum Action {
     Append(String, String),
 }
 
-/// A comment in the first line of a code block that says which file the block is, or on which hosts it runs.
+/// A comment in a code block's first line. It names the file that the block contains, the hosts to use, or both.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct BlockHeader {
-    /// The file that the block replaces or is appended to.
+    /// The file to which the block is written.
     path: Option<String>,
     appends: bool,
     hosts: Vec<String>,
 }
 
-/// Returns the steps of all code blocks in the Markdown text `page`, in order.
 pub(super) fn parse_steps(page: &str) -> Vec<Step> {
     let mut lines = (1..).zip(page.lines());
     let mut steps = Vec::new();
@@ -57,7 +55,7 @@ pub(super) fn parse_steps(page: &str) -> Vec<Step> {
     steps
 }
 
-/// Returns the steps of one code block. `block` has each line's number and text.
+/// Parses one code block, given as pairs of line number and text.
 fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
     let Some(((first_line_number, first_line), rest)) = block.split_first() else {
         return Vec::new();
@@ -74,7 +72,6 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
         header.hosts.push(DEFAULT_HOST.to_owned());
     }
 
-    // A block that names a file is that file's content. Of the other blocks, only `sh` blocks are executed.
     let mut actions = Vec::new();
     if let Some(path) = header.path {
         let text: String = block.iter().flat_map(|(_, line)| [*line, "\n"]).collect();
@@ -141,7 +138,7 @@ impl BlockHeader {
             path: (!target.is_empty()).then(|| appended_path.unwrap_or(target).to_owned()),
             hosts,
         };
-        // An ordinary comment can have the same form, but does not name a plausible path and hosts.
+        // Reject ordinary comments of the same form, such as `# on the first`, by validating the path and host names.
         let is_path = |path: &String| path.contains(['.', '/']) && !path.contains(' ');
         let is_valid =
             header.path.iter().all(is_path) && header.hosts.iter().all(|host| is_host_name(host));

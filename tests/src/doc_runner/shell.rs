@@ -14,7 +14,7 @@ use crate::site::SiteMachine;
 /// The shell's initial working directory, which starts out empty.
 pub(super) const WORKING_DIR: &str = "/tmp/here";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
-/// The character on both sides of the exit status in the shell's prompt.
+/// The shell's prompt is the last exit status, with this character before and after it.
 const PROMPT_DELIMITER: char = '\u{1e}';
 /// The prompt that the shell prints when a command continues on the next line.
 const CONTINUATION_PROMPT: char = '\u{1d}';
@@ -24,7 +24,7 @@ const CONTINUATION_PROMPT: char = '\u{1d}';
 pub(super) struct Shell {
     process: Child,
     output: Arc<Mutex<Vec<u8>>>,
-    /// The number of bytes of `output` that belong to previously entered lines.
+    /// The offset in `output` at which the output of the current input line starts.
     consumed: usize,
 }
 
@@ -110,7 +110,7 @@ impl Shell {
         description: &str,
         mut respond: impl FnMut(&str) -> Option<String>,
     ) -> LineResult {
-        // The length of the output at the last response. `respond` is called again only after more output has arrived.
+        // The output length when the last response was typed. `respond` is called again only when there is more output.
         let mut responded_up_to = 0;
         wait_for(description, COMMAND_TIMEOUT, || {
             let output = self.output().get(self.consumed..).map(<[u8]>::to_vec);
@@ -154,7 +154,6 @@ fn parse_if_at_prompt(text: &str) -> Option<LineResult> {
     if text.ends_with(CONTINUATION_PROMPT) {
         return Some(LineResult::Incomplete);
     }
-    // After a command has exited, the output ends with the prompt: the exit status between two delimiters.
     let text = text.strip_suffix(PROMPT_DELIMITER)?;
     let (output, code) = text.rsplit_once(PROMPT_DELIMITER)?;
     let code = code.parse().unwrap_or(-1);
@@ -163,7 +162,8 @@ fn parse_if_at_prompt(text: &str) -> Option<LineResult> {
 
 /// Returns the text that remains visible on a terminal, without colour codes and erased lines.
 fn visible_text(text: &str) -> String {
-    // An escape sequence starts with `ESC [` and ends with a letter, so each later part starts with the rest of a sequence.
+    // An escape sequence starts with `ESC [` and ends with a letter. After the split, every part except the first
+    // therefore starts with the remainder of an escape sequence.
     let mut parts = text.split("\u{1b}[");
     let mut visible = parts.next().unwrap_or_default().to_owned();
     for part in parts {

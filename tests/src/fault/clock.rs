@@ -24,8 +24,8 @@ impl ClockSkew {
         }
     }
 
-    /// Also restarts the agent while the clock is wrong. If the agent exits because its certificate is invalid at that
-    /// time, recovery starts it again, as a supervisor would.
+    /// Also restarts the agent while the clock is wrong. The agent may then consider its certificate invalid and exit.
+    /// In that case, `recover` starts the agent again, as a supervisor would.
     pub fn with_restart(mut self) -> Self {
         self.restarts_agent = true;
         self

@@ -22,9 +22,9 @@ pub enum Corruption {
     Overwritten,
 }
 
-/// Corrupts a node's store. If nothing important is damaged, the agent rejoins the fleet. Otherwise it stays out of the
-/// fleet, keeps managing HAProxy and logs a remedy: to move the file aside. `inject` then applies that remedy, so
-/// `recover` has nothing to do.
+/// Corrupts a node's store and restarts its agent. If the store is still usable, the agent rejoins the fleet.
+/// Otherwise, the agent only manages HAProxy, and logs that the operator should rename the damaged file. `inject`
+/// then renames the file, so `recover` has nothing to do.
 #[derive(Debug)]
 pub struct CorruptStore {
     node: usize,

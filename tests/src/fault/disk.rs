@@ -37,7 +37,7 @@ impl Fault for FullDisk {
     }
 }
 
-/// Makes a node's disk read-only. The running agent must report the error, and a restarted agent must exit with it.
+/// Makes a node's disk read-only. The running agent must report the error. After a restart, it must log it and exit.
 #[derive(Debug)]
 pub struct ReadOnlyDisk {
     node: usize,
@@ -80,7 +80,7 @@ impl Fault for ReadOnlyDisk {
     }
 }
 
-/// Fails a node's file system, so that the kernel rejects writes even to open files. Requires a fleet built with
+/// Aborts a node's file system, so that the kernel rejects writes even to open files. Requires a fleet built with
 /// `FleetBuilder::breakable_disks`.
 ///
 /// The node must keep serving, report the failure, and give up leadership. It must recover once the disk is remounted.

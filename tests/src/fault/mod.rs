@@ -1,8 +1,8 @@
 //! The faults that a [`FaultRunner`] can inject into a fleet.
 //!
 //! [`Fault::inject`] breaks something, and [`Fault::recover`] repairs it as an operator or supervisor would. Between
-//! the two calls, the runner keeps applying specs (*writes*) and sending HTTP requests. It evaluates the fleet
-//! afterwards.
+//! the two calls, the runner keeps sending HTTP requests and applying specs. Each applied spec is called a *write*.
+//! The runner checks the fleet's state after recovery.
 
 mod clock;
 mod corruption;
@@ -47,11 +47,11 @@ pub trait Fault: Display {
     }
 }
 
-/// The condition on which the runner removes a fault.
+/// How long the runner waits before it calls [`Fault::recover`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultDuration {
-    /// After this many more writes are acknowledged. A quorum remains, so the fleet must keep accepting writes.
+    /// Until the fleet has acknowledged this many more writes. Suits faults that leave a quorum.
     UntilWrites(usize),
-    /// After a fixed time, during which the fleet need not accept writes.
+    /// A fixed time, during which the fleet need not accept writes.
     Fixed(Duration),
 }

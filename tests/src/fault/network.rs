@@ -72,8 +72,8 @@ impl Fault for Partition {
     }
 
     fn duration(&self) -> FaultDuration {
-        // Test fleets have three or four nodes. Isolating one node leaves a quorum, but an even split does not, so no
-        // writes can be awaited then.
+        // Test fleets have three or four nodes, so isolating one node leaves a quorum. Isolating more nodes may leave
+        // no quorum, and then no write would succeed.
         if self.isolated.len() == 1 {
             FaultDuration::UntilWrites(2)
         } else {
@@ -260,7 +260,7 @@ pub fn delay_all_links(fleet: &Fleet, conditions: impl Into<LinkConditions>) -> 
     links.collect()
 }
 
-/// Calls `action` with the addresses of each node in `group` and each node outside it.
+/// Calls `action` for every pair of addresses where the first node is in `group` and the second is not.
 fn for_each_cross_pair(fleet: &Fleet, group: &[usize], mut action: impl FnMut(Ipv4Addr, Ipv4Addr)) {
     for member in group {
         for other in fleet.all_except(group) {

@@ -76,7 +76,6 @@ impl Fault for RestartedAgents {
     fn inject(&mut self, runner: &FaultRunner) {
         let fleet = runner.fleet();
         for number in fleet.node_numbers() {
-            // The setting takes effect when the agent restarts.
             fleet.node(number).set_seeds_enabled(self.keeps_seeds);
             fleet.node(number).agent_process().signal(Signal::KILL);
         }
@@ -240,12 +239,12 @@ impl Fault for FdExhaustion {
     }
 }
 
-/// Sets the soft file descriptor limit of `process` and returns the previous limit. The hard limit does not change: it
-/// is set to the test's own hard limit, which the process has inherited.
+/// Sets the soft file descriptor limit of `process` and returns the previous soft limit.
 fn set_fd_limit(process: &Process, descriptors: u64) -> u64 {
     let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
     let limit = Rlimit {
         current: Some(descriptors),
+        // Keep the hard limit, which `process` inherited from this test.
         maximum: getrlimit(Resource::Nofile).maximum,
     };
     let previous = prlimit(pid, Resource::Nofile, limit);

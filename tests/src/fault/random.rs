@@ -15,7 +15,7 @@ const DAY_SECS: i64 = 86_400;
 /// The number of faults to choose from, not counting [`BrokenDisk`].
 const FAULT_COUNT: u32 = 17;
 
-/// Picks a random fault for a fleet of `nodes` nodes that was built with `FleetBuilder::breakable_machines`.
+/// Picks a random fault for a fleet with `nodes` nodes. Requires `FleetBuilder::breakable_machines`.
 pub fn random_fault(rng: &mut impl Rng, nodes: usize, has_breakable_disks: bool) -> Box<dyn Fault> {
     let node = rng.random_range(1..=nodes);
     match rng.random_range(0..FAULT_COUNT + u32::from(has_breakable_disks)) {

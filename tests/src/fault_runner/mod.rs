@@ -1,8 +1,8 @@
 //! Injects faults into a fleet under load, and checks that the fleet recovers.
 //!
-//! During a fault, each HAProxy receives requests at a constant rate, and a background thread applies specs back to
-//! back. Each of these *writes* sets a unique *marker* header, so a response shows which write its node serves.
-//! Afterwards the fleet must *settle*: it accepts a write, all nodes serve that write, and all agree on one leader. The
+//! During a fault, each HAProxy receives requests at a constant rate, and a background thread keeps applying specs.
+//! Each apply is a *write*. Each spec sets a unique *marker* header, so a response shows which spec the node serves.
+//! Afterwards the fleet must *settle*: it accepts a write, all nodes serve that spec, and all agree on one leader. The
 //! [`FaultReport`] lists the impact of the fault and any violated guarantees.
 
 mod report;
@@ -26,7 +26,7 @@ use writes::{AcknowledgedWrite, WriteLog};
 
 /// Requests per second to each HAProxy.
 const REQUEST_RATE: u32 = 30;
-/// The time allowed for an acknowledged write to be served by all nodes, before another write is attempted.
+/// How long to wait for all nodes to serve an acknowledged write before retrying with a new write.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A fleet and the log of the writes made to it while faults are injected.
@@ -37,12 +37,12 @@ pub struct FaultRunner {
 }
 
 impl FaultRunner {
-    /// Starts three nodes, whose disks and clocks accept injected faults, and applies an initial spec.
+    /// Starts three nodes that support disk and clock faults, and applies an initial spec.
     pub fn start() -> Self {
         Self::new(Fleet::builder().breakable_machines().start())
     }
 
-    /// Applies an initial spec to `fleet` and waits until it has settled.
+    /// Applies an initial spec and waits until `fleet` has settled.
     pub fn new(fleet: Fleet) -> Self {
         let runner = Self {
             fleet,
@@ -84,8 +84,8 @@ impl FaultRunner {
         }
     }
 
-    /// Runs `scenario` under load and continuous writes, and reports its impact under `name`. Only `disrupted_nodes`
-    /// may lose requests.
+    /// Runs `scenario` under load and continuous writes, and reports its impact. Only `disrupted_nodes` may lose
+    /// requests. `name` labels the report.
     pub fn run_scenario<'c>(
         &self,
         name: &str,
@@ -167,7 +167,6 @@ impl FaultRunner {
         });
     }
 
-    /// Waits until `count` more writes have been acknowledged.
     fn wait_for_writes(&self, count: usize) {
         let target = self.writes.counts().acknowledged + count;
         wait_until("the fleet keeps accepting writes", FLEET_TIMEOUT, || {
@@ -175,8 +174,7 @@ impl FaultRunner {
         });
     }
 
-    /// Waits until a write is accepted, every node serves it, and all agree on one leader. Returns the time that this
-    /// took.
+    /// Applies specs until the fleet settles on one of them. Returns the elapsed time.
     fn wait_settled(&self) -> Result<Duration, String> {
         let start = Instant::now();
         let mut reason = String::new();
@@ -192,7 +190,7 @@ impl FaultRunner {
                     continue;
                 }
             };
-            // A write that was in flight when the fault ended may supersede this one, so write again after a timeout.
+            // A write that was in flight when the fault ended may supersede `write`, so the outer loop retries.
             let written_at = Instant::now();
             while written_at.elapsed() < PROPAGATION_TIMEOUT {
                 match self.unsettled_reason(&write) {
@@ -252,8 +250,8 @@ impl FaultRunner {
             && apply.revision == revision
     }
 
-    /// Returns the acknowledged writes that are missing from both the history and the conflicts of some node. Waits up
-    /// to [`FLEET_TIMEOUT`] for replication to catch up.
+    /// Returns the lost writes. An acknowledged write is lost if some node lists it neither in its history nor as a
+    /// conflict. Waits up to [`FLEET_TIMEOUT`] for replication to catch up.
     fn poll_lost_writes(&self) -> Vec<String> {
         let start = Instant::now();
         loop {

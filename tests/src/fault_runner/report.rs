@@ -1,4 +1,4 @@
-//! The impact of a fault, and the guarantees that it must not violate.
+//! Reports the impact of a fault, and checks whether the fleet kept its guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,14 +13,14 @@ use crate::namespace::Namespace;
 #[derive(Debug, Clone)]
 pub struct FaultReport {
     pub fault: String,
-    /// The time from the end of the fault until the fleet *settled*, or the reason why it did not. A fleet has settled when it
-    /// accepts a new spec, all nodes serve that spec, and all agree on one leader.
+    /// The time that the fleet took to settle after the fault, or the reason why it did not settle. A fleet has
+    /// settled when it accepts a new spec, all nodes serve that spec, and all agree on one leader.
     pub settled: Result<Duration, String>,
     /// The request statistics, by node number.
     pub traffic: BTreeMap<usize, LoadStats>,
     /// The nodes that are allowed to lose requests.
     pub disrupted_nodes: BTreeSet<usize>,
-    /// The specs that were applied during the fault and the recovery. Each apply is a *write*.
+    /// The number of writes (attempts to apply a spec) during the fault and the recovery.
     pub writes: WriteCounts,
     /// Acknowledged writes that are missing on some node.
     pub lost_writes: Vec<String>,
@@ -29,7 +29,6 @@ pub struct FaultReport {
 }
 
 impl FaultReport {
-    /// Describes each violated guarantee.
     pub fn violations(&self) -> Vec<String> {
         let unsettled = self.settled.as_ref().err();
         let unsettled = unsettled.map(|reason| format!("the fleet did not settle: {reason}"));

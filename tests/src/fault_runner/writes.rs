@@ -1,4 +1,4 @@
-//! Applies specs during faults, and tracks which writes were acknowledged.
+//! Applies specs during faults, and tracks which of these *writes* the fleet acknowledged.
 
 use std::collections::HashSet;
 use std::ops::Sub;
@@ -9,7 +9,7 @@ use hafleet_api::v1;
 use crate::client::CommandOutput;
 use crate::fleet::{ADMIN_USER, Fleet};
 
-/// The number of most recent writes that must be in each node's spec history. Agents retain more revisions than this.
+/// Only this many recent writes are checked, because the spec history is bounded. Agents retain more than this.
 const MAX_CHECKED_WRITES: usize = 500;
 
 #[derive(Debug, Clone)]
@@ -59,7 +59,7 @@ impl WriteLog {
         }
     }
 
-    /// Applies a new spec through the first of the nodes `numbers` that responds. The order rotates with each attempt.
+    /// Applies a new spec through one of the nodes `numbers`. Each attempt tries a different node first.
     pub(super) fn attempt(
         &self,
         fleet: &Fleet,
@@ -92,8 +92,8 @@ impl WriteLog {
         Ok(write)
     }
 
-    /// Returns a message for each recent acknowledged write that is in neither the history nor the conflicts of node
-    /// `number`. If the history cannot be read, returns the command's output instead.
+    /// Describes each recent acknowledged write that node `number` lists neither in its history nor as a conflict.
+    /// If `hafleet spec history` fails, returns that command's output instead.
     pub(super) fn missing_on(&self, fleet: &Fleet, number: usize) -> Vec<String> {
         let client = fleet.client_for(number);
         let output = client.run(&["spec", "history", "--limit", "1000", "--output", "json"]);

@@ -20,7 +20,7 @@ use crate::scratch::ScratchDir;
 /// The size of a node's data disk, which is ample for a store with a few hundred small specs.
 const DISK_MEBIBYTES: u32 = 64;
 
-/// Shortens the default of 2 s between reloads, which would slow down tests that apply specs back to back.
+/// The default reload interval of 2 s would slow down tests that apply specs back to back.
 const SHORT_RELOAD_INTERVAL: &str = "reload_min_interval = \"500ms\"";
 
 /// The root CA of the nodes that [`Fleet::replace_nodes`] creates.
@@ -75,7 +75,7 @@ impl FleetBuilder {
         self
     }
 
-    /// Modifies each agent's settings with `adjust_settings`. Overrides an earlier call or [`Self::previous_version`].
+    /// Modifies each agent's settings. Replaces the effect of any earlier call to this or [`Self::previous_version`].
     pub fn settings(mut self, adjust_settings: impl Fn(&mut AgentSettings) + 'static) -> Self {
         self.adjust_settings = Box::new(adjust_settings);
         self
@@ -203,8 +203,8 @@ impl Fleet {
         self.wait_formed();
     }
 
-    /// Replaces all nodes with `count` empty machines, `m1` and so on, without starting their agents. Machine N has
-    /// a new address and identity, and otherwise the settings of the former node N.
+    /// Replaces all nodes with `count` new nodes named `m1`, `m2` and so on, without starting their agents. New node N
+    /// gets its own address, identity and empty home directory. It copies its other settings from the former node N.
     ///
     /// Returns the former nodes, which are destroyed when dropped.
     pub fn replace_nodes(&mut self, count: u8, root_ca: RootCa) -> Vec<Node> {

@@ -89,8 +89,8 @@ impl Fleet {
         }
     }
 
-    /// Asserts that node `number` balances requests across exactly `servers`. One sample can miss a server, because
-    /// other clients also advance the round robin, so up to 20 samples are merged.
+    /// Asserts that node `number` balances requests across exactly `servers`. Sends up to 20 batches of requests,
+    /// because other clients also advance the round robin and can make one batch miss a server.
     #[track_caller]
     pub fn assert_routes_to(&self, number: usize, servers: &[BackendServer]) {
         let expected: BTreeSet<_> = servers.iter().map(server_name).collect();
@@ -103,7 +103,6 @@ impl Fleet {
                     let earlier = actual.unwrap_or_default();
                     earlier.into_iter().chain(sample).collect()
                 });
-            // Sample again only while some servers are missing and none is unexpected.
             let is_incomplete =
                 matches!(&actual, Ok(actual) if actual.is_subset(&expected) && *actual != expected);
             if !is_incomplete {

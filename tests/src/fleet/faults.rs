@@ -14,7 +14,7 @@ impl Fleet {
         self.node(number).kill_agent();
     }
 
-    /// Starts the agent of node `number`, killing the running one first if there is one.
+    /// Kills the agent of node `number` if it is running, and starts it again.
     pub fn restart_agent(&self, number: usize) {
         self.kill_agent(number);
         self.node(number).start_agent();
@@ -69,8 +69,7 @@ impl Fleet {
         self.network.plug(self.node(number).address());
     }
 
-    /// Creates another machine with the ID and seeds of node `number` and a valid certificate. Its agent is not
-    /// started.
+    /// Creates a second machine with the same ID as node `number` and a valid certificate. Does not start its agent.
     pub fn duplicate_node(&self, number: usize) -> Node {
         static DUPLICATE_COUNT: AtomicU8 = AtomicU8::new(0);
         let original = self.node(number).settings();

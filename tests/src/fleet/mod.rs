@@ -29,8 +29,8 @@ pub use builder::{FleetBuilder, RootCa};
 pub use rate_limit::ServedCounts;
 pub(crate) use state::leadership;
 
-/// The time allowed for a fleet to form, elect a leader or converge. It is generous, because other tests share the
-/// host. The benchmarks measure the actual times.
+/// The time allowed for a fleet to form, elect a leader or converge. The value is generous, because other tests share
+/// the host. Only the benchmarks measure how long these steps really take.
 pub const FLEET_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const ADMIN_USER: &str = "ada";
@@ -51,12 +51,11 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Returns a builder, which defaults to three nodes.
     pub fn builder() -> FleetBuilder {
         FleetBuilder::default()
     }
 
-    /// Starts a three-node fleet that serves [`Fleet::spec`] with the marker `first`. Also returns the spec's revision.
+    /// Starts a three-node fleet that serves `Fleet::spec("first")`. Returns the fleet and that spec's revision.
     pub fn start_serving() -> (Self, String) {
         let fleet = Self::builder().start();
         let revision = fleet.apply_and_wait(1, &fleet.spec("first"));

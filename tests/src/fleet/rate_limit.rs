@@ -18,7 +18,7 @@ pub struct ServedCounts {
 }
 
 impl Fleet {
-    /// Sends `requests` to the nodes in round-robin order, ten per second, and returns how many were served.
+    /// Sends `requests` requests, ten per second, to the nodes in round-robin order. Returns how many were served.
     ///
     /// # Panics
     /// Panics if a request fails with anything but status 429.
@@ -36,8 +36,8 @@ impl Fleet {
         served
     }
 
-    /// Sends ten requests per second to the nodes in round-robin order, until all respond with 429 or `max_requests` is
-    /// reached.
+    /// Sends ten requests per second to the nodes in round-robin order. Stops when every node responds with 429, or
+    /// after `max_requests` requests.
     ///
     /// # Panics
     /// Panics if a request fails in any other way.

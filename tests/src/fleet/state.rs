@@ -1,4 +1,4 @@
-//! Observes a fleet as a user does, through its agents' status and its HTTP responses.
+//! Observes a fleet as a user does, through `hafleet status` and HTTP requests.
 
 use std::time::Duration;
 
@@ -102,8 +102,7 @@ impl Fleet {
         }
     }
 
-    /// Waits until the apply status that node `number` reports for itself satisfies `condition`, and returns that
-    /// status.
+    /// Waits until node `number` reports an apply status for itself that satisfies `condition`.
     pub fn wait_apply_status(
         &self,
         number: usize,

@@ -57,7 +57,7 @@ impl ApiClient {
         self.expect_success("POST", path, &object.to_string());
     }
 
-    /// Applies a JSON merge patch (RFC 7386), which replaces lists whole.
+    /// Applies a JSON merge patch (RFC 7386). A list in the patch replaces the entire existing list.
     #[track_caller]
     pub fn patch(&self, path: &str, patch: &Value) {
         self.expect_success("PATCH", path, &patch.to_string());

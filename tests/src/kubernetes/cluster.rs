@@ -1,7 +1,8 @@
 //! A Kubernetes cluster beside a fleet, with an HTTP server for each pod and NodePort.
 //!
-//! Cluster N is the fleet's external host N. Its pods and Nodes have addresses in `10.<100 + N>.0.0/16`, which all belong
-//! to that host. There is no kube-proxy: a NodePort responds with the name of its Node.
+//! Cluster N runs in the network namespace that `Fleet::add_external_host(N)` creates. That host owns the whole subnet
+//! `10.<100 + N>.0.0/16`, in which the pods and Nodes have their addresses. There is no kube-proxy: a NodePort responds
+//! with the name of its Node. "Node" means a Kubernetes Node, and "node" means a member of the fleet.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -51,7 +52,7 @@ fn kubeconfig_path(settings: &AgentSettings, cluster: &str) -> PathBuf {
     settings.home.join(format!("{cluster}.kubeconfig"))
 }
 
-/// Returns a spec whose backend `app` has an HTTP health check, `sources` and the additional `fields`.
+/// Returns a spec with one health-checked backend, `app`. `sources` and `fields` are YAML for that backend.
 pub fn spec_with_sources(sources: &[&str], fields: &[&str]) -> String {
     let sources: String = sources
         .iter()
@@ -67,7 +68,8 @@ pub fn spec_with_sources(sources: &[&str], fields: &[&str]) -> String {
     )
 }
 
-/// A cluster with the shipped service account, the Node `node-1` in zone `a`, and the Service `web` without pods.
+/// A cluster. It starts with the service account from `deploy/kubernetes/reader.yaml`, the Node `node-1` in zone `a`,
+/// and the Service `web`, which has no pods.
 #[derive(Debug)]
 pub struct Cluster {
     name: String,
@@ -88,7 +90,7 @@ pub struct Pod {
 }
 
 impl Cluster {
-    /// Starts the cluster, and gives every node of `fleet` a route to it and the service account's kubeconfig.
+    /// Starts the cluster. Every node of `fleet` gets a route to the cluster, and the service account's kubeconfig.
     pub fn start(fleet: &Fleet, name: &str, number: u8) -> Self {
         let host = fleet.add_external_host(number);
         let address = Fleet::external_address(number);
@@ -160,7 +162,6 @@ impl Cluster {
         format!("/api/v1/namespaces/{NAMESPACE}/{resource}")
     }
 
-    /// Returns the API path of the EndpointSlices in [`NAMESPACE`].
     pub fn slices_path() -> String {
         format!("/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices")
     }
@@ -170,12 +171,11 @@ impl Cluster {
         Fleet::external_address(self.number)
     }
 
-    /// Returns the path of this cluster's kubeconfig on node `number` of `fleet`.
     pub fn kubeconfig_path(&self, fleet: &Fleet, number: usize) -> PathBuf {
         kubeconfig_path(fleet.node(number).settings(), &self.name)
     }
 
-    /// Returns a spec source for `service` with the additional `fields`, such as `via: pods`.
+    /// Returns the YAML of a discovery source for `service`, with the additional `fields`, such as `via: pods`.
     pub fn source(&self, service: &str, fields: &str) -> String {
         format!(
             "kubernetes: {{ cluster: {}, namespace: {NAMESPACE}, service: {service}, {fields} }}",
@@ -215,7 +215,7 @@ impl Cluster {
             .patch(&format!("/api/v1/nodes/{name}/status"), &status);
     }
 
-    /// Creates a pod on `node` that is not ready yet, although its server is listening.
+    /// Creates a pod on `node`. The pod's server is listening, but the pod is not marked as ready.
     pub fn create_pod_on(&self, node: &str) -> Pod {
         let address = self.allocate_address();
         // The last two bytes of the address make the name unique.
@@ -264,7 +264,7 @@ impl Cluster {
         pods
     }
 
-    /// Reports the pod's address and the result of its readiness probe.
+    /// Writes the pod's address and readiness to its status, as a kubelet would.
     pub fn set_ready(&self, pod: &Pod, is_ready: bool) {
         let status = json!({
             "phase": "Running",

@@ -29,7 +29,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const CONTROLLERS: &str = "endpointslice-controller,serviceaccount-controller,serviceaccount-token-controller,\
                            garbage-collector-controller";
 
-/// Returns the directory with the Kubernetes programs: `HAFLEET_KUBERNETES`, or the one that `make test-kubernetes` fills.
+/// Returns `HAFLEET_KUBERNETES`, or else the directory into which `make test-kubernetes` installs Kubernetes.
 fn program_directory() -> PathBuf {
     let default = || repository_root().join(".tools/kubernetes/bin");
     env::var_os("HAFLEET_KUBERNETES").map_or_else(default, PathBuf::from)
@@ -54,7 +54,7 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Starts a control plane in `namespace`, which must have `address`, and waits until the API server is ready.
+    /// Starts a control plane and waits until the API server is ready. `address` must be assigned in `namespace`.
     ///
     /// # Panics
     /// Panics if Kubernetes is not installed or fails to start.
@@ -121,7 +121,7 @@ impl ControlPlane {
             .output(command.current_dir(repository_root()).args(arguments))
     }
 
-    /// Applies the shipped manifest as the manual describes, and returns the kubeconfig of its service account.
+    /// Creates hafleet's read-only service account as the manual describes, and returns the account's kubeconfig.
     pub fn install_reader(&self) -> String {
         self.kubectl(&["apply", "-f", "deploy/kubernetes/reader.yaml"]);
         let script = repository_root().join("deploy/kubernetes/print-kubeconfig");
@@ -143,7 +143,7 @@ impl ControlPlane {
         self.api_server = None;
     }
 
-    /// Starts the API server, killing the running one first, and waits until it is ready.
+    /// Starts or restarts the API server, and waits until it is ready.
     pub fn start_api_server(&mut self) {
         self.kill_api_server();
         let mut command = self.command("kube-apiserver");
@@ -260,7 +260,7 @@ impl Drop for Daemon {
     }
 }
 
-/// Writes the API server's certificate, whose key also signs tokens, and the admin's credentials. Returns the CA certificate.
+/// Writes the API server's certificate and key, and the admin's credentials. Returns the CA certificate.
 fn write_credentials(directory: &ScratchDir, address: SocketAddr) -> CertificateDer<'static> {
     let generate = || -> Result<_, rcgen::Error> {
         let mut ca = CertificateParams::default();

@@ -1,8 +1,8 @@
 //! A real Kubernetes control plane, and clusters whose pods and Nodes are simulated.
 //!
 //! [`ControlPlane`] runs etcd, kube-apiserver and kube-controller-manager, and does not depend on a fleet. [`Cluster`]
-//! connects one to a fleet and takes the place of the kubelets: it writes the status of Pods and Nodes, and runs an HTTP
-//! server for each. The real controller derives the EndpointSlices.
+//! connects a control plane to a fleet and simulates the kubelets: it writes the status of each Pod and Node, and runs
+//! an HTTP server for each. The real kube-controller-manager creates the EndpointSlices.
 
 mod api_client;
 mod cluster;

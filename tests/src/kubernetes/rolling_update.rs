@@ -20,11 +20,11 @@ pub struct RollingUpdateResult {
     pub reloaded_nodes: usize,
 }
 
-/// Replaces `pods`, to which all nodes must already route, under `rate` requests per second. Returns when all nodes route
-/// only to the new pods.
+/// Replaces `pods` under a load of `rate` requests per second, and waits until all nodes route only to the new pods.
+/// All nodes must already route to `pods`.
 ///
-/// The leader's agent is killed at the worst time, just before the second batch terminates. It restarts once the other
-/// nodes have elected a new leader.
+/// The leader's agent is killed at the worst time, just before the second batch of old pods terminates. The agent is
+/// restarted once the other nodes have elected a new leader.
 pub fn replace_pods_and_kill_leader(
     fleet: &Fleet,
     cluster: &Cluster,

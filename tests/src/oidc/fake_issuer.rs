@@ -1,4 +1,4 @@
-//! An OpenID provider whose tokens, keys and failures a test controls. It approves every login without a prompt.
+//! A fake OpenID provider. Tests control its tokens, keys and failures. It approves every login without a prompt.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
@@ -22,16 +22,15 @@ pub struct FakeIssuer {
     state: Arc<Mutex<IssuerState>>,
 }
 
-/// The provider's settings and records.
 pub struct IssuerState {
     pub key: SigningKey,
-    /// JWKs that are published before that of `key`.
+    /// Additional JWKs. The `/keys` response lists them first, followed by the JWK of `key`.
     pub other_keys: Vec<Value>,
     /// The claims of the tokens that the browser flow, the device flow and GitHub Actions jobs receive.
     pub claims: Value,
     /// If true, every request fails with status 503.
     pub is_down: bool,
-    /// The status and OAuth error code of the token endpoint's next responses.
+    /// Errors for the token endpoint to return, one per request, as (HTTP status, OAuth error code).
     pub token_errors: VecDeque<(u16, &'static str)>,
     /// The paths of all requests so far.
     paths: Vec<String>,
@@ -52,7 +51,7 @@ impl FakeIssuer {
             is_down: false,
             token_errors: VecDeque::new(),
             paths: Vec::new(),
-            // The trailing slash is part of the issuer, as with Auth0 and Authentik.
+            // The issuer URL ends with a slash, as the issuer URLs of Auth0 and Authentik do.
             url: format!("https://{}/", server.address),
         }));
         let issuer = Self {
@@ -88,7 +87,7 @@ impl FakeIssuer {
         self.state().token(claims)
     }
 
-    /// Serves tokens with `claims` as GitHub Actions does, and returns the environment variables of such a job.
+    /// Emulates GitHub Actions by serving tokens with `claims`. Returns the environment variables that a job would get.
     pub fn serve_actions_token(&self, claims: Value) -> [(&'static str, String); 2] {
         self.state().claims = claims;
         let url = format!("{}actions?api-version=2.0", self.url());
@@ -128,7 +127,6 @@ impl IssuerState {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         self.paths.push(path.to_owned());
 
-        // Parameters can be in the query string or in a form body.
         let form = form_urlencoded::parse(&request.body);
         let parameters = form_urlencoded::parse(query.as_bytes()).chain(form);
         let parameters: BTreeMap<_, _> = parameters.collect();
@@ -145,7 +143,7 @@ impl IssuerState {
                 (200, json!({"keys": keys}))
             }
             "/authorize" => return self.redirect_to_client(parameter),
-            // Google's name for `verification_uri` is `verification_url`.
+            // Mimic Google, which sends `verification_url` instead of the standard `verification_uri`.
             "/device" => (
                 200,
                 json!({"device_code": "device", "user_code": "ABCD-EFGH", "verification_url": format!("{url}verify"),
@@ -173,11 +171,13 @@ impl IssuerState {
         })
     }
 
-    /// Approves an authorization request by redirecting to the client. The request's nonce is reused as the authorization code.
-    /// The client sends that code to the token endpoint, which can thus put the nonce into the ID token without storing it.
+    /// Approves an authorization request by redirecting to the client.
+    ///
+    /// The authorization code is the request's nonce. The client later sends the code to the token endpoint, so that
+    /// endpoint can put the nonce into the ID token without storing any state.
     fn redirect_to_client<'a>(&self, parameter: impl Fn(&str) -> Option<&'a str>) -> String {
         let required = |name| parameter(name).unwrap_or_else(|| panic!("{name} is missing"));
-        // Keycloak also sends `session_state` and `iss`.
+        // Mimic Keycloak, which adds the optional parameters `session_state` and `iss`.
         let response = [
             ("session_state", "session"),
             ("iss", &self.url),

@@ -12,7 +12,7 @@ pub use signing_key::{SigningKey, unsigned_jwt};
 /// The OAuth client ID of hafleet at both providers.
 pub const CLIENT_ID: &str = "hafleet";
 
-/// The name in a spec's `files` of the provider's CA certificate.
+/// The key under which a spec's `files` section contains the provider's CA certificate.
 pub const CA_FILE: &str = "provider-ca.pem";
 
 /// Returns the JSON object `base` with the fields of `overrides`. A null value removes the field.

@@ -1,4 +1,4 @@
-//! Builds JWTs without the library that hafleet verifies them with.
+//! Builds JWTs for tests, independently of the library that hafleet uses to verify them.
 
 use aws_lc_rs::rsa::{KeyPair, KeySize};
 use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256};
@@ -41,7 +41,7 @@ impl SigningKey {
         })
     }
 
-    /// Returns a JWT that is signed with HS256, with the public key as the secret.
+    /// Forges a JWT for an algorithm confusion attack: it is signed with HS256, using the public key as the secret.
     pub fn sign_with_public_key_as_hmac_secret(&self, claims: &Value) -> String {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, self.pair.public_key().as_ref());
         encode(&json!({"alg": "HS256", "kid": self.id}), claims, |input| {

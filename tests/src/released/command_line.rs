@@ -1,5 +1,5 @@
-//! Derives the command lines that a `hafleet` binary accepts from its help output. Each release's snapshot stores these
-//! lines, and later versions must still accept them.
+//! Reads the help output of a `hafleet` binary, and generates command lines that the binary accepts. These lines are
+//! stored for each release in `tests/released`, and later versions must still accept them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,8 +8,8 @@ use std::process::Command;
 /// The maximum indentation of an option in the help. Descriptions are indented further.
 const MAX_OPTION_INDENT: usize = 6;
 
-/// Returns example invocations of each command, and one command line for each way to write each option. The lines for
-/// options end in `--help`, so that they parse without the command's required arguments.
+/// Returns example invocations of each command, plus one command line per spelling of each option. The command lines
+/// for options end in `--help`, so that they parse without the command's required arguments.
 ///
 /// # Panics
 /// Panics if an argument has a value name for which no example is defined.
@@ -25,8 +25,8 @@ fn run_help(program: &Path, command_path: &[String]) -> String {
     String::from_utf8(output.expect("binary should start").stdout).expect("help should be UTF-8")
 }
 
-/// Adds the command lines for the command `command_path`, such as `pki issue`, and its subcommands. Global options are
-/// listed individually only at the top level; each subcommand gets one line that combines them all.
+/// Adds the command lines for one command, such as `pki issue`, and its subcommands. At the top level, each global
+/// option gets its own lines. Below the top level, a single line combines all global options.
 fn collect_command_lines(
     program: &Path,
     command_path: &[String],
@@ -41,7 +41,6 @@ fn collect_command_lines(
         .iter()
         .flat_map(HelpOption::spellings)
         .collect();
-    // One spelling of each global option suffices here.
     let global_spellings: Vec<String> = global_options
         .iter()
         .filter_map(|option| option.spellings().pop())
@@ -62,7 +61,6 @@ fn collect_command_lines(
             lines,
         );
     }
-    // A command that requires a subcommand cannot be invoked by itself.
     let requires_subcommand = help.contains(" <COMMAND>");
     if !requires_subcommand {
         lines.extend(usage_examples(command_path, &help));
@@ -102,10 +100,10 @@ fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
         // These commands require one of several options, so their usage lines cannot simply be filled in.
         "pki issue" => vec!["--out", "<DIR>", "--node", "<ID>"],
         "pki revoke" => vec!["--node", "<ID>"],
-        // The argument is optional only with `--all` or `--account-key`.
+        // The usage line shows `NAME` as optional, but it is required without `--all` or `--account-key`.
         "certificate renew" => vec!["<NAME>"],
         "certificate issuer put" => vec!["<URL>"],
-        // Subcommands get their own lines, even if they are optional.
+        // Omit an optional `[COMMAND]`, because `collect_command_lines` visits each subcommand separately.
         _ => usage_tokens
             .filter(|token| !matches!(*token, "[OPTIONS]" | "[COMMAND]"))
             .collect(),
@@ -148,7 +146,7 @@ fn first_possible_value<'h>(help: &'h str, value_name: &str) -> Option<&'h str> 
 /// An option in the help output, such as `-m, --comment <TEXT>` or `--wait [<DURATION>]`.
 #[derive(PartialEq)]
 struct HelpOption {
-    /// The option's names and value name, as in the examples above.
+    /// The text before the description, such as `-m, --comment <TEXT>`.
     signature: String,
     /// The values that the help lists under `[possible values: ...]`, if any.
     possible_values: Vec<String>,

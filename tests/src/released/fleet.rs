@@ -1,7 +1,7 @@
-//! Runs a fleet from a past release with the binary under test. The fleet's files are archived in `tests/released`.
+//! Runs the binary under test on the files that a fleet of a past release wrote. They are archived in `tests/released`.
 //!
-//! The fleet runs in its own network namespace, because its addresses are fixed, and with a fake clock, because its
-//! certificates expire.
+//! The fleet runs in its own network namespace, because its addresses are fixed. It uses a fake clock, because the
+//! archived certificates would otherwise expire.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ use crate::scratch::ScratchDir;
 pub const FLEET_ARCHIVE: &str = "fleet.tar.gz";
 /// The archive of a fleet created by `hafleet init`.
 pub const INIT_ARCHIVE: &str = "by-init.tar.gz";
-/// The placeholder in the archive's text files for the directory that it is unpacked into.
+/// A placeholder in the archived text files. It stands for the directory into which the archive is unpacked.
 pub const DIR_PLACEHOLDER: &str = "@DIR@";
 const NODES: [&str; 3] = ["lb1", "lb2", "lb3"];
 const SERVER_PORT: u16 = 9000;
@@ -126,7 +126,7 @@ impl RestoredFleet {
             let status: v1::FleetStatus = status.json();
             let is_serving = |node: &v1::NodeStatus| {
                 let state = node.apply.as_ref().map(v1::ApplyStatus::state);
-                // The released field `tries` names the candidate that a canary runs.
+                // `tries` is set only on a canary, and names the candidate that the node runs.
                 let is_canary = !node.tries.is_empty();
                 let runs_spec = state == Some(apply_status::State::Applied) || is_canary;
                 let is_discovering_peers = node.settling;
@@ -175,8 +175,8 @@ impl RestoredFleet {
         })
     }
 
-    /// Runs `hafleet` with the arguments `command`, after replacing [`DIR_PLACEHOLDER`] in them with the fleet's
-    /// directory. Records the JSON on stdout or, if stdout is empty, the JSON error on the last line of stderr.
+    /// Runs `hafleet` with the arguments `command` and records its JSON output. If stdout is empty, records the JSON
+    /// error from the last line of stderr instead. The arguments may contain [`DIR_PLACEHOLDER`].
     pub fn record_command(&self, command: &[String]) -> RecordedCommand {
         let directory = self.directory().display().to_string();
         let arguments = command
@@ -199,8 +199,7 @@ impl RestoredFleet {
         }
     }
 
-    /// Sends the request of a recorded exchange to the first node's lb-agent-compatible API, and returns the new
-    /// exchange.
+    /// Resends a recorded request to the first node's lb-agent-compatible API. Returns it with the new response.
     pub fn replay(&self, request: &RecordedExchange) -> RecordedExchange {
         let RecordedExchange {
             method, path, body, ..
@@ -244,7 +243,7 @@ impl Drop for RestoredFleet {
     }
 }
 
-/// Gives `namespace` an interface in 192.0.2.0/24, the subnet of the VIP in the fleet of [`Release::extended`].
+/// Adds an interface in 192.0.2.0/24 to `namespace`. The fleet of [`Release::extended`] has a VIP in that subnet.
 pub fn add_vip_subnet(namespace: &Namespace) {
     for arguments in [
         "link add eth0 up type veth peer name peer0",

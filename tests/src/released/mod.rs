@@ -56,7 +56,8 @@ impl Release {
         }
     }
 
-    /// Returns the release's second fleet (since 0.3.0), which has files, blocks, a VIP, ACME and a paused rollout.
+    /// Returns the snapshot of the release's second fleet, which exists since 0.3.0. That fleet uses more features:
+    /// spec files, the blocklist, a VIP, ACME and a paused rollout.
     pub fn extended(&self) -> Self {
         Self {
             directory: self.path("extended"),

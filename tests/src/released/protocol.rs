@@ -1,4 +1,5 @@
-//! Lists each field, enum value and RPC in `proto/` as a line of text, to check that no released line disappears.
+//! Lists each field, enum value and RPC in `proto/` as a line of text. Tests check that the current protocol still has
+//! every line of each earlier release.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -46,8 +47,8 @@ fn find_proto_files(directory: &PathBuf, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns `message PACKAGE.NAME: NUMBER FIELD TYPE` for each field, and a line for the message itself, which may have
-/// no fields.
+/// Returns `message PACKAGE.NAME: NUMBER FIELD TYPE` for each field. Also returns `message PACKAGE.NAME`, so that a
+/// message without fields is listed too.
 fn message_lines(message: &MessageDescriptor) -> Vec<String> {
     let name = message.full_name();
     let field_line = |field: FieldDescriptor| {

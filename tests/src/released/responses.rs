@@ -8,7 +8,7 @@ pub struct RecordedCommand {
     /// The arguments after `hafleet`.
     pub command: Vec<String>,
     pub exit_status: i32,
-    /// The output with `--output json`. `answer` is its name in the recorded files.
+    /// The command's JSON output. The field name must match the key in the recorded files.
     pub answer: Value,
 }
 
@@ -21,7 +21,7 @@ pub struct RecordedExchange {
     /// The request body, or an empty string for none.
     pub body: String,
     pub status: u16,
-    /// The response body. `answer` is its name in the recorded files.
+    /// The response body. The field name must match the key in the recorded files.
     pub answer: Value,
 }
 
@@ -56,8 +56,7 @@ pub enum MatchMode {
     Types,
 }
 
-/// Describes each field of `released` that is missing or different in `current`, with its path. Additional fields are
-/// allowed.
+/// Describes each field of `released` that is missing or different in `current`. `current` may have additional fields.
 pub fn incompatibilities(current: &Value, released: &Value, mode: MatchMode) -> Vec<String> {
     let mut differences = Vec::new();
     compare("", current, released, mode, &mut differences);
@@ -86,8 +85,8 @@ fn compare(
                 let (current, released) = (current.len(), released.len());
                 differences.push(format!("{path} has {current} of {released} elements"));
             }
-            // A released element may be at any index, because a history lists newer entries first. If no current
-            // element matches it, report how it differs from the element at the same index.
+            // A released element may have moved to another index, because a history lists newer entries first. If the
+            // element matches nowhere, report how it differs from the current element at its original index.
             let is_present = |released| {
                 let is_match = |current| incompatibilities(current, released, mode).is_empty();
                 current.iter().any(is_match)
@@ -99,7 +98,6 @@ fn compare(
                 }
             }
         }
-        // Scalars are compatible if they are equal, or if the mode requires only the same type.
         _ if mode == MatchMode::Types && is_same_type(current, released) => {}
         _ if current == released => {}
         _ => differences.push(format!("{path} is {current}, but was {released}")),

@@ -22,8 +22,10 @@ pub fn schema_lines(schema: &Value) -> BTreeSet<String> {
     walker.lines
 }
 
-/// Returns the lines that make a previously valid spec invalid: types and values in `released` that `current` no longer
-/// accepts, and properties that `current` newly requires in an object that already existed.
+/// Returns the lines for the schema changes that can make a previously valid spec invalid:
+///
+/// - A type or value that `released` accepts and `current` does not.
+/// - A newly required property of an object that already exists in `released`.
 pub fn breaking_changes<'a>(
     released: &'a BTreeSet<String>,
     current: &'a BTreeSet<String>,
@@ -52,7 +54,7 @@ pub fn breaking_changes<'a>(
     removed.chain(newly_required).collect()
 }
 
-/// Returns the key and the value's schema if `node` is an object with exactly one key, such as `{dns: …}`.
+/// Returns the variant's name and value schema if `node` describes an externally tagged enum variant, like `{dns: …}`.
 fn enum_variant(node: &Value) -> Option<(&String, &Value)> {
     let properties = node["properties"].as_object()?;
     if properties.len() != 1 || node["additionalProperties"] != false {
@@ -86,7 +88,7 @@ impl<'a> SchemaWalker<'a> {
                 if combinator == "oneOf"
                     && let Some((name, value)) = enum_variant(subschema)
                 {
-                    // The key only selects the variant, so a new variant requires nothing of existing specs.
+                    // Do not list the variant's key as required. Otherwise, a new variant would count as breaking.
                     self.lines.insert(format!("{path}: object"));
                     self.visit(&format!("{path}.{name}"), value);
                 } else {
@@ -184,7 +186,8 @@ mod tests {
         let no_changes: [&str; 0] = [];
         assert_eq!(breaking_changes_after(|_| {}), no_changes);
 
-        // A new optional object, an additional type, a property that becomes optional and an enum that becomes a string break nothing.
+        // These changes are compatible: adding an optional object, accepting another type, making a property optional,
+        // and replacing an enum with a string.
         let widened = |current: &mut Value| {
             current["properties"]["name"] = json!({"type": "object", "required": ["text"]});
             current["properties"]["version"]["type"] = json!(["integer", "string"]);

@@ -8,14 +8,14 @@ use jiff::SignedDuration;
 use serde_json::json;
 
 const WWW: &str = "www.example.com";
-// The fields of a certificate in the spec. `FIRST` and `SECOND` stand for the settings of the two test CAs.
+// Certificate definitions for the spec. `AcmeFleet` replaces `FIRST` and `SECOND` with the settings of two mock CAs.
 const ONE_CA: &str = "names: [www.example.com]";
 const TWO_CAS: &str = "names: [www.example.com], issuers: [{FIRST}, {SECOND}]";
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 
 #[test]
 #[ignore = "needs root"]
-fn changed_key_or_names_cause_an_order_that_plan_announces() {
+fn changing_key_type_or_names_triggers_a_new_order() {
     let acme = AcmeFleet::start(1);
     // The CA's clock is ahead, and it does not backdate certificates.
     acme.ca.state().clock_offset = SignedDuration::from_mins(3);
@@ -42,7 +42,8 @@ fn changed_key_or_names_cause_an_order_that_plan_announces() {
     acme.point_at_fleet("shop");
     acme.apply(&["names: [shop.example.com]"]);
     acme.wait_served("shop.example.com", None);
-    // An order sets `replaces` only if it shares a name with the previous certificate, as the second order does.
+    // The ACME field `replaces` marks an order as a renewal. It is set only if the order shares a name with the
+    // previous certificate. Of the three orders, only the second does.
     let state = acme.ca.state();
     let orders = state
         .requests
@@ -56,9 +57,9 @@ fn changed_key_or_names_cause_an_order_that_plan_announces() {
 
 #[test]
 #[ignore = "needs root"]
-fn contact_and_single_use_binding_are_sent_at_registration() {
+fn account_registration_sends_contact_and_eab_credentials() {
     let acme = AcmeFleet::start(1);
-    // The CA registers an account only with a contact and an external account binding, which it accepts only once.
+    // The CA requires a contact and an external account binding (EAB) to register. It accepts each binding only once.
     let mut is_binding_used = false;
     acme.ca.intercept(move |request, _| {
         let is_registration =
@@ -86,7 +87,7 @@ fn contact_and_single_use_binding_are_sent_at_registration() {
     acme.apply(&with_contact("ops"));
     acme.wait_problem("an unused binding");
 
-    // New credentials take effect without a restart or a backoff.
+    // Uploading the EAB credentials takes effect immediately, without a restart or a backoff.
     let hmac_key = acme.fleet.scratch().file("hmac", "aG1hYyBrZXk");
     let directory = acme.ca.directory_url();
     let put = [
@@ -122,7 +123,7 @@ fn contact_and_single_use_binding_are_sent_at_registration() {
 
 #[test]
 #[ignore = "needs root"]
-fn account_and_terms_are_listed_before_the_first_certificate() {
+fn account_and_terms_of_service_are_listed_before_any_order() {
     let acme = AcmeFleet::start(1);
     // The name does not resolve, so the leader registers an account but places no order.
     acme.apply(&["names: [missing.example.com]"]);
@@ -143,7 +144,7 @@ fn account_and_terms_are_listed_before_the_first_certificate() {
 
 #[test]
 #[ignore = "needs root"]
-fn account_limit_stops_all_orders_across_a_restart() {
+fn account_rate_limit_pauses_all_orders_even_after_a_restart() {
     let acme = AcmeFleet::start(1);
     let limit = Response::problem(
         429,
@@ -182,11 +183,11 @@ fn account_limit_stops_all_orders_across_a_restart() {
 
 #[test]
 #[ignore = "needs root"]
-fn rejected_renewal_is_repeated_without_replaces_unless_rate_limited() {
+fn rejected_renewal_is_retried_as_a_plain_order_unless_rate_limited() {
     let acme = AcmeFleet::start(1);
     acme.apply(&[ONE_CA]);
     let first = acme.wait_served(WWW, None);
-    // The CA rejects every order with `replaces`, so the renewal succeeds only if it is repeated without that field.
+    // The CA rejects every order that has the `replaces` field, so the leader must retry without that field.
     acme.ca.intercept(|request, _| {
         let is_renewal = request.payload["replaces"].is_string();
         is_renewal.then(|| Response::problem(500, "serverInternal", "cannot find the predecessor"))
@@ -194,7 +195,7 @@ fn rejected_renewal_is_repeated_without_replaces_unless_rate_limited() {
     acme.renew();
     acme.wait_served(WWW, Some(&first));
 
-    // A rate-limited renewal is not repeated.
+    // A rate-limited renewal is not retried.
     let orders_before = acme.ca.count("new-order");
     acme.ca.fail(
         "new-order",
@@ -255,7 +256,7 @@ fn staging_failures_do_not_block_production() {
         "new-order",
         Response::problem(403, "caa", "accounturi does not match"),
     );
-    // The first production order fails its validation, which makes the fleet try staging before the next one.
+    // The first production order fails validation. The fleet then tries staging before it retries production.
     acme.ca.state().invalid_names.insert(WWW.to_owned());
     let spec = acme.spec(&[format!(
         "{ONE_CA}, issuers: [{{FIRST, staging: '{}'}}]",
@@ -278,9 +279,9 @@ fn staging_failures_do_not_block_production() {
 
 #[test]
 #[ignore = "needs root"]
-fn deactivated_account_leads_to_the_next_ca_or_a_new_account() {
+fn deactivated_account_falls_back_to_the_next_ca_or_a_new_account() {
     let acme = AcmeFleet::start(1);
-    // The CA deactivates its first account, and only that one.
+    // The CA treats the first account as deactivated, but accepts accounts with other keys.
     acme.ca.intercept(|request, ca| {
         let mut requests = ca.requests.iter();
         let first_registration = requests.find(|request| request.resource == "new-account")?;
@@ -296,8 +297,8 @@ fn deactivated_account_leads_to_the_next_ca_or_a_new_account() {
     let from_second = acme.wait_served(WWW, None);
     assert_eq!(acme.second_ca.state().issued.len(), 1);
 
-    // Without the second CA, the fleet replaces its account key only when a third of the certificate's lifetime is
-    // left.
+    // Without the second CA, the fleet needs a new account key. It first suggests a manual rotation, and rotates the
+    // key automatically only when a third of the certificate's lifetime is left.
     acme.apply(&[ONE_CA]);
     acme.wait_problem("hafleet certificate rotate-key");
     acme.advance_clocks(HOUR * 24 * 61);
@@ -307,7 +308,7 @@ fn deactivated_account_leads_to_the_next_ca_or_a_new_account() {
 
 #[test]
 #[ignore = "needs root"]
-fn transient_errors_waste_no_certificate() {
+fn transient_errors_cause_no_duplicate_certificate() {
     let acme = AcmeFleet::start(1);
     // The first request for each resource fails.
     acme.ca.intercept(|request, ca| {
@@ -319,7 +320,7 @@ fn transient_errors_waste_no_certificate() {
             }),
             // A proxy limits the requests per second.
             ("challenge", 1) => Some(Response::new(429, "<h1>Too Many Requests</h1>")),
-            // A replica of the CA's database does not have the validation yet.
+            // A lagging replica of the CA's database does not know yet that validation has succeeded.
             ("finalize", 1) => Some(Response::problem(
                 403,
                 "orderNotReady",
@@ -341,9 +342,9 @@ fn transient_errors_waste_no_certificate() {
 fn revocation_notice_causes_one_renewal_and_shows_its_explanation() {
     let acme = AcmeFleet::start(1);
     let explanation = "https://ca.test/incident";
-    // The CA suggests this window for every certificate, including the replacement.
+    // A CA announces a revocation by suggesting a renewal window in the past (ARI). This CA suggests that window for
+    // every certificate, including the replacement.
     let window = json!({"start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z"});
-    // A renewal window in the past is how a CA announces a revocation.
     acme.ca.fail(
         "renewal-info",
         Response::new(
@@ -364,11 +365,11 @@ fn revocation_notice_causes_one_renewal_and_shows_its_explanation() {
     let first = acme.wait_served(WWW, None);
     wait_for_renewal_info(1);
     acme.advance_clocks(SignedDuration::from_mins(2));
-    // A change of the spec wakes the leader sooner than its timer.
+    // Change the spec only to wake the leader, so that the test need not wait for the leader's timer.
     acme.apply(&[TWO_CAS]);
     acme.wait_served(WWW, Some(&first));
     wait_for_renewal_info(2);
-    // Early renewals are 36 hours apart, so the replacement is not renewed immediately.
+    // The leader waits at least 36 hours between CA-requested renewals, so it does not renew the replacement yet.
     let due = acme.orders().unwrap()[0].due.unwrap().seconds;
     assert!(due > (acme.ca.state().now() + HOUR * 34).as_second());
 }

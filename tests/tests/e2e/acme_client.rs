@@ -1,4 +1,4 @@
-//! Certificate orders against a real ACME CA (Pebble) and a failing one, without a fleet.
+//! Tests the ACME client without a fleet, against a real CA (Pebble) and a mock CA that returns errors.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
@@ -89,7 +89,7 @@ async fn obtain_certificate(
 
 #[test]
 #[ignore = "needs root"]
-fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
+fn orders_and_key_rotation_succeed_despite_rejected_nonces() {
     let (namespace, scratch) = (Namespace::new("issuer"), ScratchDir::new());
     // Pebble rejects half of all nonces, and validates every name again for each order.
     let pebble_env = [("PEBBLE_WFE_NONCEREJECT", "50"), ("PEBBLE_AUTHZREUSE", "0")];
@@ -125,7 +125,6 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
         let window = ca.renewal_info(first.expose()).await.unwrap().window;
         assert!(bundle.leaf().not_before < window.start && window.end < bundle.leaf().not_after);
 
-        // A renewal can change the key type.
         let second = obtain_certificate(&ca, &["127.0.0.1"], CertificateKey::Rsa, Some(&first))
             .await
             .unwrap();
@@ -143,8 +142,8 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
             assert!(error.message.contains(fragment), "{error}");
         }
 
-        // Rotate the account key. The first `connect` below sends the new key to the CA. The second simulates a leader
-        // that died before it recorded that the CA has the new key.
+        // Rotate the account key. The first iteration sends the new key to the CA. The second iteration repeats this,
+        // as would happen if the leader died before recording that the CA has the new key.
         account.registrations.get_mut(&directory).unwrap().account =
             Some(ca.registration().account_url);
         account.rotate_key(new_account().unwrap());
@@ -156,7 +155,7 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
                 ca.registration(),
                 "the account is unchanged"
             );
-            // A revocation shows that the CA accepts the new key.
+            // Revoke a certificate only to check that the CA accepts requests signed with the new key.
             reopened.revoke(first.expose()).await.unwrap();
         }
         let with_old_key = ca.revoke(first.expose()).await;
@@ -184,7 +183,7 @@ fn ca_failures_are_classified_with_their_retry_time() {
             Err(error) => error,
         }
     };
-    // Add a minute before truncating, because slightly less than the whole delay is left.
+    // Some of the delay has already elapsed, so add a minute before rounding down to whole hours.
     let hours_until_retry = |error: &AcmeError| {
         error
             .retry_after
@@ -218,7 +217,7 @@ fn ca_failures_are_classified_with_their_retry_time() {
             (AcmeErrorKind::RateLimited, Some(2))
         );
 
-        // A paused account stays paused until a user follows the link, whatever `Retry-After` says.
+        // The CA has paused the account until a user visits `link`. The client must therefore ignore `Retry-After`.
         let link = "https://portal.ca.test/sfe/v1/unpause?jwt=a.b-c_d";
         let pause = Response::problem(
             429,

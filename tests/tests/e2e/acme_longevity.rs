@@ -13,22 +13,24 @@ use jiff::SignedDuration;
 
 const DOMAINS: usize = 300;
 const DAYS: i32 = 120;
-/// The CA is down just when the first certificates, which are valid for 90 days, become due.
+/// The days on which the CA is down. The first certificates are valid for 90 days, so their renewal is due on day 60.
 const OUTAGE_DAYS: std::ops::Range<i32> = 58..65;
-/// The orders that the account has already placed, so that the fleet runs into the limit of 300.
+/// Orders that the account placed before the test. They make the fleet hit the CA's limit of 300 orders per account.
 const EARLIER_ORDERS: usize = 100;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 const ORDERS_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns whether certificate `number` can never be issued, which applies to every tenth certificate.
+/// Returns whether validation always fails for certificate `number`. All other certificates are called *good*.
 fn is_broken(number: usize) -> bool {
     number.is_multiple_of(10)
 }
 
-/// Returns the name in certificate `number`. The broken names have no address, point to another site, or pass the
-/// preflight check but are unreachable for the CA.
+/// Returns the domain name of certificate `number`. A broken name fails in one of three ways, by `number % 30`:
+///
+/// - 0: it has no DNS record.
+/// - 10: it points to another site.
+/// - 20: it passes the leader's preflight check, but the CA cannot reach it (see `invalid_names`).
 fn domain(number: usize) -> String {
-    // Numbers with remainder 20 are the third kind: the test adds their names to the mock CA's `invalid_names`.
     match number % 30 {
         0 => format!("d{number}.example.test"),
         10 => format!("d{number}.elsewhere.example.com"),
@@ -62,7 +64,7 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
 
     let certificates = (0..DOMAINS).map(|number| format!("names: [{}]", domain(number)));
     acme.apply(&certificates.collect::<Vec<_>>());
-    // The account's order limit stops the first pass. The remaining orders follow once the limit has reset.
+    // The fleet hits the account's order limit. It places the remaining orders once the limit has reset.
     wait_current_or_backing_off(&acme);
     assert!(!limits.lock().unwrap().exceeded.is_empty());
     acme.advance_clocks(HOUR * 3);
@@ -79,8 +81,8 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
         acme.advance_clocks(HOUR * 24);
         acme.restart_leader();
         wait_current_or_backing_off(&acme);
-        // Each day checks a different tenth of the good names. The required 20 days of validity cover the days until
-        // the same name is checked again.
+        // Check a tenth of the good names each day, so that each name is checked every ten days. A certificate with 20
+        // days left cannot expire between two checks.
         for number in good
             .iter()
             .skip(day.unsigned_abs() as usize % 10)
@@ -98,7 +100,7 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
         }
     }
 
-    // In the end, only the broken certificates are missing, and the fleet has wasted no certificate.
+    // In the end, only the broken certificates are missing, and the CA has issued no duplicates.
     wait_all_current(&acme, &good);
     wait_problem_lists_certificates(&acme, "certificate-missing", &broken);
     wait_problem_lists_certificates(&acme, "certificate-late", &[]);
@@ -122,7 +124,7 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     );
 }
 
-/// Waits until the leader reports all certificates as idle, and `is_done` accepts each one's number and status.
+/// Waits until no order is running and `is_done` returns true for each certificate's number and order status.
 fn wait_orders(acme: &AcmeFleet, is_done: impl Fn(usize, &v1::CertificateOrder) -> bool) {
     wait_for(
         "the leader has processed all certificates",
@@ -144,10 +146,10 @@ fn is_future(acme: &AcmeFleet, time: Option<i64>) -> bool {
     time.is_some_and(|time| time > now + 5)
 }
 
-/// Waits until each certificate is either current or waiting for a retry.
+/// Waits until each certificate is either current (not due for renewal) or waiting for a retry.
 fn wait_current_or_backing_off(acme: &AcmeFleet) {
     wait_orders(acme, |_, order| {
-        // The preflight check of a failing name is repeated within seconds, so its next attempt is never far away.
+        // A failed preflight check is retried within seconds, so `is_future` never holds for such a certificate.
         let fails_preflight =
             order.problem.contains("no A or AAAA") || order.problem.contains("not an HAProxy");
         fails_preflight

@@ -1,8 +1,8 @@
-//! A fleet's certificates when DNS is late, wrong, delegated, or behind a CDN.
+//! ACME orders for names whose DNS records are missing, wrong, delegated, or point to a CDN.
 //!
-//! The *preflight* check is the leader's own test, before it places an order, of whether validation can succeed. A
-//! failing check delays the order for a grace period of ten minutes. The leader then orders anyway, because the CA may
-//! see other DNS records than the leader does.
+//! Before it places an order, the leader runs a *preflight* check to see whether validation can succeed. If the check
+//! fails, the leader waits for a grace period of ten minutes. It then orders anyway, because the CA may see different
+//! DNS records.
 //!
 //! [`AcmeFleet::spec`] replaces the placeholder `KNOT` with the `provider` settings for the test's Knot DNS server.
 
@@ -67,7 +67,7 @@ fn problem_lists_every_failing_name_until_dns_is_fixed() {
 
 #[test]
 #[ignore = "needs root"]
-fn late_name_is_noticed_although_the_resolver_caches_its_absence() {
+fn new_dns_record_is_noticed_despite_negative_caching() {
     let acme = AcmeFleet::start(1);
     let (node, address) = (
         acme.fleet.node(1),
@@ -86,7 +86,7 @@ fn late_name_is_noticed_although_the_resolver_caches_its_absence() {
 
 #[test]
 #[ignore = "needs root"]
-fn failing_checks_prevent_orders_during_the_grace_period() {
+fn failing_preflight_prevents_orders_during_the_grace_period() {
     let acme = AcmeFleet::start(1);
     let outside = acme.fleet.outside_address();
     // The name points to a web server outside the fleet.
@@ -136,8 +136,8 @@ fn preflight_follows_redirects_and_tolerates_missing_ipv6() {
     acme.wait_served("cdn.example.com", None);
 }
 
-/// Applies a spec with one Pebble certificate that has the YAML `fields`, and with the extra top-level `sections`.
-/// Waits until clients receive the certificate for `server_name`, and asserts that no challenge record is left.
+/// Orders one certificate from Pebble. Asserts that the fleet serves it for `server_name` and removes the challenge
+/// records. `fields` is the certificate's YAML, and `sections` is additional top-level YAML for the spec.
 fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_name: &str) {
     let fleet = &acme.fleet;
     let resolver = SocketAddr::from((fleet.outside_address(), 5353));
@@ -159,7 +159,7 @@ fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_n
             .ok_or_else(|| format!("{:?}", acme.orders()))
     });
     let mut records = acme.knot.txt_records().into_iter();
-    // hafleet's marker records for challenges contain `,for=`.
+    // hafleet publishes an ownership TXT record with each challenge. That record contains `,for=`.
     assert_eq!(records.find(|record| record.contains(",for=")), None);
 }
 
@@ -183,7 +183,7 @@ fn dns_challenge_follows_cnames_into_a_writable_zone() {
 #[ignore = "needs root"]
 fn dns_challenge_spans_zones_and_ignores_wildcard_cnames() {
     let acme = AcmeFleet::start(1);
-    // This record also matches _acme-challenge.example.test, but it is not a delegation.
+    // This wildcard CNAME also matches `_acme-challenge.example.test`, but must not be treated as a delegation.
     acme.knot
         .set_records_in("example.test", "*", &["CNAME cdn.example.net."]);
     // This delegation leads from one writable zone into the other.
@@ -191,7 +191,7 @@ fn dns_challenge_spans_zones_and_ignores_wildcard_cnames() {
         "_acme-challenge.www",
         &["CNAME www-challenge.example.test."],
     );
-    // A DNS record in each zone gives the fleet write access to both zones.
+    // The fleet can write to each zone for which the spec's `dns` section has a record and a provider.
     let record = |zone: &str| {
         format!(
             "{{zone: {zone}, name: lb.{zone}, provider: {}}}",

@@ -37,7 +37,7 @@ fn list_certificates(fleet: &Fleet) -> v1::ListCertificatesResponse {
     fleet.client().run(&args).expect_code(0).json()
 }
 
-/// Waits until all nodes present the same ACME certificate, other than `previous`, and returns it.
+/// Waits until all nodes present the same ACME certificate and it differs from `previous`. Returns its PEM.
 fn wait_until_issued(fleet: &Fleet, previous: Option<&str>) -> String {
     wait_for(
         "all nodes present the new certificate",
@@ -78,7 +78,7 @@ fn order_survives_leader_failure_and_renewal_needs_no_reload() {
     };
     let processes_before = haproxy_processes();
 
-    // The leader dies during the first order, which must still complete.
+    // Kill the leader during the first order. The order must still complete.
     let leader = fleet.wait_leader();
     fleet.node(leader).wait_logged("ordering a certificate");
     fleet.kill_agent(leader);
@@ -106,7 +106,7 @@ fn order_survives_leader_failure_and_renewal_needs_no_reload() {
 
 /// Asserts that no private key on the nodes appears in agent logs or command output.
 fn assert_no_key_leaks(fleet: &Fleet) {
-    // Each key is represented by the line after its PEM header. `grep` separates its matches with `--`.
+    // Collect the first base64 line of each key. The filter drops PEM headers and grep's `--` separators.
     let key_lines = |number: usize| {
         let home = &fleet.node(number).settings().home;
         let mut grep = Command::new("grep");
@@ -226,7 +226,7 @@ enum Stage {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
+fn leader_crash_leaves_no_duplicate_certificate_or_txt_record() {
     // Give every agent the TSIG key of a Knot DNS server, so that any leader can publish DNS-01 challenges.
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
@@ -263,7 +263,6 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
         pebble.issuers_entry()
     );
 
-    // For each stage, start an order and kill the leader when the order reaches that stage.
     let stages: &[Stage] = match is_long_run() {
         true => &[
             Stage::ChallengePublished,
@@ -284,7 +283,6 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
         let (ordered_message, stored_message) =
             ("ordering a certificate", "stored a new certificate");
         let [ordered_before, stored_before] = [ordered_message, stored_message].map(count_logged);
-        // The first round orders the certificate, and later rounds renew it.
         if previous_sha256.is_none() {
             fleet.apply(1, &spec);
         } else {
@@ -320,8 +318,8 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
     }
 }
 
-/// Waits until node `number` lists a new certificate, the previous certificate is revoked, and the TXT records are removed.
-/// Returns the new certificate's SHA-256 digest.
+/// Waits until node `number` lists a new certificate, the previous certificate is revoked, and the TXT records are
+/// removed. Returns the new certificate's SHA-256 digest.
 fn wait_order_completed(
     fleet: &Fleet,
     number: usize,

@@ -1,5 +1,7 @@
-//! Admissions: the fleet's record of which admin issued each user and node certificate. Revoking an admin lists the
-//! users and nodes that this admin admitted. Also tests temporary access (`--expires-in`).
+//! Tests admissions and temporary access (`--expires-in`).
+//!
+//! An admin *admits* a user or node by issuing its certificate, and the fleet records each admission. When an admin is
+//! revoked, the command lists the users and nodes that this admin admitted.
 
 use hafleet_api::v1;
 use hafleet_tests::client::CommandOutput;
@@ -10,7 +12,7 @@ use serde_json::Value;
 
 use crate::{EXIT_INVALID, EXIT_REFUSED};
 
-/// Requests a certificate for the user `name` as `admin`, and saves it where `Fleet::client_as` finds it.
+/// Uses the client `admin` to issue a certificate to the user `name`. Saves it where `Fleet::client_as` finds it.
 fn issue_user(fleet: &Fleet, admin: &CliClient<'_>, name: &str, options: &[&str]) -> CommandOutput {
     let out = fleet.ca().directory().with_file_name(name);
     let out = out.display().to_string();
@@ -45,7 +47,7 @@ fn join(fleet: &Fleet, token: &str, node: &str) -> CommandOutput {
 fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let fleet = Fleet::builder().start();
     fleet.create_intermediate_ca();
-    // `ada`, the harness's default admin, admits `bob`. He admits node `n8` and `backup`, who in turn admits `mallory`.
+    // The default admin `ada` admits `bob`. `bob` admits node `n8` and the user `backup`. `backup` admits `mallory`.
     let (ada, bob) = (fleet.client_for(1), fleet.client_as("bob", &[2]));
     issue_user(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
     issue_user(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
@@ -53,14 +55,14 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let create_token =
         |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &create_token(&bob), "n8").expect_code(0);
-    // `bob` leaves two tokens unused. The token of `ada` must survive his revocation.
+    // Create three unused join tokens. Revoking `bob` must cancel his two tokens, but not the token of `ada`.
     let (token_from_node_1, token_from_node_2) = (
         create_token(&fleet.client_as("bob", &[1])),
         create_token(&bob),
     );
     let ada_token = create_token(&ada);
 
-    // Node 1 receives the admissions in the background. It still has them after it restarts alone, without a quorum.
+    // Wait until the admissions have replicated to node 1. Then restart only node 1, so that it has no quorum.
     let record = fleet.node(1).settings().data_dir().join("admissions.json");
     wait_until("node 1 has stored the record", FLEET_TIMEOUT, || {
         std::fs::read_to_string(&record).is_ok_and(|text| text.contains("node/n8"))
@@ -116,7 +118,7 @@ fn misspelled_name_is_revoked_with_a_warning() {
     assert_eq!(revoked.json::<Value>()["unknown"][0]["suggestion"], "eve");
     eve.run(&["nodes"]).expect_code(0);
 
-    // Given the root CA (`--authority`), the command rejects a name that is not in the admissions, unless forced.
+    // With the root CA (`--authority`), an unknown name is an error instead of a warning, unless the command is forced.
     let root_ca_dir = fleet.ca().directory().display().to_string();
     let revoke = |name| {
         ada.run(&[
@@ -136,20 +138,20 @@ fn misspelled_name_is_revoked_with_a_warning() {
 
 #[test]
 #[ignore = "needs root"]
-fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
+fn admin_revoked_while_a_node_was_down_cannot_use_that_node() {
     let (fleet, _) = Fleet::start_serving();
     fleet.create_intermediate_ca();
     for name in ["bob", "eve"] {
         issue_user(&fleet, &fleet.client_for(1), name, &["--role", "admin"]).expect_code(0);
     }
     fleet.kill_agent(3);
-    // `bob` revokes both himself and `eve`. His own name is revoked last, regardless of the argument order.
+    // `bob` revokes both himself and `eve`. The command must revoke `bob` last, or he could no longer revoke `eve`.
     let revoke = ["pki", "revoke", "--person", "bob", "--person", "eve"];
     fleet.client_as("bob", &[1]).run(&revoke).expect_code(0);
     let eve = fleet.client_as("eve", &[3]);
     std::thread::scope(|scope| {
         scope.spawn(|| fleet.restart_agent(3));
-        // Retry without a delay: the restarted node lacks the revocation list for only a fraction of a second.
+        // Retry without a delay, to hit the brief interval before the restarted node has fetched the revocation list.
         let deadline = std::time::Instant::now() + FLEET_TIMEOUT;
         loop {
             let attempt = issue_user(&fleet, &eve, "backdoor", &["--role", "admin"]);
@@ -180,7 +182,7 @@ fn temporary_access_cannot_be_extended() {
         "{renewable_certificate}"
     );
 
-    // An admin with temporary access cannot renew it, or grant access that lasts longer than their own.
+    // An admin with temporary access can neither renew that access nor grant longer access to someone else.
     let contractor = fleet.client_as("contractor", &[1]);
     issue_user(
         &fleet,
@@ -201,7 +203,7 @@ fn temporary_access_cannot_be_extended() {
         .run(&["pki", "token", "create"])
         .expect_failure(EXIT_REFUSED, &["cannot create join tokens"]);
 
-    // Shorter access can be granted, and using it does not renew it.
+    // The admin can grant shorter access. That access expires even while it is in use.
     let issued = issue_user(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
     assert!(issued.stdout.contains("access ends at"), "{issued}");
     guest.run(&["nodes"]).expect_code(0);
@@ -234,7 +236,7 @@ fn old_agent_is_protected_from_temporary_certificates_and_many_yaml_aliases() {
         .expect_code(0);
     assert_ne!(fleet.client_as("guest", &[3]).run(&["nodes"]).code, Some(0));
 
-    // The previous release accepts fewer YAML aliases than this.
+    // The old agent cannot parse a spec with 120 YAML aliases, so the leader must reject the spec.
     let aliases = ["*a"; 120].join(", ");
     let spec = format!("{}vars: {{a: &a x, b: [{aliases}]}}\n", fleet.spec("first"));
     assert_ne!(fleet.wait_leader(), 3, "the lowest ID leads a new fleet");

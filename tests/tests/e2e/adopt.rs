@@ -1,6 +1,8 @@
-//! `hafleet adopt` brings an already running HAProxy under the agent's control, and `adopt --undo` reverts that. These
-//! tests run both commands at 300 requests per second: on Debian, on Red Hat and in a container. A [`Site`] is a
-//! network with two backend servers. If the host cannot boot systemd, `boot_*` returns `None` to skip the test.
+//! `hafleet adopt` brings a running HAProxy under the agent's control, and `adopt --undo` reverts that. These tests run
+//! both commands under load, on Debian, on Red Hat and in a container.
+//!
+//! A [`Site`] is a network with two backend servers. Its `boot_*` methods return `None` if the host cannot boot
+//! systemd, and the test is then skipped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -39,7 +41,7 @@ fn init_fleet(machine: &SiteMachine) {
 #[ignore = "needs root"]
 fn debian_haproxy_is_adopted_and_restored_under_load() {
     let site = Site::new();
-    // Some configuration management roles quote section names.
+    // Quote the section names, as some configuration management tools do.
     let sections = Site::haproxy_config()
         .replace("frontend web", "frontend \"web\"")
         .replace("backend site", "backend \"site\"");
@@ -96,7 +98,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
             .trim(),
         ""
     );
-    // Any user can name a program `haproxy`, so `adopt` must skip such a process.
+    // Any user can start a program named `haproxy`. `adopt` must skip a process whose executable is untrusted.
     let start_impostor =
         "cp /bin/sleep /tmp/haproxy && { setsid /tmp/haproxy 600 >/dev/null 2>&1 & echo $!; }";
     let impostor = machine.run("sh", &["-c", start_impostor]).expect_code(0);
@@ -117,7 +119,6 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     ]);
     assert_eq!(machine.read(CONFIG), text);
 
-    // The adoption loses no request, and keeps a backup of the configuration.
     let load = site.start_load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     eprintln!("{}took {:?}", adopted.text, adopted.elapsed);
@@ -158,7 +159,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     ready
         .expect_code(0)
         .expect_output(&["is back in service; no change was needed"]);
-    // Editing servers needs a structured spec, which the adopted configuration is not yet.
+    // The merged spec is still raw `haproxy.cfg` text. `server add` needs the structured spec from `spec import`.
     let added = machine.hafleet(&["server", "add", "site/site3", "192.0.2.3:80"]);
     added
         .expect_code(EXIT_INVALID)
@@ -220,7 +221,7 @@ fn red_hat_config_files_are_merged_under_load() {
     else {
         return;
     };
-    // Some files are not owned by root. The agent needs the capabilities to read them and to preserve their ownership.
+    // Change the owners of two files. The agent then needs Linux capabilities to read them and keep their ownership.
     let change_owners = "chown root:haproxy /etc/haproxy/haproxy.cfg && chmod 640 /etc/haproxy/haproxy.cfg && \
                   chown daemon /etc/haproxy/shop.pem && chmod 600 /etc/haproxy/shop.pem";
     machine.run("sh", &["-c", change_owners]).expect_code(0);
@@ -257,7 +258,7 @@ fn red_hat_config_files_are_merged_under_load() {
     assert_eq!(owner.text.trim(), "root:haproxy 640");
     assert_upgrade_grants_capabilities(&machine, &spec);
 
-    // `--undo` restores both files. Its output shows the timeout change above, which is thereby discarded.
+    // `--undo` restores both files. It shows the changes that it discards, such as the 30000 ms timeouts.
     machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0)
@@ -269,8 +270,8 @@ fn red_hat_config_files_are_merged_under_load() {
     site.wait_served(&machine);
 }
 
-/// Checks that a package upgrade adds the Linux capabilities that the first release of `adopt` omitted from the unit.
-/// To test the capabilities, it applies `spec` with its timeouts changed to 30000 ms.
+/// Checks that a package upgrade adds missing Linux capabilities to the drop-in that an old version of `adopt` wrote.
+/// Applying `spec` with 30000 ms timeouts must fail before the upgrade and succeed afterwards.
 fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
     const DROP_IN: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
     let old_drop_in = "[Service]\nUser=root\nGroup=root\n\
@@ -375,7 +376,7 @@ fn containerized_haproxy_is_adopted_under_load() {
     applied.expect_code(0).expect_output(&["is applied on"]);
     load.stop_expecting_no_errors();
 
-    // The agent finds HAProxy again after the container runtime restarts it.
+    // Restart the container. The agent must find the new HAProxy process.
     machine
         .systemd
         .systemctl_checked(&["restart", "proxy.service"]);
@@ -440,6 +441,6 @@ fn failure_to_stop_the_agent_leaves_no_adoption_record() {
         .expect_code(EXIT_FAILED)
         .expect_output(&["systemctl stop hafleet.service"]);
     assert_eq!(machine.read(CONFIG), text);
-    // With a leftover record, this command would report that HAProxy was already adopted.
+    // If the failed adoption had been recorded, this command would fail with "already adopted".
     machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
 }

@@ -1,8 +1,8 @@
 //! Adoption of three load balancers whose haproxy.cfg references maps, lists, Lua and error pages.
 //!
 //! `hafleet adopt` brings a running HAProxy under the agent's control, and `adopt --merge` combines the adopted
-//! configurations into one spec. One map differs between the nodes. No node may silently receive another node's version
-//! of that map, and the most common version becomes the default.
+//! configurations into one spec. One map file differs between the nodes. The most common version must become the
+//! default, and each node must keep its own version until a user resolves the difference.
 
 use std::time::Duration;
 
@@ -72,7 +72,6 @@ fn referenced_files_are_adopted_with_the_config() {
         ("common hello", "other hello")
     );
 
-    // Form a fleet, and adopt each node's HAProxy.
     lb1.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
     lb1.hafleet(&["adopt", "--yes"]).expect_code(0);
     for other in [lb2, lb3] {
@@ -113,7 +112,8 @@ fn referenced_files_are_adopted_with_the_config() {
         "-f /etc/haproxy/secret.lst",
     ]);
 
-    // The merge reported `who.map` as difference 1. `--settle 1=lb3` resolves it by giving all nodes lb3's version.
+    // The merge reported `who.map` as difference 1. `--settle 1=NODE` gives all nodes the version of NODE. Choosing two
+    // nodes for the same difference is an error.
     let conflicting_choices = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
     let conflicting_choices = conflicting_choices.expect_code(EXIT_INVALID);
     assert!(
@@ -134,7 +134,7 @@ fn referenced_files_are_adopted_with_the_config() {
     assert_eq!(lb3.read(CONFIG), text);
     wait_for_who_response(lb3, "nobody hello");
 
-    // `spec import` also includes the files when it converts a single configuration to a structured spec.
+    // `spec import` also copies referenced files into the spec. Here it reads lb1's `who.map`, which now says "nobody".
     let import =
         "cd /root && hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml";
     lb1.run("sh", &["-c", import]).expect_code(0);

@@ -18,7 +18,6 @@ const GLOBAL: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\
                       stats socket /run/haproxy/admin.sock mode 660 level admin\n\tuser haproxy\n\tgroup haproxy\n\tdaemon\n\n";
 const MANUAL_PAGE: &str = "docs/src/existing.md";
 
-/// A record of the commands that the test has run.
 #[derive(Default)]
 struct Transcript {
     /// The commands and their output, as a user would see them.
@@ -35,7 +34,7 @@ impl Transcript {
         self.run_with_input(machine, line, None, EXIT_SUCCESS)
     }
 
-    /// Like [`Self::run`], but expects the exit status `code`. Any `input` is entered at the prompt and not recorded.
+    /// Like [`Self::run`], but expects the exit status `code`. Any `input` is typed, but omitted from the transcript.
     #[track_caller]
     fn run_with_input(
         &mut self,
@@ -77,7 +76,7 @@ fn without_progress(text: &str) -> String {
     final_lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Joins `joining` to the fleet with a token from `member`. The transcript shows only the start of the token.
+/// Adds the machine `joining` to the fleet with a token from `member`. The transcript shows only the token's start.
 fn join(transcript: &mut Transcript, member: &SiteMachine, joining: &SiteMachine) -> MachineOutput {
     let token = transcript
         .run(member, "hafleet node token")
@@ -141,7 +140,8 @@ fn three_serving_load_balancers_become_a_fleet() {
         join(&mut transcript, lb1, other);
         transcript.run(other, "hafleet adopt --yes");
     }
-    // The merge must not report a reload that preceded it, even if gossip has not yet spread the new PID.
+    // Reload lb3 just before the merge. Its new PID may arrive through gossip only during the merge, and the merge must
+    // not conclude that it caused the reload.
     lb1.hafleet(&["node", "reload", "lb3"]).expect_code(0);
     let merged = transcript.run(lb1, "hafleet adopt --merge");
     merged.expect_output(&[
@@ -239,7 +239,7 @@ fn assert_manual_shows(commands: &[String]) {
         .expect("the manual page is readable");
     let mut rest = page.as_str();
     for command in commands {
-        // Ignore the arguments of `rollback`, because its revision depends on the number of elections.
+        // Ignore the arguments of `rollback`, because the revision ID depends on how many elections took place.
         let command = command
             .split_once(" rollback ")
             .map_or(command.as_str(), |(prefix, _)| prefix);

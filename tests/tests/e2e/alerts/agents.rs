@@ -1,5 +1,5 @@
-//! Scenarios for agent configuration, connectivity and membership. Each one triggers the problem whose ID it names (see
-//! `docs/src/problems.md`), and returns a closure that clears the problem.
+//! Alert scenarios for agent configuration, connectivity and membership. Each scenario is named after a problem ID in
+//! `docs/src/problems.md`. It triggers that problem, and returns a closure that clears the problem.
 
 use std::fs;
 use std::net::TcpListener;
@@ -41,8 +41,7 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
     scenario("traces-not-sent", |fixture| {
         let config = "[traces]\notlp = \"http://127.0.0.1:4317\"\n";
         let undo = fixture.add_agent_config(3, config.to_owned());
-        // Apply a change, so that the agent has a trace to export. The spec adds the marker "first" to each response,
-        // and the change only replaces that marker.
+        // Apply a trivial change (another response header value), so that the agent has a trace to export.
         fixture.apply(&fixture.spec.replace("first", "traced"));
         undo
     }),
@@ -69,7 +68,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
             }
         })
     }),
-    // A node's certificate expires soon or, as here, is invalid.
+    // The node's certificate is invalid. A certificate that expires soon causes the same problem.
     scenario("identity-ends", |fixture| {
         let file = fixture
             .fleet
@@ -85,8 +84,8 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[1], 8080)),
 ];
 
-/// Scenarios that stop or replace an agent. They would interfere with each other, so the test triggers and clears one
-/// at a time instead of triggering the whole group together.
+/// Scenarios that stop or replace an agent. Unlike the other groups, these scenarios run one at a time, because they
+/// would interfere with each other.
 pub(crate) const RESTARTS: &[Scenario] = &[
     scenario("node-silent", |fixture| {
         fixture.fleet.kill_agent(3);
@@ -158,7 +157,7 @@ fn documented_command(page: &str, needle: &str) -> String {
         .to_owned()
 }
 
-/// Creates a world-readable scrape token. The undo step replaces the token with the command from the manual.
+/// Creates a world-readable scrape token. The returned closure runs the manual's command to create a private token.
 fn create_world_readable_token<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
     let file = token_path(fixture.fleet.node(2).settings());
     let run = move |command: &str| {

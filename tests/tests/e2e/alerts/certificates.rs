@@ -1,5 +1,5 @@
-//! Scenarios for the TLS certificates that HAProxy presents to clients. Each one triggers the problem whose ID it names
-//! (see `docs/src/problems.md`), and returns a closure that clears the problem.
+//! Alert scenarios for the TLS certificates that HAProxy presents to clients. Each scenario is named after a problem ID
+//! in `docs/src/problems.md`. It triggers that problem, and returns a closure that clears the problem.
 
 use std::process::Command;
 use std::time::Duration;

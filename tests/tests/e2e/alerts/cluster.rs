@@ -1,5 +1,5 @@
-//! Scenarios for quorum loss, conflicts, lagging nodes and DNS records. Each one triggers the problem whose ID it names
-//! (see `docs/src/problems.md`), and returns a closure that clears the problem.
+//! Alert scenarios for quorum loss, conflicts, lagging nodes and DNS records. Each scenario is named after a problem ID
+//! in `docs/src/problems.md`. It triggers that problem, and returns a closure that clears the problem.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ fn write_conflicting_specs<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
                 fixture
                     .client()
                     .run(&["spec", "conflicts", "dismiss", &conflict.revision]);
-            // Poll again, until no conflict is left.
+            // Return `Err` even on success, so that `wait_for` repeats until no conflict is left.
             Err(dismissed.to_string())
         });
     })
@@ -74,12 +74,12 @@ pub(crate) const LAGGING_NODE: &[Scenario] = &[scenario("node-behind", |fixture|
     let undo = advance_clocks(fixture, 100);
     Box::new(|| {
         undo();
-        // Restoring the running spec needs no reload.
+        // HAProxy still runs the original spec, so applying that spec again clears the lag without a reload.
         fixture.apply(&fixture.spec);
     })
 })];
 
-/// Returns `agent.toml` text with two TSIG keys: the DNS server accepts `fleet`, and does not know `stranger`.
+/// Returns `agent.toml` text with two TSIG keys. The DNS server accepts the key `fleet` and rejects the key `stranger`.
 pub(crate) fn tsig_key_config(settings: &AgentSettings) -> String {
     let key = |name: &str, secret: &str| {
         let file = settings.home.join(format!("{name}.key"));
@@ -89,7 +89,7 @@ pub(crate) fn tsig_key_config(settings: &AgentSettings) -> String {
     key("fleet", TSIG_SECRET) + &key("stranger", &TSIG_SECRET.replace('m', "n"))
 }
 
-/// Starts a DNS server outside the fleet, and returns it with a spec that publishes `www.example.com`.
+/// Starts a DNS server outside the fleet. Returns the server and a spec that publishes `www.example.com` on it.
 pub(crate) fn start_dns(fleet: &Fleet) -> (Knot, String) {
     let address = fleet.outside_address();
     let knot = fleet.outside().run(|| Knot::start_at(address, [].into()));
@@ -119,7 +119,7 @@ fn is_unresolvable(fixture: &Fixture<'_>, name: &str) -> bool {
     with_knot(fixture, |knot| knot.addresses(name)).is_empty()
 }
 
-/// The leader reports DNS problems only after 10 s.
+/// Longer than the default timeout, because the leader reports a DNS problem only once it has lasted 10 s.
 const DNS_REPORT_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(crate) const DNS: &[Scenario] = &[
@@ -135,7 +135,7 @@ pub(crate) const DNS: &[Scenario] = &[
     // The leader cannot update records that it has already published.
     scenario("dns-not-as-wanted", |fixture| {
         with_knot(fixture, Knot::stop);
-        // Force an update. Otherwise the leader notices the outage only when it renews the record's lease.
+        // Change the TTL to force an update. Otherwise the leader notices the outage only at its next periodic write.
         fixture.apply(&fixture.spec.replace("ttl: 5s", "ttl: 6s"));
         Box::new(|| {
             let mut knot = fixture.knot.take().expect("DNS server should be running");

@@ -15,7 +15,7 @@ use hafleet_tests::request::http_get_from;
 use hafleet_tests::{CliClient, Fleet, is_long_run, wait_for};
 use serde_json::Value;
 
-/// The default time within which a problem must be reported. The manual explains each problem that takes longer.
+/// The default time within which a problem must be reported. If a problem takes longer, the manual says why.
 pub(crate) const DEFAULT_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Removes the cause of a problem.
@@ -26,7 +26,7 @@ type Trigger = for<'s> fn(&'s Fixture<'_>) -> Undo<'s>;
 
 /// The test case for one problem in `docs/src/problems.md`.
 pub(crate) struct Scenario {
-    /// The problem ID, which is also the heading of its section.
+    /// The problem ID, which is also a section heading in `problems.md`.
     pub(crate) id: &'static str,
     timeout: Duration,
     has_client_impact: fn(&Fixture<'_>) -> bool,
@@ -48,7 +48,7 @@ impl Scenario {
         Self { timeout, ..self }
     }
 
-    /// Sets the probe that determines whether the affected clients get errors.
+    /// Replaces the default check for client impact. `probe` returns `true` if clients get errors.
     pub(crate) const fn with_client_probe(self, probe: fn(&Fixture<'_>) -> bool) -> Self {
         Self {
             has_client_impact: probe,
@@ -65,7 +65,7 @@ pub(crate) struct Fixture<'f> {
     pub(crate) spec: String,
     /// The running backend servers, by port.
     servers: RefCell<BTreeMap<u16, BackendServer>>,
-    /// Backends that scenarios have appended to the spec, by name.
+    /// The YAML of the backends that scenarios have appended to the spec, by backend name.
     extra_backends: RefCell<BTreeMap<&'static str, String>>,
     /// Additional `agent.toml` text, by node number.
     extra_config: RefCell<BTreeMap<usize, Vec<String>>>,
@@ -132,7 +132,6 @@ impl<'f> Fixture<'f> {
         self.wait_until_healthy();
     }
 
-    /// Waits until every channel reports each scenario's problem, then checks its level and its alert.
     fn assert_reported(&self, scenarios: &[Scenario]) {
         let levels = self.wait_until_reported(scenarios);
         for scenario in scenarios {
@@ -149,12 +148,12 @@ impl<'f> Fixture<'f> {
 
     /// Waits until every channel reports each scenario's problem. Returns the level of each reported problem by ID.
     fn wait_until_reported(&self, scenarios: &[Scenario]) -> BTreeMap<String, Level> {
-        // `pending` has each pair of a problem ID and a channel that has not reported that problem yet.
+        // A (problem ID, channel) pair stays in `pending` until that channel reports that problem.
         let all_channels = |scenario: &Scenario| Channel::ALL.map(|channel| (scenario.id, channel));
         let mut pending: BTreeSet<_> = scenarios.iter().flat_map(all_channels).collect();
         let mut levels = BTreeMap::new();
         let timeout = scenarios.iter().map(|scenario| scenario.timeout).max();
-        // Outside `make test-long`, other tests use half of the machine, so the timeout is doubled.
+        // Except in `make test-long`, other tests compete for the CPU, so double the timeout.
         let report_timeout =
             timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
         wait_for("every channel reports the problems", report_timeout, || {
@@ -232,8 +231,7 @@ impl<'f> Fixture<'f> {
         let status = self.client().status()?;
         let problems = status.problems.into_iter();
         let problems = problems.map(|problem| {
-            // The text must not contain `|`, which starts the performance data in a monitoring plugin's output.
-            // `check health` would have to remove it.
+            // `check health` prints this text in the Nagios plugin format, where `|` starts the performance data.
             assert!(!problem.next_step.contains('|'), "{problem:?}");
             let level = problem.level();
             let message = problem.sentence;
@@ -242,7 +240,8 @@ impl<'f> Fixture<'f> {
         Ok(problems.collect())
     }
 
-    /// Returns the problem IDs that `channel` reports. The dashboard is searched for the messages of `problems`.
+    /// Returns the problem IDs that `channel` reports. `problems` is the result of [`Self::status_problems`]. For the
+    /// dashboard, a problem counts as reported if the page contains its message.
     fn reported_ids(
         &self,
         channel: Channel,
@@ -318,7 +317,6 @@ impl<'f> Fixture<'f> {
         self.fails_on(&self.fleet.node_numbers(), port)
     }
 
-    /// Stops the backend server on `port`.
     pub(crate) fn stop_server<'s>(&'s self, port: u16) -> Undo<'s> {
         self.servers.borrow_mut().remove(&port);
         Box::new(move || {

@@ -1,4 +1,4 @@
-//! Monitoring of a healthy fleet, target discovery, and the alert for a fleet without agents.
+//! Tests Prometheus monitoring of a healthy fleet, target discovery, and the alert that fires when all agents are down.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -70,7 +70,7 @@ fn healthy_fleet_fires_no_alerts() {
     replaced.start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
-    // No alert may have fired. A restart may only cause a briefly unreachable node or a briefly missing leader.
+    // No alert may have fired. Restarts briefly cause `node-silent` and `no-leader`, but no other problem may occur.
     for expression in [
         "count_over_time(ALERTS{alertstate=\"firing\"}[15m])",
         "count_over_time(hafleet:problem{id!~\"node-silent|no-leader\"}[15m])",
@@ -92,7 +92,6 @@ fn target_discovery_lists_down_agents_but_not_removed_ones() {
     client.run(&["node", "remove", "n1"]).expect_code(0);
     prometheus.wait_series("the removed node is no longer a target", "up", 2);
 
-    // An alert fires when no agent is left.
     prometheus.wait_series(
         "the alert is inactive while agents are up",
         "ALERTS{alertname=\"HafleetNoAgent\"}",
