@@ -1,5 +1,5 @@
-//! The agent reloads credentials that AWS rejects. If AWS denies the leader access, the leader reports itself as
-//! *unfit* and steps down, but only if another node has access.
+//! If AWS rejects an agent's credentials, the agent reads them again. If AWS denies access to the leader but not to
+//! another node, the leader reports itself as *unfit* to lead and steps down.
 
 use std::time::{Duration, Instant};
 
@@ -71,7 +71,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     fleet.node(1).start_agent();
     fleet.wait_formed();
 
-    // The agent reads a file that is created after it has started.
+    // The agent finds the credentials file even if the file is created after the agent has started.
     fleet.apply(1, &spec("web", DNS_NAME));
     fleet.wait_sources(1, "the file is missing", has_error("no credentials"));
     write_credentials("OLDSESSION");
@@ -137,7 +137,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
 #[ignore = "needs root"]
 fn sdk_retry_settings_come_from_the_environment() {
     let builder = Fleet::builder().nodes(1).settings(|settings| {
-        // The AWS CLI accepts the retry mode `legacy`, but the SDK would panic on it, so the agent must tolerate it.
+        // `legacy` is valid for the AWS CLI, but makes the Rust SDK panic. The agent must still run with this value.
         settings
             .environment
             .insert("AWS_RETRY_MODE".to_owned(), "legacy".to_owned());

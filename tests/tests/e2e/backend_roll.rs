@@ -78,7 +78,6 @@ impl RollFixture {
         fixture
     }
 
-    /// Rolls the backend `app` with [`TIMING_ARGS`] and `args`.
     fn roll(&self, args: &[&str]) -> CommandOutput {
         self.roll_with_exact_args(&[&["app"], &TIMING_ARGS[..], args].concat())
     }
@@ -127,7 +126,7 @@ impl RollFixture {
         stream
     }
 
-    /// Returns the server that responds on a new connection with the sticky cookie of `server`.
+    /// Like [`request_with_cookie`], but on a new connection.
     fn sticky_request(&self, server: &str) -> String {
         request_with_cookie(&mut self.connect_to_first_node(), server)
     }
@@ -137,14 +136,13 @@ impl RollFixture {
         BackendServer::start(self.fleet.outside(), address, &format!("s{port}"))
     }
 
-    /// Waits until all nodes use exactly `servers`.
     fn wait_served_by(&self, servers: &[BackendServer]) {
         let fleet = &self.fleet;
         fleet.wait_routes_to(&fleet.node_numbers(), servers);
     }
 
-    /// Waits until all nodes report `count` servers as down. Until then, a stopped server still gets requests, so
-    /// rolling it would count against `--min-up`.
+    /// Waits until all nodes report `count` servers as down. Until then, a stopped server still counts as up, and
+    /// `--min-up` could forbid taking it out of service.
     fn wait_down(&self, count: usize) {
         let expression = format!(
             "size(lbs) == 3 && lbs.all(lb, size(lb.servers.filter(s, s.state == 'down')) == {count})"
@@ -165,7 +163,7 @@ impl RollFixture {
         );
     }
 
-    /// Runs a roll whose command waits until its marker file is removed. Meanwhile, restarts the servers on `ports`.
+    /// Runs a roll to completion, and restarts the servers on `ports` while the roll's first command is running.
     fn roll_and_restart_servers(&self, args: &[&str], ports: &[u16]) -> Vec<BackendServer> {
         let running_marker = self.state_dir.join("running");
         let path = running_marker.display();
@@ -233,7 +231,6 @@ fn request_with_cookie(stream: &mut TcpStream, server: &str) -> String {
     }
 }
 
-/// Parses the events that `hafleet roll --output json` printed.
 fn parse_events(output: &CommandOutput) -> Vec<Value> {
     let lines = output.stdout.lines();
     let events: Result<Vec<_>, _> = lines.map(serde_json::from_str).collect();
@@ -262,7 +259,7 @@ fn rolls_all_servers_without_failed_requests() {
             .filter(|event| event["event"] == kind)
             .collect()
     };
-    // There is one `safe` event, a passed safety check, per batch of two servers.
+    // A `safe` event reports a passed safety check. Each batch of two servers has one such check.
     assert_eq!(
         (events_of_kind("safe").len(), events_of_kind("up").len()),
         (2, 4),
@@ -286,7 +283,7 @@ fn rolls_all_servers_without_failed_requests() {
         Some(4),
         "{output}"
     );
-    // The two servers of a batch are rolled concurrently. The next batch starts only when they are up.
+    // The two servers of a batch are rolled concurrently. The next batch starts only when both are up.
     let position = |kind: &str, server: &str| {
         let index = events
             .iter()

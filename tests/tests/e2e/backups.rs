@@ -1,4 +1,4 @@
-//! `hafleet backup` and `hafleet restore`, onto new machines after the loss of all nodes.
+//! Tests `hafleet backup` and `hafleet restore`, including a restore onto new machines after all nodes are lost.
 //!
 //! A restored fleet is *on hold*: it leaves DNS records, VIPs, Elastic IPs and ACME CAs alone until `restore
 //! --take-over`. A backup encrypts its secrets with `age`, to the public keys (*recipients*) in the spec.
@@ -51,7 +51,6 @@ impl AgeKey {
     }
 }
 
-/// Runs `program`, and returns its standard output.
 fn run_program(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
@@ -146,7 +145,7 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     let blocked_host = fleet.add_external_host(1);
     run_ok(fleet, "block add 10.77.0.201 --for 1h");
     run_ok(fleet, "server maint app/s0 -m corrupt-disk");
-    // `--wait` also covers the previous override, because both are in one document.
+    // `--wait` also waits for `server maint` to take effect, because both overrides are in one document.
     run_ok(fleet, "server weight app/s1 7 --for 1h --wait 60s");
 
     // `s0` is in maintenance, so only `s1` and the discovered server respond.
@@ -191,7 +190,7 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     };
     let original_override_counts = override_counts(fleet);
     let backup = back_up(fleet);
-    assert_only_traffic_keys_are_included(&backup, &key);
+    assert_secrets_are_encrypted_and_exclude_the_ca(&backup, &key);
 
     // Lose all nodes and the discovery source, then restore the backup on new machines with a new root CA.
     server_list.remove();
@@ -245,7 +244,7 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     wait_until("the leader manages the certificate", FLEET_TIMEOUT, || {
         acme.orders().is_ok_and(|orders| orders.len() == 1)
     });
-    // Restoring again must not release the addresses that the fleet now serves.
+    // A second restore must not put the fleet back on hold, because the fleet would then release its VIP.
     run_ok(
         fleet,
         &format!("restore {backup} --key {} --yes", key.identity_path),
@@ -261,9 +260,8 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     acme.wait_served("www.example.com", Some(&certificate));
 }
 
-/// Asserts that the backup has no plaintext private key, and that `age` decrypts its secrets. The secrets must contain
-/// the TLS certificate and the ACME account, but not the intermediate CA.
-fn assert_only_traffic_keys_are_included(path: &str, key: &AgeKey) {
+/// The encrypted secrets must contain the TLS certificate and the ACME account, but not the intermediate CA.
+fn assert_secrets_are_encrypted_and_exclude_the_ca(path: &str, key: &AgeKey) {
     let text = fs::read_to_string(path).unwrap();
     assert!(!text.contains("PRIVATE KEY"));
     let encrypted = Backup::parse(text.as_bytes()).unwrap().secrets.unwrap();
@@ -283,11 +281,11 @@ fn assert_only_traffic_keys_are_included(path: &str, key: &AgeKey) {
     assert!(secrets.acme().is_some() && secrets.intermediate_ca().is_none());
 }
 
-/// With the same root CA, the restored fleet accepts the DNS ownership record as its own, so only the hold protects the
-/// records. The users' original certificates also stay valid, so their revocations must be restored.
+/// With the same root CA, the restored fleet considers itself the owner of the old fleet's DNS records. Only the hold
+/// stops it from changing them. The users' certificates also stay valid, so their revocations must be restored.
 #[test]
 #[ignore = "needs root"]
-fn restore_under_the_same_root_ca_keeps_revocations_and_holds_dns() {
+fn restore_with_the_same_root_ca_keeps_revocations_and_dns_records() {
     let mut dns = DnsFleet::prepare("shop", 1, Route53Fixture::start());
     let fleet = &dns.fleet;
     let users = ["bob", "eve", "mallory", "trent"];
@@ -336,13 +334,13 @@ fn restore_under_the_same_root_ca_keeps_revocations_and_holds_dns() {
 fn elastic_ip_moves_only_after_the_take_over() {
     let mut cloud = ElasticIpFleet::start(1);
     let allocation_id = cloud.allocation_ids[0].clone();
-    // Keep the Elastic IP off the first instance, so that the take-over has to move it.
+    // Keep the Elastic IP off n1's EC2 instance, so that the take-over has to move it.
     run_ok(&cloud.fleet, "node drain n1");
     cloud.fleet.apply_and_wait(1, &cloud.spec());
     let holder = cloud.wait_held_by(&allocation_id, &[2, 3]);
     let backup = back_up(&cloud.fleet);
 
-    // The new node runs on the first instance.
+    // The new fleet's only node runs on n1's instance.
     drop(cloud.fleet.replace_nodes(1, RootCa::New));
     cloud.set_configured(1, true);
     start_agents(&cloud.fleet);
@@ -373,7 +371,8 @@ fn backup_is_private_audited_and_reports_omissions() {
         .apply(&spec, &[])
         .expect_failure(EXIT_INVALID, &["backup.recipients"]);
 
-    // Only the rollout's candidate lists the recipient. Secrets are encrypted only to the committed spec's recipients.
+    // Only the rollout's candidate lists the recipient. A backup uses only the recipients of the committed spec, so
+    // this backup omits the secrets.
     let candidate = fleet.spec("second") + &key.spec_section;
     fleet
         .client()
@@ -437,7 +436,7 @@ fn rejected_restore_changes_nothing() {
     let overrides = || run_ok(&fleet, "overrides list --output json").stdout;
     let overrides_before = overrides();
 
-    // A damaged, foreign or invalid backup is rejected, and so is a wrong key.
+    // `restore` rejects a damaged or invalid backup, another fleet's backup, and a wrong key.
     let text = fs::read_to_string(&path).unwrap();
     let write_file = |text: &str| path_string(&fleet.scratch().file("backup", text));
     let modified_backup = |modify: fn(&mut Backup)| {

@@ -24,7 +24,6 @@ fn generate_certificate(
     TestCertificate::generate(fleet.scratch().directory(directory), common_name, key_type)
 }
 
-/// Returns a spec with an additional TLS bind that uses `certificates`.
 fn spec(fleet: &Fleet, marker: &str, certificates: &str) -> String {
     let bind = format!(
         "    binds:\n      - {{ address: node, port: {TLS_PORT}, tls: {{ certificates: [{certificates}] }} }}\n"
@@ -42,7 +41,7 @@ fn upload(fleet: &Fleet, node_number: usize, files: &[String]) -> v1::WriteCerti
     response
 }
 
-/// Waits until every node presents a certificate with the common name `name` on [`TLS_PORT`].
+/// Waits until every node presents a certificate whose common name is `name`.
 fn wait_until_presented(fleet: &Fleet, name: &str) {
     for number in fleet.node_numbers() {
         let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
@@ -186,7 +185,7 @@ fn local_certificate_files_keep_working() {
     fleet.apply_and_wait(1, &spec(&fleet, "first", "www.pem"));
     wait_until_presented(&fleet, "file.example.com");
 
-    // An uploaded certificate takes precedence over the local file until it is removed.
+    // An uploaded certificate takes precedence over the local file. Removing the upload restores the local file.
     let uploaded = generate_certificate(&fleet, "one", "one.example.com", "ec:prime256v1");
     let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| uploaded.path(name));
     upload(&fleet, 2, &files);
@@ -246,13 +245,11 @@ fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     let expired_upload = put(&[&expired, &chain, &key, "--allow-expired"]);
     expired_upload.expect_code(0);
 
-    // Viewers may not upload.
     fleet.ca().issue_user("eve", "viewer");
     let viewer = fleet.client_as("eve", &[1]);
     let denied = viewer.run(&["certificate", "put", "www.pem", &cert, &key]);
     denied.expect_failure(EXIT_REFUSED, &["eve", "admin"]);
 
-    // A missing chain causes only a warning.
     let unchained = put(&[&cert, &key]).expect_code(0);
     unchained.expect_stderr(&["warning", "no chain"]);
 

@@ -9,7 +9,6 @@ use hafleet_tests::spec;
 
 use crate::{EXIT_INVALID, EXIT_UNREACHABLE};
 
-/// Returns a client without an endpoint or an identity.
 fn local_client(scratch: &ScratchDir) -> CliClient<'_> {
     CliClient {
         namespace: None,
@@ -153,7 +152,6 @@ fn pki_commands_issue_and_show_certificates() {
         "a root CA must not be overwritten: {again}"
     );
 
-    // An issued certificate names its node, fleet and address.
     let issue = ["pki", "issue", "--authority", &path("pki")];
     client
         .run(
@@ -179,7 +177,6 @@ fn pki_commands_issue_and_show_certificates() {
         );
     }
 
-    // An invalid node name or role is a usage error.
     client
         .run(&[&issue[..], &["--node", "Not A Name", "--out", &path("x")]].concat())
         .expect_code(EXIT_INVALID);
@@ -230,7 +227,7 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
 }
 
 #[test]
-fn load_balancers_are_validated_and_rendered_without_a_fleet() {
+fn elb_style_specs_are_validated_and_rendered_without_a_fleet() {
     let scratch = ScratchDir::new();
     let client = local_client(&scratch);
     for protocol in ["http", "https, certificate: www.pem"] {
@@ -272,11 +269,11 @@ fn spec_schema_and_examples_are_printed() {
 }
 
 #[test]
-fn spec_check_locates_errors() {
+fn spec_check_reports_the_line_and_field_of_an_error() {
     let scratch = ScratchDir::new();
     let client = local_client(&scratch);
     let valid_spec = spec::marked_spec("seven", &[([192, 0, 2, 7], 80).into()]);
-    // Each row is an invalid spec, followed by the fragments that its error message must contain.
+    // Each row has an invalid spec and the strings that its error message must contain.
     let invalid_specs = [
         (
             valid_spec.replace("port: 8080", "port: 80800"),
@@ -329,7 +326,7 @@ fn import_reads_a_directory_with_utf16_and_crlf_files() {
     let path = dir.display().to_string();
 
     let client = local_client(&scratch);
-    // The import succeeds (status 0), with a note on stderr.
+    // The import succeeds. `expect_failure` with status 0 serves only to check the note on stderr.
     let imported = client
         .run(&["spec", "import", &path])
         .expect_failure(0, &["20.cfg:6: listen stats: kept as raw text, because"]);
@@ -383,8 +380,8 @@ fn import_includes_referenced_files() {
         "haproxy.cfg:6: frontend web: `bind :443` is kept as a raw line: /etc/ssl/shop.pem is not in",
         "haproxy.cfg:10: key.pem was not imported and must exist on each node: the file contains a private key",
     ]);
-    // Two lists are called `blocked`, so the second gets its directory's name as a suffix. The large map is referenced
-    // by path instead of being inlined.
+    // Two files are called `blocked`, so the second gets the name of its directory, `conf`, as a suffix. Small files
+    // are inlined, but the spec refers to the large map by path.
     let files = &spec["files"];
     assert_eq!(files["blocked.lst"], "192.0.2.1\n");
     assert_eq!(files["blocked-conf.lst"], "192.0.2.2\n");
@@ -405,7 +402,7 @@ fn import_includes_referenced_files() {
 }
 
 #[test]
-fn no_colour_in_pipes_or_with_no_color() {
+fn colour_is_disabled_by_a_pipe_or_the_no_color_variable() {
     let scratch = ScratchDir::new();
     let file = write_file(&scratch, "bad.yaml", "version: 9\n");
     let client = local_client(&scratch);

@@ -29,7 +29,7 @@ fn user_can_search_drain_edit_and_roll_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn login_requires_the_link_and_viewers_have_no_buttons() {
+fn access_requires_a_login_link_and_viewers_have_no_buttons() {
     let Some(python) = python() else { return };
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
@@ -38,7 +38,7 @@ fn login_requires_the_link_and_viewers_have_no_buttons() {
 
 #[test]
 #[ignore = "needs root"]
-fn error_chart_leads_to_failing_requests_and_a_client_can_be_blocked() {
+fn user_can_inspect_failing_requests_and_block_a_client() {
     let Some(python) = python() else { return };
     let fleet = Fleet::builder().nodes(1).start();
     let outside = fleet.outside_address();
@@ -107,7 +107,7 @@ fn spec_page_shows_plan_warnings_and_a_paused_rollout() {
         curl.args(args).arg(format!("{origin}/spec"));
         fleet.outside().output(&mut curl)
     };
-    // A server's name is its cookie value.
+    // A server's name is its cookie value, so renaming the server breaks sticky sessions and causes a warning.
     let renamed = sticky.replace("name: s0", "name: renamed");
     let form = format!("spec={renamed}");
     let page = fetch_spec_page(&["-d", "do=check", "--data-urlencode", &form]);
@@ -134,7 +134,7 @@ fn agent_dashboard_survives_leader_failure() {
         &format!("version: 1\nbackends:\n  - name: app\n    servers: [{{name: good, address: {server}, port: 8101}}]\n"),
     );
     let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
-    // A client certificate also grants access. Without one, the page shows how to sign in.
+    // A client certificate grants access without a login link. Without a certificate, the page shows how to sign in.
     let url = format!("https://{}:7443/fleet", fleet.node(follower).address());
     let fetch = |args: &[&str]| {
         let mut curl = Command::new("curl");

@@ -1,5 +1,5 @@
-//! Browser tests of the dashboard's layout, accessibility, search, forms and sign-in. Each test prepares a fleet; the
-//! steps and assertions are in the named scenario of `tests/python/test_pages.py`.
+//! Browser tests of the dashboard's layout, accessibility, search, forms and sign-in. Each test prepares a fleet, and
+//! then runs a *scenario*: a function in `tests/python/test_pages.py` that has the steps and assertions.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -67,7 +67,7 @@ fn fleet_with_long_names() -> Fleet {
 
 #[test]
 #[ignore = "needs root"]
-fn forms_act_on_the_displayed_state_or_fail() {
+fn forms_act_only_on_the_state_that_the_page_showed() {
     let fleet = Fleet::builder().nodes(1).start();
     let _servers = fleet.start_servers([8101, 8102]);
     let server = fleet.outside_address();

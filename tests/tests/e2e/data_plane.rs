@@ -1,6 +1,6 @@
 //! HAProxy outlives its agent, reloads are hitless, and a rejected spec leaves the running configuration intact.
 //!
-//! A *handover* is the way in which a reload moves the listening sockets to the new process: `pass-fds` or `drop-syn`.
+//! A *handover* moves the listening sockets to the new process during a reload, by the method `pass-fds` or `drop-syn`.
 //! `fleet.spec(marker)` returns a spec that puts `marker` in a response header, so each new marker causes a reload.
 
 use std::fs;
@@ -30,7 +30,7 @@ fn start_load(fleet: &Fleet, rate: u32) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate })
 }
 
-/// Selects the `drop-syn` handover, which drops new connections with a firewall rule while HAProxy reloads.
+/// Selects the `drop-syn` handover. While HAProxy reloads, a firewall rule drops SYN packets, which clients retransmit.
 fn use_drop_syn(settings: &mut AgentSettings) {
     settings
         .haproxy_lines
@@ -58,7 +58,7 @@ fn wait_haproxy_up(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
 
 #[test]
 #[ignore = "needs root"]
-fn haproxy_outlives_its_agent_and_is_adopted() {
+fn haproxy_outlives_its_agent_and_is_adopted_by_the_next_agent() {
     let (fleet, _) = Fleet::start_serving();
     let process = fleet.node(2).wait_single_haproxy();
     let load = start_load(&fleet, 150);
@@ -121,7 +121,6 @@ fn reloads_under_load_are_hitless() {
         "{:?}",
         wait_haproxy_up(&fleet, 1)
     );
-    // All old processes exit.
     for number in fleet.node_numbers() {
         fleet.node(number).wait_single_haproxy();
     }
@@ -142,7 +141,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         connection.get("/").expect("old process should respond");
     }
 
-    // The connection also survives a manual `hafleet node reload` of all nodes.
+    // An idle connection also survives a manual `hafleet node reload` of all nodes.
     let old_pids: Vec<_> = fleet
         .node_numbers()
         .into_iter()
@@ -152,7 +151,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
             .expect("node should accept the connection");
     connection.get("/").expect("node should respond");
-    // SIGHUP, from a closed terminal or an operator who expects a reload, must not stop the agent.
+    // SIGHUP must not stop the agent. A closed terminal sends it, and so may an operator who expects a reload.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
         .node_numbers()
@@ -218,7 +217,7 @@ fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
             started.elapsed() >= delay
         });
         fleet.kill_agent(1);
-        // Any firewall rule that the agent left behind must expire without an agent.
+        // If the killed agent left its firewall rule behind, the rule must expire automatically.
         wait_for("traffic flows", Duration::from_secs(10), || {
             fleet.http_get(1)
         });
@@ -268,7 +267,8 @@ fn apply_rejects_a_port_in_use_on_any_node() {
 #[test]
 #[ignore = "needs root"]
 fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
-    // HAProxy added the `pause` action in 3.1. Node 3 runs a second binary, so that only one version supports it.
+    // HAProxy added the `pause` action in 3.1. Node 3 runs a different HAProxy version than the other nodes, such that
+    // only one of the two versions supports `pause`.
     let Some(other_binary) = other_haproxy([3, 1]) else {
         return;
     };
@@ -289,8 +289,8 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    // The check fails through both nodes. The node with the older HAProxy rejects `pause` itself, and the other node
-    // reports that a peer "rejects the spec".
+    // `spec check` fails on both node 1 and node 3. The node with the older HAProxy rejects `pause` itself. The other
+    // node reports that a peer "rejects the spec".
     let rejections = [1, 3].map(|number| {
         fleet
             .client_for(number)
@@ -316,7 +316,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
     rejected.expect_failure(EXIT_INVALID, &["pause"]);
     assert_eq!(fleet.spec_revision(1), first_revision);
 
-    // If the only node with the other version does not respond, the spec is applied with a warning.
+    // If node 3 does not respond, no node can validate with its HAProxy version. The spec is applied with a warning.
     fleet.suspend_agent(3);
     let applied = fleet.client_for(1).apply(&fleet.spec("second"), &[]);
     expect_committed(&applied);

@@ -15,7 +15,7 @@ use hafleet_tests::process::Process;
 use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::{Fleet, clock, wait_for, wait_until};
 
-/// The longest time from the agent's start until clients are served.
+/// The maximum allowed time from the agent's start until HAProxy serves clients.
 const MAX_TIME_TO_SERVE: Duration = Duration::from_secs(2);
 /// The number of the node that loses power and boots again.
 const NODE: usize = 2;
@@ -30,7 +30,8 @@ fn power_off(fleet: &Fleet) {
     }
 }
 
-/// Starts the agent of [`NODE`], and asserts that it serves `fleet.spec(marker)` within [`MAX_TIME_TO_SERVE`].
+/// Starts the agent of [`NODE`], and asserts that the node soon responds with `marker`. A marker is a response header
+/// value that identifies the spec, as in `fleet.spec(marker)`.
 fn boot_and_expect_served(fleet: &Fleet, marker: &str) {
     let started = Instant::now();
     fleet.node(NODE).start_agent();
@@ -43,7 +44,7 @@ fn boot_and_expect_served(fleet: &Fleet, marker: &str) {
     assert!(time_to_serve < MAX_TIME_TO_SERVE, "{time_to_serve:?}");
 }
 
-/// Waits until the agent of [`NODE`] logs that it cannot join, and records `reason` in its status file `apart.json`.
+/// Waits until the agent of [`NODE`] has logged that it cannot join, and its status file `apart.json` has `reason`.
 fn wait_degraded(fleet: &Fleet, reason: &str) {
     let node = fleet.node(NODE);
     let path = node.settings().data_dir().join("apart.json");
@@ -121,7 +122,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     fleet.wait_served("second");
 }
 
-/// Waits until the problem `port-taken` is reported with `cause`. If `cause` is `None`, waits until it clears.
+/// Waits until the problem `port-taken` is reported with `cause`. If `cause` is `None`, waits until the problem clears.
 fn wait_port_problem(fleet: &Fleet, cause: Option<&str>) {
     wait_for(
         "the port problem is in the expected state",
@@ -307,7 +308,7 @@ fn agent_waits_for_its_address_to_be_assigned() {
     fleet.wait_formed();
 }
 
-/// Starts the agent of the only node in `namespace`, with trace logging to `stderr`.
+/// Starts the agent of node 1 with trace logging to `stderr`.
 fn start_logging_to(fleet: &Fleet, namespace: &Namespace, stderr: Stdio) -> std::process::Child {
     let settings = fleet.node(1).settings();
     settings.write_config();
@@ -337,7 +338,6 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
         ("closed-pipe", Stdio::from(closed_pipe_writer)),
         ("unread-pipe", Stdio::from(unread_pipe_writer)),
     ];
-    // The name of each sink also serves as the marker of a new spec.
     for (marker, sink) in sinks {
         let mut agent = start_logging_to(&fleet, namespace, sink);
         fleet.wait_formed();
@@ -363,7 +363,7 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
                 .is_some()
         });
     }
-    // The test is only meaningful if the log filled the pipe, which holds 64 KiB.
+    // The unread pipe can block the agent only once it is full. Check that the log filled its 64 KiB.
     let mut buffer = vec![0; 1 << 20];
     let mut length = 0;
     while let Ok(read @ 1..) = unread_pipe.read(&mut buffer[length..]) {

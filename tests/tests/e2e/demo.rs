@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::{EXIT_FAILED, EXIT_INVALID};
 
-/// The UID and GID of the unprivileged user `nobody`.
+/// The UID and GID of the user `nobody`.
 const NOBODY_ID: u32 = 65534;
 
 fn start_demo(arguments: &[&str]) -> Demo {
@@ -91,7 +91,7 @@ fn two_node_demo_has_traffic_and_exits_on_interrupt() {
             .then_some(())
             .ok_or(servers.to_string())
     });
-    // The noisy client's address can be blocked, as the welcome text suggests.
+    // The demo simulates a noisy client at this address, and its welcome text suggests blocking it.
     run_json(&["block", "add", "203.0.113.66"]);
     wait_until("the noisy client is rejected", FLEET_TIMEOUT, || {
         // Protobuf's JSON mapping encodes 64-bit counters as strings.
@@ -152,7 +152,8 @@ fn demo_reports_why_it_cannot_start() {
     second.expect_stderr(&["127.0.0.11"]);
     first.assert_serves(11);
 
-    // A running demo's directory is rejected even if the addresses are free, as on another machine that shares it.
+    // A second demo must not use the first demo's directory, even if its own addresses are free. The new namespace
+    // simulates another machine that shares the directory.
     let other_namespace = Namespace::new("elsewhere");
     let other_client = CliClient {
         namespace: Some(&other_namespace),
@@ -192,7 +193,6 @@ fn documented_elb_example_works_on_all_demo_nodes() {
     let Some(python) = python() else { return };
     let page =
         fs::read_to_string(repository_root().join("docs/src/compatible.md")).expect("the page");
-    // The example is the first code block after its heading.
     let example = page
         .split_once("### Example with the demo fleet")
         .and_then(|(_, rest)| rest.split("```").nth(1))

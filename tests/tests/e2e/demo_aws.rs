@@ -12,7 +12,7 @@ use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::wait_for;
 
-/// The address to which the user's environment points for AWS and for an HTTP proxy. It must receive no connection.
+/// The AWS endpoint and HTTP proxy in the simulated user's environment. The demo must never connect to it.
 const DECOY: &str = "127.0.0.99:4566";
 
 /// Returns variables that would send the SDK, the AWS CLI or curl somewhere other than the demo.
@@ -41,7 +41,7 @@ fn user_environment(scratch: &ScratchDir) -> Vec<(&'static str, String)> {
     variables
 }
 
-/// The second terminal, into which the user pastes the printed steps.
+/// A shell into which the user pastes the printed steps, while the demo runs in another terminal.
 struct Terminal<'a> {
     demo: &'a Demo,
     environment: &'a [(&'static str, String)],
@@ -51,8 +51,8 @@ struct Terminal<'a> {
 
 impl Terminal<'_> {
     fn run(&self, commands: &str) -> String {
-        // `$0` is the state file: load it, run the commands, and save the state again. The state consists of `PATH`,
-        // all `HAFLEET_*` variables, `id` if it is set, and all functions.
+        // The script loads the state file (`$0`), runs the commands, and saves the state again. It saves `PATH`, all
+        // `HAFLEET_*` variables, all functions, and the steps' variable `id` if that is set.
         let script = format!(
             ". \"$0\"\n{commands}\n{{ declare -p PATH ${{!HAFLEET_*}} ${{id+id}}; declare -f; }} > \"$0\""
         );
@@ -116,7 +116,7 @@ fn printed_commands_work_and_reach_only_the_emulator() {
         state: files.file("shell-state", ""),
     };
     let all_addresses = ["127.0.0.11", "127.0.0.12", "127.0.0.13"];
-    // Returns the nodes that survive `step`, whose shell comment names the address of the node that it kills.
+    // Returns the addresses of the nodes that `step` does not kill. The step's text contains only the killed address.
     let survivors = |step: &str| -> Vec<_> {
         let survivors = all_addresses
             .into_iter()
@@ -137,7 +137,6 @@ fn printed_commands_work_and_reach_only_the_emulator() {
             && per_node.all(|pair| pair.iter().any(|body| body.contains(instance_id)))
     });
 
-    // The terminated instance stops serving, and disappears from the server list.
     terminal.run_until_sleep(terminate);
     terminal.wait_for_output(terminate, |output| {
         output.matches("served by").count() == 6 && !output.contains(instance_id)

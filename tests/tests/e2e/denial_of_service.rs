@@ -32,7 +32,6 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// Returns between 1 and `max_length` random bytes.
     fn bytes(&mut self, max_length: u64) -> Vec<u8> {
         let length = self.next_u64() % max_length + 1;
         (0..length)
@@ -55,7 +54,7 @@ impl AttackState<'_> {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Connects to the target, with short I/O timeouts so that a silent agent does not slow the attack down.
+    /// Connects with short I/O timeouts, so that the attack does not slow down when the agent sends no response.
     fn connect(&self) -> Option<TcpStream> {
         let stream = TcpStream::connect_timeout(&self.target, Duration::from_secs(1)).ok()?;
         let timeout = Some(Duration::from_millis(20));
@@ -82,7 +81,7 @@ impl AttackState<'_> {
         }
     }
 
-    /// Holds up to 300 connections open by repeatedly sending one byte on each, without completing a handshake.
+    /// Keeps up to 300 TLS handshakes incomplete, by sending one byte at a time on each connection.
     fn hold_slow_connections(&self) {
         let mut streams = Vec::new();
         while self.next_attempt() {
@@ -97,7 +96,7 @@ impl AttackState<'_> {
     }
 }
 
-/// Sends random HTTP/2 frames and gRPC messages with a valid node certificate.
+/// Connects with a valid node certificate, and sends random HTTP/2 frames and gRPC messages.
 fn send_as_peer(client: &RawPeer<'_>, fleet: &Fleet, seed: u64, attack: &AttackState<'_>) {
     let mut rng = Rng(seed);
     let paths = [
@@ -212,7 +211,7 @@ fn random_bytes_do_not_disrupt_the_fleet() {
         });
         let started = Instant::now();
         let duration = short_or_full(Duration::from_secs(8), Duration::from_secs(60));
-        // Stop the attacking threads even if a check panics, or the scope would never end.
+        // Stop the attacking threads even if a check panics. Otherwise `thread::scope` would wait for them forever.
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             while started.elapsed() < duration {
                 invariants.check(&fleet);
@@ -306,7 +305,8 @@ fn configured_limits_are_enforced() {
         .start();
     let attacker = fleet.add_external_host(0);
     let target = agent_address(&fleet, 1);
-    // Of ten idle connections, five stay open until the handshake timeout and five are closed immediately.
+    // `handshakes_per_address` is 5, so the agent immediately closes five of ten idle connections. The others stay open
+    // until the handshake timeout.
     let closed = attacker.run(|| {
         let connect = |_| TcpStream::connect(target).expect("the port is open");
         let streams: Vec<_> = (0..10).map(connect).collect();
@@ -315,7 +315,6 @@ fn configured_limits_are_enforced() {
     });
     assert_eq!(closed, 5);
 
-    // A burst of commands exceeds the request rate limit.
     let client = fleet.client();
     let rejected = (0..30).find_map(|_| {
         let output = client.run(&["status"]);

@@ -1,4 +1,5 @@
-//! The systemd units and scripts in `deploy/`, and `scripts/install-missing`. Stubs replace the programs they call.
+//! Tests `scripts/install-missing`, and the systemd units and scripts in `deploy/`. The scripts in `deploy/` run with
+//! stubs in place of `hafleet`, `curl` and `aws`. "The hook" is `aws/lifecycle-hook`, for EC2 Auto Scaling.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -11,7 +12,7 @@ use rustix::fs::FlockOperation;
 
 type Environment<'a> = &'a [(&'a str, &'a str)];
 
-/// The start of every stub, which records the stub's name and arguments.
+/// The first lines of every stub. They append the stub's name and arguments to the file `calls`.
 const STUB_PROLOGUE: &str =
     "#!/bin/sh\nhere=$(dirname \"$0\")\necho \"$(basename \"$0\") $*\" >> \"$here/calls\"\n";
 
@@ -30,7 +31,6 @@ impl Stubs {
         stubs
     }
 
-    /// Creates a stub `name` that records its call and then runs `body`.
     fn add(&self, name: &str, body: &str) {
         let path = self.scratch.path().join(name);
         fs::write(&path, format!("{STUB_PROLOGUE}{body}")).expect("a file");
@@ -49,8 +49,8 @@ impl Stubs {
         command.output().expect("sh runs")
     }
 
-    /// Returns the file in which a script records that it drained the node. A script reverts only a recorded drain,
-    /// never an operator's.
+    /// Returns the marker file that a script creates when it drains the node. The script undrains the node only if this
+    /// file exists, so that it never reverts an operator's drain.
     fn marker_path(&self) -> PathBuf {
         self.scratch.path().join("state/drained")
     }
@@ -91,9 +91,10 @@ const HOOK_ENV: Environment<'_> = &[
     ("LIFECYCLE_GROUP", "balancers"),
 ];
 
-/// Returns a `curl` stub for the metadata service of an Auto Scaling instance. `states` holds shell `case` arms that
-/// map each poll's number (1, 2, ...) to a lifecycle state. `exit 22` is how curl reports an HTTP error, and
-/// `for url; do :; done` sets `url` to the last argument.
+/// Returns a `curl` stub that emulates the metadata service of an Auto Scaling instance. `states` holds shell `case`
+/// arms that map the number of each poll (1, 2, ...) to a lifecycle state.
+///
+/// In the stub, `exit 22` is curl's status for an HTTP error. `for url; do :; done` sets `url` to the last argument.
 fn metadata_stub(states: &str) -> String {
     format!(
         r#"
@@ -118,7 +119,6 @@ const TERMINATION_STATES: &str = r#"
     *) echo Terminated ;;
 "#;
 
-/// The arguments with which the hook drains an instance that is being terminated.
 const DRAIN_ARGS: &str = "node drain lb1 --wait 5m --for 1d -m balancers is terminating i-1";
 const COMPLETE_LIFECYCLE_CALL: &str = "aws autoscaling complete-lifecycle-action --region eu-central-1 --lifecycle-hook-name drain \
                          --auto-scaling-group-name balancers --instance-id i-1 --lifecycle-action-result CONTINUE";
@@ -204,7 +204,7 @@ fn instance_is_drained_while_in_standby() {
     let stubs = Stubs::new();
     stubs.add("curl", &metadata_stub(STANDBY_STATES));
     stubs.add("aws", "");
-    // This stub fails only its first call, the drain. The test then restarts the script, as its systemd unit would.
+    // This stub fails only on its first call, which is the drain. The test then restarts the script, as systemd would.
     stubs.add(
         "hafleet",
         "echo . >> \"$here/attempts\"; [ \"$(wc -l < \"$here/attempts\")\" -ge 2 ]\n",
@@ -226,11 +226,11 @@ fn instance_is_drained_while_in_standby() {
 }
 
 #[test]
-fn hook_completes_after_a_failed_drain_and_retries_completion() {
+fn lifecycle_action_is_completed_despite_drain_and_aws_errors() {
     let stubs = Stubs::new();
     stubs.add("curl", &metadata_stub(TERMINATION_STATES));
     stubs.add("hafleet", "exit 4\n");
-    // This stub fails its first two calls and then succeeds.
+    // This stub fails on its first two calls, so the hook must retry `complete-lifecycle-action`.
     stubs.add(
         "aws",
         "echo . >> \"$here/completed\"; [ \"$(wc -l < \"$here/completed\")\" -ge 3 ]\n",
@@ -245,7 +245,7 @@ fn hook_completes_after_a_failed_drain_and_retries_completion() {
         .count();
     assert_eq!(completed, 3, "{calls:#?}");
 
-    // If completion never succeeds, the script gives up and fails.
+    // If `aws` keeps failing, the hook eventually gives up.
     stubs.add("aws", "exit 255\n");
     let output = stubs.run("aws/lifecycle-hook", &[], HOOK_ENV);
     assert_exit_code(&output, 1);
@@ -277,7 +277,7 @@ fn scripts_report_missing_variables() {
     assert_eq!(stubs.take_calls(), Vec::<String>::new());
 }
 
-// `hafleet` stubs that print the overrides of a fleet without drains, and of one in which `lb1` is drained.
+// Stubs for `hafleet overrides`. The first reports no drain, and the second reports that `lb1` is drained.
 const NO_OVERRIDES_STUB: &str = "echo '{\"nodes\": [], \"servers\": []}'\n";
 const DRAINED_NODE_STUB: &str = "echo '{\"nodes\": [{\n  \"node_id\": \"lb1\"\n}]}'\n";
 const LIST_OVERRIDES_CALL: &str = "hafleet overrides --output json";
@@ -298,7 +298,7 @@ fn boot_reverts_the_shutdown_drain() {
     assert_eq!(stubs.take_calls(), [LIST_OVERRIDES_CALL, drain_call]);
     assert!(stubs.marker_path().exists());
 
-    // While the fleet is unreachable, the script retries and eventually gives up.
+    // Exit status 4 means that the fleet is unreachable. The script retries, and eventually gives up.
     stubs.add("hafleet", "exit 4\n");
     let three_attempts = [NODE_ENV[0], ("START_ATTEMPTS", "3")];
     assert_exit_code(
@@ -308,7 +308,6 @@ fn boot_reverts_the_shutdown_drain() {
     assert_eq!(stubs.take_calls().len(), 3);
     assert!(stubs.marker_path().exists());
 
-    // Once the fleet responds, the drain is reverted.
     stubs.add("hafleet", "");
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["start"], NODE_ENV), 0);
     let undrain_call = "hafleet node undrain lb1 -m system boot";

@@ -1,6 +1,7 @@
 //! Service discovery: servers are added and removed without a reload, and a failed source or leader removes none.
 //!
-//! A removal of more servers than `max_shrink` allows is *held*: delayed until further polls or an operator confirm it.
+//! If a source drops more servers than `max_shrink` allows, the removal is *held*. The servers then stay in service
+//! until further polls confirm the removal, or an operator approves it.
 
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
@@ -17,7 +18,7 @@ fn addresses(servers: &[BackendServer]) -> impl Iterator<Item = std::net::Socket
     servers.iter().map(BackendServer::address)
 }
 
-/// Starts three nodes that discover four servers, `s8101` to `s8104` after their ports, from a file.
+/// Starts three nodes that discover the servers `s8101` to `s8104` from a file. Servers are named after their ports.
 /// `discovery_settings` are extra lines for the spec's `discovery` section.
 fn start_fleet(discovery_settings: &[&str]) -> (Fleet, ServerListFile, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
@@ -36,7 +37,7 @@ fn haproxy_processes(fleet: &Fleet) -> Vec<Process> {
         .collect()
 }
 
-/// Waits until all nodes have the endpoints revision that `expected_revision` returns at the time of the poll.
+/// Waits until every node's endpoints have the expected revision. Each poll calls `expected_revision` again.
 #[track_caller]
 fn wait_for_endpoints_revision(fleet: &Fleet, expected_revision: impl Fn() -> String) {
     wait_for("all nodes have the same revision", FLEET_TIMEOUT, || {
@@ -91,7 +92,7 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
         "HAProxy must not reload"
     );
 
-    // The status shows that all nodes have applied the endpoints, and `render` and `plan` agree with it.
+    // All nodes report that they have applied the endpoints. `render` and `plan` use the same endpoints.
     wait_for(
         "all nodes report the latest endpoints",
         FLEET_TIMEOUT,
@@ -138,7 +139,8 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     fleet.apply(1, &opt_in_spec);
     servers.push(local_server);
     fleet.wait_routes_to(&[1], &servers);
-    // This simulates a fleet that had the server before the opt-in was required. The server stays, with a warning.
+    // Removing the opt-in simulates a fleet that added the server before hafleet required `loopback: true`. The server
+    // stays in service, with a warning.
     fleet.apply(1, &default_spec);
     for command in [&["status"][..], &["check", "security"]] {
         wait_for("the retained server is reported", FLEET_TIMEOUT, || {
@@ -150,7 +152,7 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     }
     fleet.assert_routes_to(1, &servers);
 
-    // Once the source drops the retained server, the exemption ends.
+    // Once the source has dropped the loopback server, the server cannot return without the opt-in.
     list.write([servers[0].address()]);
     fleet.wait_routes_to(&[1], &servers[..1]);
     list.write(addresses(&servers));
@@ -231,7 +233,7 @@ fn failing_source_removes_no_servers() {
 #[test]
 #[ignore = "needs root"]
 fn mass_removal_is_held_until_approved() {
-    // The test ends long before 100,000 polls can confirm the removal, so only an operator can release it.
+    // The test ends long before 100,000 polls can confirm the removal, so the removal needs an operator's approval.
     let (fleet, list, servers) = start_fleet(&["shrink_confirm: 100000"]);
     let follower = fleet.wait_follower();
     let revision_before = fleet.endpoints_revision(follower);
@@ -255,7 +257,7 @@ fn mass_removal_is_held_until_approved() {
         );
     }
 
-    // Viewers cannot approve a removal, and a backend without sources has none to approve.
+    // A viewer cannot approve a removal. Approving one for an unknown backend also fails.
     fleet.ca().issue_user("vera", "viewer");
     let viewer = fleet.client_as("vera", &[follower]);
     let confirm_args = ["sources", "confirm", "app"];
@@ -268,13 +270,12 @@ fn mass_removal_is_held_until_approved() {
 
     fleet.ca().issue_user("olaf", "operator");
     let operator = fleet.client_as("olaf", &[follower]);
-    // Declining the prompt approves nothing.
     let prompt = "clients will lose 3 of the 4 servers of app: s8102, s8103, s8104";
     assert_eq!(
         Terminal::run_with_confirmation(&operator, &confirm_args, prompt, ANSWER_NO),
         Some(EXIT_REFUSED)
     );
-    // If a fourth removal is held while the prompt for three is open, confirming the prompt fails.
+    // The source drops the fourth server while the prompt still lists three. Answering yes must then fail.
     let wait_for_held = |count: usize| {
         fleet.wait_sources(follower, "the expected removals are held", move |sources| {
             app_backend(sources)
@@ -291,7 +292,7 @@ fn mass_removal_is_held_until_approved() {
     terminal.wait_for_text("the held removals have changed: 4 servers of app would now be removed");
     assert_eq!(terminal.wait_exit().code(), Some(EXIT_INVALID));
 
-    // An approved removal takes effect, and approving it again is no error.
+    // An approved removal takes effect, and the approval is idempotent.
     list.write(addresses(&servers[..1]));
     wait_for_held(3);
     let confirmed = operator.run(&confirm_args).expect_code(0);
@@ -306,7 +307,7 @@ fn mass_removal_is_held_until_approved() {
 
 #[test]
 #[ignore = "needs root"]
-fn discovery_continues_on_the_last_agent() {
+fn discovery_continues_with_only_one_agent_running() {
     let (fleet, list, mut servers) = start_fleet(&[]);
     let survivor = fleet.wait_follower();
     for number in fleet.node_numbers() {
@@ -387,7 +388,7 @@ fn switching_to_a_new_source_is_hitless() {
     list.write(addresses(&servers[..3]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..3]);
 
-    // The same holds for a switch from one source to another.
+    // A switch from one source to another also keeps the old servers until the new source responds.
     fleet.apply_and_wait(1, &next_list.spec(&[]));
     fleet.assert_routes_to(1, &servers[..3]);
     next_list.write(addresses(&servers[1..]));
@@ -452,11 +453,10 @@ fn resumed_leader_does_not_revert_newer_endpoints() {
     fleet.resume_agent(leader);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.wait_formed();
-    // The revision written during the suspension wins over anything that the old leader wrote when it resumed.
+    // The new leader's revision wins over any revision that the old leader wrote when it resumed.
     wait_for_endpoints_revision(&fleet, || newest.clone());
 }
 
-/// Starts a fleet with one node for each of `zones`.
 fn start_in_zones(zones: &[Option<&str>]) -> Fleet {
     let node_count = u8::try_from(zones.len()).unwrap();
     let mut fleet = Fleet::builder().nodes(node_count).prepare();
@@ -478,7 +478,7 @@ fn traffic_fails_over_to_other_zones_before_explicit_backups() {
     let (first_backup, last_backup) = (fleet.start_servers([8110]), fleet.start_servers([8111]));
     let list = ServerListFile::new(fleet.scratch());
     let ip = fleet.outside_address();
-    // Lists one server for each of `zones`, starting with `s8101`.
+    // Writes a server list with one server per entry of `zones`. The servers are `s8101`, `s8102` and so on.
     let write_servers_in_zones = |zones: &[&str]| {
         let entries = (8101..).zip(zones).map(|(port, zone): (u16, _)| {
             serde_json::json!({"name": format!("s{port}"), "address": ip, "port": port, "zone": zone})
@@ -519,8 +519,8 @@ fn traffic_fails_over_to_other_zones_before_explicit_backups() {
     // The explicit backups are used only when all zones have failed, one at a time and in order.
     drop(remote);
     fleet.wait_routes_to(&[1], &first_backup);
-    // "4" counts the discovered servers, which are all down now. "2" counts the explicit backups (`sorry` and `last`),
-    // which are reported as up in their place, just as they would be without `prefer_own_zone`.
+    // The total of 4 counts only the discovered servers, which are all down now. The 2 servers that are up are the
+    // explicit backups, `sorry` and `last`. A backend without `prefer_own_zone` would report the same numbers.
     wait_reported("DOWN on all load balancers (2 of 4 up)");
     let run = |arguments: &[&str]| fleet.client().run(arguments).expect_code(0);
     run(&["server", "drain", "app/sorry", "--yes"]);
@@ -539,7 +539,7 @@ fn traffic_fails_over_to_other_zones_before_explicit_backups() {
 
 #[test]
 #[ignore = "needs root"]
-fn nodes_in_two_sites_prefer_their_static_servers() {
+fn nodes_prefer_static_servers_in_their_own_zone() {
     let fleet = start_in_zones(&[Some("east"), Some("west"), None]);
     let (east, west) = (
         fleet.start_servers([8101, 8102]),

@@ -53,7 +53,6 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
         &spec_with_source("ec2: { security_groups: [app], port_tag: port }", &[]),
     );
 
-    // Traffic follows the instances as they are launched and terminated.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     servers.push(launch_instance(&fleet, &cloud, &group, 8104).1);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
@@ -103,7 +102,8 @@ fn replacing_elb_instances_takes_effect_immediately() {
     };
     fleet.apply(1, &spec(&old_id, 8101));
     fleet.wait_routes_to(&fleet.node_numbers(), &[old_server]);
-    // The new spec replaces all servers. For an ordinary source, `shrink_confirm` would delay such a mass removal.
+    // The new spec replaces all servers. A discovery source would have to confirm such a mass removal in further polls
+    // (`shrink_confirm`). An instance list in the spec needs no confirmation.
     let started = std::time::Instant::now();
     fleet.apply(1, &spec(&new_id, 8102));
     fleet.wait_routes_to(&fleet.node_numbers(), &[new_server]);
@@ -121,7 +121,7 @@ fn reports_containers(id: &str, count: u32) -> impl Fn(&v1::ListSourcesResponse)
 
 #[test]
 #[ignore = "needs root"]
-fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
+fn containers_stay_servers_on_all_nodes_while_their_agent_is_down() {
     let mut fleet = Fleet::builder().start();
     let docker_node = fleet.wait_follower();
     let docker = match Docker::start(fleet.node(docker_node).namespace()) {
@@ -154,7 +154,6 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
             .output(&mut ip_command(&route));
     }
 
-    // Containers with the backend's label become servers on all nodes.
     for name in ["s1", "s2"] {
         docker.run(name, &["hafleet.backend=app"]);
     }
@@ -163,7 +162,7 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     docker.run("s3", &["hafleet.backend=app"]);
     fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2", "s3"]);
 
-    // A new leader keeps the containers as servers until the Docker node has reported them again.
+    // A new leader must not remove the containers while it waits for the Docker node to report them again.
     let leader = fleet.wait_leader();
     let revision_before = fleet.endpoints_revision(docker_node);
     fleet.kill_agent(leader);
@@ -178,7 +177,7 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     fleet.restart_agent(leader);
     fleet.wait_formed();
 
-    // While the Docker node's agent is down, its containers remain servers, even one that has been removed.
+    // While the Docker node's agent is down, the list of servers does not change, even if a container is removed.
     fleet.kill_agent(docker_node);
     let leader = fleet.wait_leader();
     docker.remove("s3");

@@ -1,4 +1,5 @@
-//! Discovery from a real etcd. Keys define either one backend's servers, or whole *services* with routes and ports.
+//! Discovery from a real etcd. Its keys list either the servers of one backend, or *services*. A service defines a
+//! backend together with the route or port that leads to it.
 
 use std::net::TcpListener;
 
@@ -89,7 +90,7 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     let fleet = Fleet::builder().start();
     let etcd = start_etcd(&fleet);
     let servers = fleet.start_servers(8101..8103);
-    // Test requests use the node's address as their host, so the service is selected by path.
+    // The service matches on the path, because the test's requests have only the node's address in their `Host` header.
     etcd.put("/haproxy/services/shop/url_beg", "/");
     etcd.put("/haproxy/services/shop/port", "8101");
     etcd.put(
@@ -167,7 +168,7 @@ fn service_certificate_is_stored_in_the_fleet() {
     let generate = |directory: &str, name: &str| {
         TestCertificate::generate(fleet.scratch().directory(directory), name, "ec:prime256v1")
     };
-    // The TLS bind has a default certificate, to which the certificate of the service is added.
+    // The TLS bind starts with the default certificate `www.pem`. Discovery adds the service's certificate to the bind.
     let default_pem_path = fleet
         .scratch()
         .file("www.pem", &generate("default", "www.test").pem());
@@ -209,7 +210,6 @@ fn service_certificate_is_stored_in_the_fleet() {
     };
     wait_for_certificate("first.test");
 
-    // A new certificate in etcd replaces the stored one.
     let original_process = fleet.node(3).wait_single_haproxy();
     put_field("cert", &generate("second", "second.test").pem());
     wait_for_certificate("second.test");

@@ -35,7 +35,7 @@ fn fleet_keeps_a_leader_when_all_disks_fail() {
     let runner = FaultRunner::new(Fleet::builder().breakable_disks().start());
     let fleet = runner.fleet();
     let data_dir = |number: usize| fleet.node(number).settings().data_dir();
-    // The empty list means that no HAProxy is allowed to fail requests.
+    // The empty list (`disrupted_nodes`) means that no node may lose a request.
     let verdict = runner.run_scenario("all disks fail", [], || {
         fleet
             .node_numbers()
@@ -57,7 +57,6 @@ fn fleet_keeps_a_leader_when_all_disks_fail() {
     verdict.assert_no_violations();
 }
 
-/// The only node remains the leader, but rejects writes that it cannot persist.
 #[test]
 #[ignore = "needs root"]
 fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
@@ -74,8 +73,8 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
     assert_ne!(rejected.code, Some(0), "{rejected}");
     rejected.expect_stderr(&[&path, "Read-only file system", "repair "]);
-    // Unlike an apply, a drain skips HAProxy validation and reaches the store. The first failed write closes the store,
-    // so the second drain checks the error of a closed store.
+    // The apply failed during HAProxy validation, before it reached the store. A drain goes straight to the store. The
+    // first failed write closes the store, so the second drain checks the error message for a closed store.
     for _ in 0..2 {
         let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
         let rejected = fleet.client().run(&drain);

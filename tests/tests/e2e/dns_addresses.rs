@@ -67,7 +67,6 @@ fn publishes_addresses_from_instance_metadata() {
     }
 }
 
-/// Waits until the records of type `record_type` for [`DNS_NAME`] have exactly the `expected` values.
 #[track_caller]
 fn wait_record_values(dns_fleet: &DnsFleet, record_type: &str, expected: &[&str]) {
     wait_for(
@@ -90,12 +89,12 @@ fn wait_record_values(dns_fleet: &DnsFleet, record_type: &str, expected: &[&str]
 struct Rfc2136Fleet {
     fleet: Fleet,
     server: SocketAddr,
-    /// Keeps the name server running. It must be dropped before the network that it runs in.
+    /// Keeps the name server running.
     _knot: Knot,
 }
 
 impl Rfc2136Fleet {
-    /// Starts a fleet that publishes `name`, with agent settings modified by `adjust`.
+    /// Starts a fleet that publishes the DNS name `name`. `adjust` modifies each agent's settings.
     fn start(name: &str, adjust: impl Fn(&mut AgentSettings)) -> Self {
         let mut fleet = Fleet::builder().prepare();
         let outside = fleet.outside_address();
@@ -138,8 +137,8 @@ impl Rfc2136Fleet {
         })
     }
 
-    /// Waits until `name` resolves to the nodes `numbers`. Returns its ownership TXT record, which names the leader
-    /// that published it.
+    /// Waits until `name` resolves to the given nodes. Returns the name's ownership TXT record, which has the leader,
+    /// term and sequence number of the last write.
     #[track_caller]
     fn wait_published(&self, name: &str, numbers: &[usize]) -> Ownership {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();
@@ -180,7 +179,6 @@ fn dynamic_updates_track_the_nodes_in_service() {
     let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     assert_eq!(initial_ownership.leader.as_str(), fleet.node(leader).id());
 
-    // A drained node is removed from DNS.
     let id = fleet.node(follower).id().to_owned();
     fleet.client().run(&["node", "drain", &id]).expect_code(0);
     let mut in_service = fleet.all_except(&[follower]);

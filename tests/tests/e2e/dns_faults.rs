@@ -1,11 +1,11 @@
-//! DNS publication under faults of the leader, the network and Route53. DNS converges on the nodes in service, and no
-//! write of a superseded leader is ever applied.
+//! Tests DNS publication while the leader, the network or Route53 fails. DNS must converge on the nodes in service.
 //!
 //! - A *batch* is one Route53 change request.
-//! - The *recorder* is a proxy in front of Route53. It logs the batches, and `HoldBatches` delays them in transit.
-//! - `wait_held_back` does not involve the recorder. It waits until a leader reports why it cannot publish a change.
-//! - The *owner* of a name is the term and leader in its ownership TXT record. `wait_owner` waits until one of the
-//!   given nodes owns the name, with a term above the given one.
+//! - The *recorder* is a proxy in front of Route53 that logs each batch. In the mode `HoldBatches`, it delays them.
+//! - A leader is *fenced* if Route53 applies none of its writes once a successor has written (`assert_fenced`).
+//! - The *owner* of a DNS name is the term and leader in its ownership TXT record. `wait_owner(nodes, term)` waits
+//!   until one of `nodes` owns the name, with a term above `term`.
+//! - `wait_held_back` waits until a leader reports why it cannot publish a change. It is unrelated to `HoldBatches`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ fn write_of_a_paused_leader_is_fenced() {
     let (old_term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
-    // Delay the leader's write for a drain. Its successor reverts the drain, which makes that write stale.
+    // Drain a node, and delay the resulting DNS write. An undrain under the next leader makes that write stale.
     dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
     dns_fleet.run_node_command("drain", follower, &others);
     dns_fleet.wait_batch_held(leader);
@@ -36,7 +36,7 @@ fn write_of_a_paused_leader_is_fenced() {
     dns_fleet.wait_owner(&others, old_term);
     dns_fleet.run_node_command("undrain", follower, &others);
     dns_fleet.wait_published(&fleet.node_numbers());
-    // A long run keeps the leader suspended for a full minute.
+    // Under `make test-long`, the leader stays suspended for a full minute.
     repeat_for(suspended_at, short_or_full(Duration::ZERO, MINUTE), || {});
 
     // When the old leader resumes, Route53 must reject its delayed write and any stale write that follows.
@@ -44,7 +44,6 @@ fn write_of_a_paused_leader_is_fenced() {
     fleet.resume_agent(leader);
     dns_fleet.wait_batch_rejected(leader);
     fleet.wait_formed();
-    // Later changes are still published.
     dns_fleet.run_node_command("drain", follower, &others);
     let remaining = fleet.all_except(&[follower]);
     dns_fleet.wait_published(&remaining);
@@ -83,9 +82,9 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         let (term, owner_id) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
-        // The old leader must see a newer term in DNS while it still counts its peers as live. A real successor only
-        // sometimes writes that early, so the test writes the newer term itself, and then lets a delayed write of the
-        // old leader through to be rejected.
+        // The test needs the old leader to see a newer term in DNS while it still considers its peers live. A real
+        // successor does not always write that early, so the test writes the newer term itself. It then releases a
+        // delayed write of the old leader, which Route53 rejects.
         dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
         dns_fleet.run_node_command("drain", follower, &others);
         dns_fleet.wait_batch_held(leader);
@@ -206,13 +205,14 @@ fn fleet_never_writes_a_name_that_another_fleet_owns() {
     winner.recorder().assert_fenced();
 }
 
-/// The longest time that a dead node may stay in DNS (`docs/contributing/benchmarks.md`).
+/// The maximum time that a dead node may stay in DNS, according to `docs/contributing/benchmarks.md`.
 const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
 
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_from_40_names_while_additions_fail() {
-    // Make additions fail: Route53 rejects weighted record sets, and its health checks cannot reach private addresses.
+    // The later switch to weighted routing and health checks must fail. This emulator rejects weighted record sets, and
+    // Route53 health checks cannot reach the nodes' private addresses.
     let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
     let dns_fleet = DnsFleet::prepare("shop", 3, service);
     let fleet = &dns_fleet.fleet;

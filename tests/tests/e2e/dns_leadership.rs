@@ -1,9 +1,9 @@
-//! Leadership and DNS: a leader that cannot write to DNS steps down, and no leader ignores the *ownership record*, the
-//! TXT record that names the fleet, leader and term of the last write.
+//! A leader that cannot write to DNS steps down. Every leader respects the *ownership record*, a TXT record that names
+//! the fleet, leader and term of the last write.
 //!
-//! `wait_owner(nodes, term)` waits until that record names one of `nodes`, with a term above `term`. `wait_held_back`
-//! waits until a leader reports why it cannot publish. `assert_fenced` asserts that Route53 applied no write of a
-//! replaced leader.
+//! - `wait_owner(nodes, term)` waits until that record names one of `nodes`, with a term above `term`.
+//! - `wait_held_back` waits until a leader reports why it cannot publish.
+//! - `assert_fenced` asserts that Route53 applied no write of a replaced leader.
 
 use hafleet_tests::aws::ForwardingMode;
 use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet, Route53Fixture, ZONE};
@@ -90,9 +90,9 @@ fn term_is_learned_from_the_ownership_record() {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_yields_if_only_it_cannot_reach_route53() {
-    // Only `make test-long` runs this, because the leader's 30 s grace period cannot be shortened. Unit tests cover the
-    // rule itself.
+fn leader_yields_to_a_node_that_can_reach_route53() {
+    // A leader tolerates an unreachable Route53 for a fixed 30 s before it yields, so only `make test-long` runs this
+    // test. Unit tests also cover the decision to yield.
     if !is_long_run() {
         return;
     }

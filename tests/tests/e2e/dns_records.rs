@@ -12,14 +12,14 @@ use rustix::process::Signal;
 
 use crate::{ANSWER_NO, EXIT_REFUSED, EXIT_TIMED_OUT, NO_EXTRA_RECORD_FIELDS};
 
-/// Returns the DNS state (`Standing` in protobuf) of node `id`. A node is `Doubtful` if it may be up, for example if
-/// its agent is unreachable but its HAProxy serves. Its records are then left unchanged.
+/// Returns the DNS state of node `id`. `Doubtful` means that the node may still be up, for example because its HAProxy
+/// serves while its agent is unreachable. The leader neither adds such a node to DNS nor removes it.
 fn dns_state(list: &v1::ListDnsResponse, id: &str) -> Standing {
     let node = list.nodes.iter().find(|node| node.id == id);
     node.map_or(Standing::Unspecified, v1::DnsNode::standing)
 }
 
-/// Returns the reasons why the leader is withholding DNS changes ("held back"), for all names, joined into one string.
+/// Returns the leader's reasons for deferring ("holding back") DNS changes, joined into one string.
 fn held_back_reasons(list: &v1::ListDnsResponse) -> String {
     let reasons = list.names.iter().flat_map(|name| name.held_back.clone());
     reasons.collect::<Vec<_>>().join("; ")
@@ -46,7 +46,6 @@ fn records_track_the_nodes_in_service() {
     dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
     dns_fleet.wait_published(&fleet.node_numbers());
 
-    // `hafleet dns` and `dns plan` report that everything is up to date.
     let list = dns_fleet.wait_dns_list(follower, |list| {
         let is_in_sync =
             |name: &v1::DnsName| name.in_sync_at.is_some() && name.changed_at.is_some();
@@ -85,7 +84,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
         let is_removed = dns_fleet.addresses().len() == 2;
         assert!(is_removed, "the agent exited before its node had left DNS");
         dns_fleet.wait_published(&others);
-        // The leader's probe finds that HAProxy still serves, which must not publish the node again.
+        // The leader probes the node and finds that HAProxy still serves. It must not add the node to DNS again.
         let (leader, id) = (fleet.wait_leader_among(&others), fleet.node(number).id());
         dns_fleet.wait_dns_list(leader, |list| dns_state(list, id) == Standing::Doubtful);
         assert_eq!(dns_fleet.addresses().len(), 2);
@@ -176,7 +175,7 @@ fn foreign_records_are_untouched_until_adopted() {
     );
     assert_eq!(exit_code, Some(EXIT_REFUSED));
     assert_eq!(dns_fleet.addresses(), ["192.0.2.1"]);
-    // The first call adopts the name, and repeating it through the other nodes is no error.
+    // The first call adopts the name. The command is idempotent, so the calls through the other nodes succeed too.
     for number in fleet.node_numbers() {
         let adopted = fleet.client_for(number).run(&adopt);
         adopted.expect_code(0);
@@ -237,7 +236,7 @@ fn min_published_keeps_drained_and_dead_nodes_in_dns() {
     assert!(remaining >= 2, "{list:#?}");
     assert_eq!(dns_fleet.addresses().len(), remaining);
 
-    // When one node returns, two are in service. That satisfies `min_published`, so the other dead node is removed.
+    // When one node returns, two nodes are in service. That satisfies `min_published`, so DNS drops the third node.
     fleet.restart_agent(follower);
     let mut in_service = vec![leader, follower];
     in_service.sort_unstable();
@@ -270,7 +269,7 @@ fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let (fleet, route53) = (&dns_fleet.fleet, &dns_fleet.service.route53);
     let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
-    // The second drain waits too, because each command counts the TTL from when it first sees the node out of DNS.
+    // A repeated drain also waits for the TTL. Each command starts its timer when it first sees the node out of DNS.
     for _ in 0..2 {
         assert_drain_waits_for_ttl(&dns_fleet, follower);
     }
@@ -302,7 +301,7 @@ fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
 
 #[test]
 #[ignore = "needs root"]
-fn status_commands_send_no_requests_and_plans_share_a_read() {
+fn status_commands_and_concurrent_plans_minimize_route53_requests() {
     let dns_fleet = DnsFleet::prepare("shop", 1, Route53Fixture::start());
     let fleet = &dns_fleet.fleet;
     let record = format!("{{zone: {ZONE}, name: {DNS_NAME}}}");
@@ -314,7 +313,7 @@ fn status_commands_send_no_requests_and_plans_share_a_read() {
             .any(|name| name.in_sync_at.is_some() && name.read_at.is_some())
     });
 
-    // `check dns` and `dns` report the last read, without calling Route53.
+    // `check dns` and `dns` report the records that the leader last read, without calling Route53.
     let calls_before = dns_fleet.recorder().call_count();
     let check = fleet.client().run(&["check", "dns"]).expect_code(0);
     for expected in ["1 of 1 names had the desired records", "read_age="] {
@@ -323,7 +322,7 @@ fn status_commands_send_no_requests_and_plans_share_a_read() {
     fleet.client().run(&["dns"]).expect_code(0);
     assert_eq!(dns_fleet.recorder().call_count(), calls_before);
 
-    // Concurrent plans need current records, but share their requests.
+    // `dns plan` needs the current records, but concurrent plans share their Route53 requests.
     std::thread::scope(|scope| {
         for _ in 0..16 {
             scope.spawn(|| fleet.client().run(&["dns", "plan"]).expect_code(0));

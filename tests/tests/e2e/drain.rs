@@ -93,7 +93,6 @@ fn wait_for_connections(fleet: &Fleet, number: usize, expected: u64) {
     );
 }
 
-/// Opens a client connection to node `number` and waits until the node counts it.
 fn open_client_connection(fleet: &Fleet, number: usize) -> TcpStream {
     let target = fleet.node(number).traffic_address();
     let connected = fleet.outside().run(|| TcpStream::connect(target));

@@ -14,14 +14,13 @@ use hafleet_tests::{is_long_run, repeat_for, wait_for, wait_until};
 use crate::CHECK_WARNING;
 
 const ELASTIC_IP_COUNT: u32 = 1;
-/// The problem ID that is reported if a node fails one of the checks for receiving an Elastic IP.
+/// The problem ID for a node that cannot receive an Elastic IP.
 const IMMOVABLE: &str = "elastic-ip-immovable";
-/// The problem ID that is reported if an Elastic IP is stuck on a node that should not hold it.
+/// The problem ID for an Elastic IP that is stuck on a node that should not hold it.
 const STRANDED: &str = "elastic-ip-stranded";
-/// An instance tag whose value is the error with which the EC2 emulator rejects associations with that instance.
+/// An instance tag that makes the EC2 emulator reject `AssociateAddress` for the instance. Its value is the error code.
 const ASSOCIATION_ERROR: &str = "test:association-error";
 
-/// Runs `hafleet node drain` or `undrain` for node `number`.
 fn run_node_command(elastic: &ElasticIpFleet, verb: &str, number: usize) {
     let command = ["node", verb, elastic.fleet.node(number).id()];
     elastic.fleet.client().run(&command).expect_code(0);
@@ -39,7 +38,7 @@ fn place_on_first_node(elastic: &ElasticIpFleet) {
     wait_responding_on(elastic, &vec![1; elastic.allocation_ids.len()]);
 }
 
-/// Waits until every Elastic IP responds, and the sorted numbers of the holders equal `expected`.
+/// Waits until every Elastic IP responds. `expected` lists each Elastic IP's holder by node number, in ascending order.
 #[track_caller]
 fn wait_responding_on(elastic: &ElasticIpFleet, expected: &[usize]) {
     wait_for(
@@ -72,7 +71,7 @@ fn wait_reported(elastic: &ElasticIpFleet, id: &str, fragments: &[&str]) {
     });
 }
 
-/// Returns the association ID of each Elastic IP. It changes with every move, even one that is reverted.
+/// Returns the association ID of each Elastic IP. The ID changes with every move, even if the move is reverted.
 fn associations(elastic: &ElasticIpFleet) -> Vec<Option<String>> {
     let ids = elastic.allocation_ids.iter();
     ids.map(|id| elastic.association(id)).collect()
@@ -103,7 +102,7 @@ fn rejected_rebalancing_is_reverted_and_not_repeated() {
     // Rebalancing to another node still works.
     run_node_command(&elastic, "undrain", 3);
     wait_responding_on(&elastic, &[1, 3]);
-    // Once n2 is repaired, draining it clears its recorded failure.
+    // The leader remembers that EC2 rejected n2. Repair n2, and drain it to clear that record.
     elastic.set_tag(2, ASSOCIATION_ERROR, "");
     run_node_command(&elastic, "drain", 2);
     elastic.wait_problem(1, IMMOVABLE, None);
@@ -186,7 +185,7 @@ fn holder_without_its_private_address_is_reported_and_replaced() {
 
 #[test]
 #[ignore = "needs root"]
-fn address_uses_only_private_ips_that_are_bound_and_allowed() {
+fn elastic_ip_maps_only_to_allowed_private_ips_with_a_listener() {
     // The secondary private IPs are .130 and .131 on n1, .140 and .141 on n2, and .150 and .151 on n3.
     let elastic = ElasticIpFleet::start(2);
     let fleet = &elastic.fleet;
@@ -222,7 +221,7 @@ fn address_uses_only_private_ips_that_are_bound_and_allowed() {
     run_node_command(&elastic, "drain", 1);
     wait_responding_on(&elastic, &[3]);
 
-    // `private_ips` restricts the choice further.
+    // `private_ips` in the spec further restricts which private IP the Elastic IP may map to.
     apply_elastic_ip("private_ips: [10.77.0.151]");
     wait_until("the address moves within n3", FLEET_TIMEOUT, || {
         elastic.private_ip(allocation_id) == Some([10, 77, 0, 151].into())
@@ -266,7 +265,8 @@ fn denied_border_group_check_is_skipped_and_reported() {
             "ec2:DescribeAvailabilityZones",
         ],
     );
-    // The move is attempted, and the address returns to the drained node, which still serves.
+    // Without the check, the leader attempts the move to n2. EC2 rejects it, so the address returns to n1, which is
+    // drained but still serves.
     let original_associations = associations(&elastic);
     run_node_command(&elastic, "undrain", 2);
     run_node_command(&elastic, "drain", 1);
@@ -290,7 +290,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     fleet.apply_and_wait(1, &elastic.spec());
     let first_holder = elastic.wait_held_by(allocation_id, &all_nodes);
     let missing_permission = "the permission ec2:DisassociateAddress is missing";
-    // The leader gossips the problem, and `check health` reports the view of the node that it connects to.
+    // `check health` may connect to any node, so wait until gossip has carried the problem to all of them.
     for number in &all_nodes {
         elastic.wait_problem(*number, IMMOVABLE, Some(missing_permission));
     }
@@ -304,7 +304,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         .for_each(|node| elastic.set_fault(*node, AwsFault::None));
     elastic.wait_problem(first_holder, IMMOVABLE, None);
 
-    // A drain moves the address in two calls. The leader is suspended between disassociating and associating it.
+    // A move takes two EC2 calls: disassociate, then associate. Start a move, and suspend the leader between the calls.
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     elastic.set_fault(leader, AwsFault::AssociationsHeld);
@@ -347,7 +347,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
 /// Takes about two minutes, so only `make test-long` runs it.
 #[test]
 #[ignore = "needs root"]
-fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
+fn partitioned_leader_respects_its_successors_dns_lease() {
     const LEASE: Duration = Duration::from_secs(20);
     if !is_long_run() {
         return;
@@ -366,10 +366,11 @@ fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
         fleet.client().run(&command).expect_code(0);
         elastic.wait_held_by(allocation_id, &others);
     }
-    // Let the address stay unchanged for a whole lease before the partition begins.
+    // Wait for one DNS lease period, so that the last move is not recent when the partition starts.
     repeat_for(Instant::now(), LEASE, || {});
 
-    // The successor's DNS lease shows the isolated leader that it has been replaced (I21).
+    // The successor keeps renewing its lease in DNS. The isolated leader sees those renewals, so it must not move the
+    // Elastic IP to itself (I21).
     fleet.partition(leader);
     repeat_for(Instant::now(), 3 * LEASE, || {
         let holder = elastic.holder(allocation_id);

@@ -34,7 +34,8 @@ fn run_aws_elb(
     Some(elb::run_client(fleet, number, key, command))
 }
 
-/// Splits curl's output, in which ` connects=N` and a newline follow each response. N is 0 if curl reused a connection.
+/// Splits curl's output into pairs of a response body and a count of new connections. In the output, ` connects=N` and
+/// a newline follow each body. N is 0 if curl reused a connection.
 fn responses_with_connect_counts(mut output: &str) -> Vec<(&str, &str)> {
     let mut responses = Vec::new();
     while let Some((body, rest)) = output.split_once(" connects=") {
@@ -67,7 +68,7 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         command.args(["-sk", "-w", " connects=%{num_connects}\n"]);
         command.args(arguments.split(' '));
         let output = fleet.client().run_command(command);
-        // Each failed attempt must need a new connection, because connections are rate limited on every port.
+        // The agent must close the connection after each failed attempt, so that its connection rate limit applies.
         let mut responses = responses_with_connect_counts(&output.stdout);
         responses.retain(|(body, _)| body.contains(code));
         let on_reused_connection = responses
@@ -176,7 +177,6 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         ],
         &["describe-load-balancers"],
     ];
-    // The calls go to the three nodes in turn.
     for (index, arguments) in calls.into_iter().enumerate() {
         let Some(output) = run_aws_elb(&fleet, index % 3 + 1, &key, arguments) else {
             return;
@@ -283,7 +283,8 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
     });
 
     let key = elb::create_key(&fleet, "deploy", "admin");
-    // Neither may an instance that is registered through the ELB API. The instance port of `bad` is an agent port.
+    // An instance registered through the ELB API may not point at an agent port either. The load balancer `bad` uses
+    // the agent port 6666 as its instance port.
     let create = |name: &str, port: u16, instance_port: u16| {
         let listener =
             format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instance_port}");
@@ -332,8 +333,8 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         );
         assert!(rejected.stderr.contains("InvalidInstance"), "{rejected}");
     }
-    // A short form of an ordinary address is accepted and works. Nodes treat it as a host name, and the resolver
-    // expands `a.b.d` to `a.b.0.d`, which here is the server's address.
+    // The three-part form of an ordinary IPv4 address is accepted. Nodes treat `a.b.d` as a host name, and the resolver
+    // expands it to `a.b.0.d`, which is the server's address.
     let [first, second, _, last] = fleet.outside_address().octets();
     register("shop", &format!("{first}.{second}.{last}")).expect_code(0);
     let wait = [
@@ -388,7 +389,7 @@ fn access_logs_are_private_and_complete_across_an_agent_restart() {
     };
     request("before");
     wait_logged("before");
-    // Wait for the checkpoint, because a restarted agent rewrites all lines that follow the last checkpoint.
+    // Wait until the agent has saved its log position. After a restart, it writes all lines past that position again.
     let checkpoint = node.settings().home.join("data/access-logs");
     wait_until("the log position is persisted", FLEET_TIMEOUT, || {
         fs::metadata(&checkpoint).is_ok_and(|checkpoint| checkpoint.len() > 0)

@@ -1,4 +1,5 @@
-//! The ELB-compatible API with EC2 instances. AWS *waiters*, which poll an instance, must see its actual state.
+//! Tests the ELB-compatible API with EC2 instances. The AWS SDK's *waiters* poll the API until an instance reaches a
+//! state, so the API must report each instance's actual state.
 
 use std::process::Command;
 

@@ -18,7 +18,6 @@ fn exit_codes_report_plan_changes_and_usage_errors() {
         client.run(&[&["plan", &file][..], options].concat())
     };
 
-    // Only with `--exit-code` does `plan` report pending changes in its exit status.
     let (unchanged_spec, changed_spec) = (fleet.spec("first"), fleet.spec("second"));
     plan(&unchanged_spec, &["--exit-code"]).expect_code(0);
     plan(&changed_spec, &["--exit-code"]).expect_code(EXIT_HAS_CHANGES);
@@ -26,7 +25,7 @@ fn exit_codes_report_plan_changes_and_usage_errors() {
     plan(&changed_spec, &[]).expect_code(0);
     plan("version: 9\n", &["--exit-code"]).expect_code(EXIT_INVALID);
 
-    // A usage error exits with UNKNOWN only for the `check` command. Here `check` is merely a node name.
+    // Only the `check` command reports a usage error with the Nagios status UNKNOWN. Here, `check` is just a node name.
     client
         .run(&["node", "drain", "check", "--wrong"])
         .expect_code(EXIT_INVALID);

@@ -1,5 +1,5 @@
-//! Fault injection under traffic and concurrent writes. After each fault the fleet must converge, with no acknowledged
-//! write lost, and no failed request except at an HAProxy that was itself the target.
+//! Injects faults while clients send requests and write specs. After each fault, the fleet must converge without losing
+//! an acknowledged write. A request may fail only if the fault targeted the HAProxy that received it.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -36,7 +36,7 @@ fn tolerates_partitions_packet_loss_and_delay() {
         boxed(PacketLoss::new(PACKET_LOSS_PERCENT)),
         boxed(NetworkDelay::new(Duration::from_millis(500))),
     ]);
-    // A fault can change the leader, so it is looked up again.
+    // The previous faults may have changed the leader.
     let leader = runner.fleet().wait_leader();
     runner.assert_survives([boxed(Partition::new(&[leader]).with_forced_writes())]);
 }
@@ -75,8 +75,8 @@ fn tolerates_disk_and_clock_faults() {
     ]);
 }
 
-/// Upgrades the leader last, as the manual recommends. Agents of both versions accept every kind of write during the
-/// upgrade, and all those writes reach every node.
+/// Upgrades the leader last, as the manual recommends. After each step, the test writes the spec and the overrides
+/// through every node, so that agents of both versions handle writes.
 #[test]
 #[ignore = "needs root"]
 fn rolling_upgrade_loses_no_requests_or_writes() {
@@ -84,7 +84,7 @@ fn rolling_upgrade_loses_no_requests_or_writes() {
     let runner = FaultRunner::new(fleet);
     // Each override sets a higher weight, so the final weight identifies the last write.
     let mut weight = 0;
-    // The empty list means that no HAProxy is allowed to fail requests.
+    // The empty list (`disrupted_nodes`) means that no node may lose a request.
     let verdict = runner.run_scenario("a rolling upgrade", [], || {
         let mut outdated: BTreeSet<_> = runner.fleet().node_numbers().into_iter().collect();
         while let Some(number) = next_to_upgrade(runner.fleet(), &outdated) {
@@ -117,7 +117,6 @@ fn rolling_upgrade_loses_no_requests_or_writes() {
     }
 }
 
-/// Overrides the weight of server `app/s0` through node `via_node`, retrying until the write is accepted.
 fn set_weight(fleet: &Fleet, via_node: usize, weight: u32) {
     let weight = weight.to_string();
     wait_for("the weight is accepted", FLEET_TIMEOUT, || {
@@ -127,7 +126,6 @@ fn set_weight(fleet: &Fleet, via_node: usize, weight: u32) {
     });
 }
 
-/// Returns the next of the `outdated` nodes to upgrade: a follower if there is one, and otherwise the leader.
 fn next_to_upgrade(fleet: &Fleet, outdated: &BTreeSet<usize>) -> Option<usize> {
     let leader = fleet.wait_leader();
     let follower = outdated.iter().find(|number| **number != leader);
@@ -180,7 +178,7 @@ fn replicates_a_five_megabyte_spec() {
     rejected.expect_stderr(&["16777216"]);
 }
 
-/// Applies `spec` through node `number`. Retries, because processing a large spec can delay the leader's heartbeats.
+/// Retries because a large spec can delay the leader's heartbeats, so that a write briefly finds no leader.
 fn apply_with_retries(fleet: &Fleet, number: usize, spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
         let output = fleet.client_for(number).apply(spec, &[]);

@@ -19,13 +19,12 @@ use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::request::http_get_from;
 use hafleet_tests::{Fleet, wait_for};
 
-/// The time until the new instance responds. The AWS CLI's waiter polls every 15 s.
+/// The time until the new instance responds. It is shorter than the 15 s between two polls of `aws elb wait`.
 const BOOT_TIME: Duration = Duration::from_secs(8);
 const LOAD_BALANCER_PORT: u16 = 8080;
 const INSTANCE_PORT: u16 = 8101;
 const EXTERNAL_HOST_1_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
 
-/// Runs `aws elb` with `action` on the load balancer `shop`, and asserts that it succeeds.
 fn run_aws_elb(
     fleet: &Fleet,
     key: &AccessKeyPair,
@@ -85,7 +84,7 @@ fn slow_starting_instance_loses_no_requests() {
         });
     }
 
-    // Register a second instance that is still booting. The AWS CLI's waiter must not return before it responds.
+    // Register a second instance that is still booting. `aws elb wait` must not return before that instance responds.
     let load = Load::start(
         fleet.outside(),
         LoadPlan {

@@ -1,7 +1,9 @@
 //! Forged gossip about other nodes, sent with a valid node certificate.
 //!
-//! Gossip about a third node, the *victim*, cannot be verified. No agent may panic, earlier generations must be
-//! ignored, and the victim must detect an accepted forgery, exit, and recover on restart (invariants I5 and I6).
+//! The *victim* is the node that the forged gossip describes. A receiver cannot verify such second-hand gossip. Still:
+//! - No agent may panic (I6).
+//! - Gossip about an earlier generation of the victim must be ignored (I5).
+//! - If a forgery is accepted, the victim must detect it and exit. The victim must recover when it restarts.
 
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
@@ -16,10 +18,9 @@ const FORGED_ZONE: &str = "forged-zone";
 /// The node whose certificate is used to send forged gossip.
 const FORGER: usize = 3;
 
-/// Gossip keeps the highest version of each entry, and this one exceeds every genuine version.
+/// A version above that of every genuine gossip entry. Gossip keeps the highest version, so the forged entry wins.
 const FUTURE_ENTRY_VERSION: u64 = 1_000_000;
 
-/// Sends `gossip` to node `receiver` and asserts that the call succeeds.
 #[track_caller]
 fn send_gossip(fleet: &Fleet, receiver: usize, gossip: &ForgedGossip) {
     let forger = fleet.node(FORGER);
@@ -42,7 +43,8 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
         let rejected = rejected.expect_err("a user cannot announce a leave");
         assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
     }
-    // A node may relay the user's call, as agents of version 0.2.0 do, but only if that node is itself leaving.
+    // An agent of version 0.2.0 forwards such a call from a user, so the call appears to come from the node. The leader
+    // therefore accepts a leave only if the node also gossips that it is unfit to lead, as every leaving node does.
     let node_client = RawPeer::new(
         fleet.node(FORGER),
         &fleet.node(FORGER).settings().identity_dir,
@@ -58,7 +60,7 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
     let status = fleet.status_of(leader).expect("the agent responds");
     assert!(status.removed.is_empty(), "{status:#?}");
 
-    // Imitate a real leave: the node first gossips that it is unfit to lead, and then relays the same call.
+    // Imitate a real leave: gossip that the node is unfit to lead, and then repeat the call.
     fleet.kill_agent(FORGER);
     let leader = fleet.wait_leader_among(&[1, 2]);
     let address = fleet.node(FORGER).endpoint();
@@ -81,7 +83,7 @@ fn peer_status(fleet: &Fleet, receiver: usize, number: usize) -> v1::NodeStatus 
     find_node(&status, fleet.node(number).id()).expect("the node is a member")
 }
 
-/// Waits until node `receiver` sees node `number` as live, in a generation after `generation`, without forged state.
+/// Waits until node `receiver` sees that node `number` has restarted since `generation` and has lost the forged zone.
 #[track_caller]
 fn wait_until_recovered(fleet: &Fleet, receiver: usize, number: usize, generation: u64) {
     let id = fleet.node(number).id();
@@ -138,7 +140,8 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     fleet.node(victim).start_agent();
     wait_until_recovered(&fleet, receiver, victim, first_generation);
 
-    // Forge a generation one hour ahead (generations are in ms). The victim exits again, and restarts above it.
+    // Generations are timestamps in ms, so this one is an hour ahead. The victim exits again, and restarts with an even
+    // higher generation.
     let future_generation = peer_status(&fleet, receiver, victim).generation + 3_600_000;
     send_gossip(
         &fleet,

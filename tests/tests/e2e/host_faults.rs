@@ -61,7 +61,7 @@ fn run_on_node(fleet: &Fleet, number: usize, command_line: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn write_is_relayed_around_a_broken_path() {
+fn write_is_relayed_by_a_third_node_if_the_leader_is_unreachable() {
     let fleet = Fleet::builder().start();
     let leader = fleet.wait_leader();
     let follower = fleet.wait_follower();
@@ -107,7 +107,6 @@ fn lost_address_is_reported_until_restored() {
     let affected = fleet.wait_follower();
     let others = fleet.all_except(&[affected]);
     let observer = others[0];
-    // Send no load to the address that is about to be removed.
     let load = apply_spec_and_start_load(&fleet, &others);
     let address = fleet.node(affected).address();
     let change_address =
@@ -147,7 +146,7 @@ fn leader_with_a_hung_disk_is_replaced() {
     let others = fleet.all_except(&[leader]);
     let load = apply_spec_and_start_load(&fleet, &fleet.node_numbers());
     let data_dir = fleet.node(leader).settings().data_dir();
-    // Apply a spec without waiting, so that the disk hangs while the agent is writing files, including HAProxy's.
+    // Do not wait for this apply, so that the disk hangs while the agent is writing its own files and HAProxy's.
     fleet.apply(leader, &fleet.spec("in-progress"));
     let frozen_disk = disk::freeze(&data_dir);
     wait_for("another node leads", Duration::from_secs(30), || {

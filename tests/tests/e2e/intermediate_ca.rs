@@ -1,4 +1,5 @@
-//! The intermediate CA (`issuer` in commands and the API) lets every node admit nodes and issue or revoke certificates.
+//! With an intermediate CA, any node can admit new nodes, and can issue or revoke certificates. Commands and the API
+//! also call this CA the `issuer`.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -17,7 +18,7 @@ fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
 
-/// Waits until node `number` reports an intermediate CA and exactly the nodes `ids` as live. Returns the status.
+/// Waits until the status of node `number` shows an intermediate CA, and shows exactly the nodes `ids` as live.
 fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
     wait_for("the expected nodes are live", FLEET_TIMEOUT, || {
         let status = fleet.client_for(number).status()?;
@@ -31,7 +32,6 @@ fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
     })
 }
 
-/// Asserts that node 3 creates no join token while another process listens on its join port.
 fn assert_no_token_while_join_port_is_taken(fleet: &Fleet) {
     let address = fleet.node(3).address();
     let port_holder = (fleet.node(3).namespace()).run(|| TcpListener::bind((address, JOIN_PORT)));
@@ -46,7 +46,7 @@ fn assert_no_token_while_join_port_is_taken(fleet: &Fleet) {
 
 #[test]
 #[ignore = "needs root"]
-fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
+fn any_node_issues_and_revokes_certificates() {
     let mut fleet = Fleet::builder().nodes(4).prepare();
     (1..=3).for_each(|number| fleet.node(number).start_agent());
     wait_until("three nodes elect a leader", FLEET_TIMEOUT, || {
@@ -57,7 +57,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
         })
     });
 
-    // Create the intermediate CA. Repeating the command is no error.
+    // Create the intermediate CA. The command is idempotent.
     let ca_directory = fleet.ca().directory().clone();
     let run_with_root_ca = |fleet: &Fleet, args: &[&str]| {
         let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
@@ -100,13 +100,13 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     for number in fleet.node_numbers() {
         run_as_bob(&[number]).expect_code(0);
     }
-    // bob's certificate alone is enough for a request that n4 has to forward to n1.
+    // bob's certificate also works for a request that n4 forwards to n1.
     let revision = fleet.apply(3, &fleet.spec("first"));
     fleet.wait_applied(&[1, 2, 3, 4], &revision);
     let forwarded = fleet.client_as("bob", &[4]).run(&["node", "reload", "n1"]);
     forwarded.expect_code(0);
 
-    // Once the revocation is confirmed, other nodes reject bob too.
+    // Declining the prompt revokes nothing. After the actual revocation on n3, the other nodes reject bob too.
     let revoke = ["pki", "revoke", "--person", "bob"];
     let warning = "the certificates of bob will be revoked permanently";
     let exit_code =
@@ -134,7 +134,8 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
         assert_eq!(exit_code, Some(EXIT_REFUSED), "{args:?}");
     }
 
-    // An admin whose certificate comes from the old intermediate CA revokes n2, and still has access afterwards.
+    // carol's admin certificate comes from the old intermediate CA. Revoking n2 replaces that CA, but carol must keep
+    // her access.
     let carol = fleet.ca().directory().with_file_name("carol");
     let args = ["pki", "issue", "--person", "carol", "--role", "admin"];
     let issued = fleet
@@ -177,7 +178,8 @@ fn late_joiner_promptly_rejects_a_revoked_user() {
     run(&[&issue[..], &["--out", path_str(&bob)]].concat());
     run(&["pki", "revoke", "--person", "bob"]);
 
-    // n3 receives the encrypted intermediate CA before its key. It must not wait for its next periodic check, in 60 s.
+    // n3 receives the encrypted intermediate CA before the key that decrypts it. n3 must load the CA as soon as that
+    // key arrives, not at its next periodic check 60 s later.
     fleet.node(3).start_agent();
     wait_until("n3 rejects bob", Duration::from_secs(30), || {
         let output = fleet.client_as("bob", &[3]).run(&["nodes"]);
@@ -187,12 +189,12 @@ fn late_joiner_promptly_rejects_a_revoked_user() {
 
 #[test]
 #[ignore = "needs root"]
-fn without_a_leader_replace_fails_and_a_pending_ca_is_kept() {
+fn ca_saved_by_init_is_kept_while_no_agent_runs() {
     let site = Site::new();
     let Some(machine) = site.boot_with_services(1, &[]) else {
         return;
     };
-    // Hide systemd (sd_booted(3)), so that `init` saves an intermediate CA but does not start the agent.
+    // Make systemd appear absent (sd_booted(3)). `init` then saves an intermediate CA, but starts no agent.
     machine
         .run("rm", &["-r", "/run/systemd/system"])
         .expect_code(0);

@@ -1,7 +1,7 @@
-//! Discovery from a real kube-apiserver and kube-controller-manager, with the shipped service account, and sign-in with
-//! service account tokens. Only `make test-kubernetes` runs these tests.
+//! Tests discovery and sign-in against a real kube-apiserver and kube-controller-manager. Discovery uses the service
+//! account that hafleet ships. Only `make test-kubernetes` runs these tests.
 //!
-//! `start_fleet` starts a fleet and the cluster `blue`. Its Service is `shop/web`, and each pod responds with its name.
+//! `start_fleet` starts a fleet and the cluster `blue`, which has the Service `shop/web`. Pods respond with their name.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,7 +32,6 @@ fn wait_source_error(fleet: &Fleet, fragment: &str) {
     });
 }
 
-/// Waits until `hafleet source list` prints `fragment`.
 fn wait_listed(fleet: &Fleet, fragment: &str) {
     wait_for(fragment, FLEET_TIMEOUT, || {
         let output = fleet.client().run(&["source", "list"]).to_string();
@@ -88,7 +87,8 @@ fn servers_stay_while_the_api_server_fails() {
     load.stop_expecting_no_errors();
     wait_routes(&fleet, &Pod::names(&pods));
 
-    // The fleet misses a change, and the history that it would need to catch up is discarded.
+    // The pods change while the cluster is unreachable. etcd then compacts its history, so the leader's watch cannot
+    // resume where it stopped.
     fleet.network().unplug(cluster.address());
     cluster.remove(pods.remove(0));
     pods.extend(cluster.start_pods(1));
@@ -121,7 +121,7 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
     wait_listed(&fleet, "grant list and watch on");
     wait_routes(&fleet, &Pod::names(&pods));
 
-    // Discovery resumes with a binding for one namespace, which is the manual's least-privilege alternative.
+    // Discovery resumes with a RoleBinding for one namespace, which the manual offers as a least-privilege setup.
     let binding = "create rolebinding hafleet-reader --namespace shop --clusterrole hafleet-reader --serviceaccount hafleet:hafleet-reader";
     cluster
         .control_plane
@@ -129,7 +129,6 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
     pods.extend(cluster.start_pods(1));
     wait_routes(&fleet, &Pod::names(&pods));
 
-    // The error for a misspelt Service lists the Services that exist.
     let sources = [
         cluster.source("web", "via: pods"),
         cluster.source("wbe", "via: pods"),
@@ -231,8 +230,8 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
         list.backends.iter().any(|backend| backend.servers == 2)
     });
 
-    // Both pods become unready. Removing the first is within `max_shrink`, the limit for unconfirmed removals, and may
-    // take effect. Removing the last pod must wait for approval, so that the backend does not become empty.
+    // Both pods become unready. `max_shrink` may allow the removal of the first pod. Removing the last pod would empty
+    // the backend, so that removal must wait for an operator's approval.
     pods.iter().for_each(|pod| cluster.set_ready(pod, false));
     wait_listed(&fleet, "has no ready pods");
     wait_listed(&fleet, "hafleet source approve app");
@@ -252,7 +251,7 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
     fleet.node_mut(1).settings_mut().zone = Some("b".to_owned());
     let mut cluster = Cluster::start(&fleet, "blue", 1);
     fleet.start_agents();
-    // Add the Kubernetes nodes 2, 3 and 4, in these zones. Only `node-2` is in the same zone as fleet node 1.
+    // Add the Kubernetes nodes `node-2` (zone b), `node-3` and `node-4` (zone c). Fleet node 1 is also in zone b.
     cluster.add_node("b");
     cluster.add_node("c");
     cluster.add_node("c");
@@ -268,7 +267,8 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
         )
     };
 
-    // By default, the servers are the node ports of all ready Kubernetes nodes. Fleet node 2 has no zone to prefer.
+    // By default, each ready Kubernetes node is a server, at the Service's NodePort. Fleet node 2 has no zone, so it
+    // uses all of them.
     apply("port: http");
     fleet.wait_routes_to_names(&[1], &["blue-node-2"]);
     fleet.wait_routes_to_names(
@@ -284,13 +284,12 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
     );
     fleet.wait_routes_to_names(&[2], &["blue-node-1", "blue-node-2"]);
 
-    // With `via: pods`, the servers are the pods themselves.
     apply("port: 80, via: pods");
     fleet.wait_routes_to_names(&[1], &[&pods[1].name]);
     fleet.wait_routes_to_names(&[2], &Pod::names(&pods));
 }
 
-/// Waits until node 1 sends each server about its percentage of the requests, and none to other servers.
+/// Waits until node 1 splits requests among exactly the given servers, in roughly the given percentages.
 fn wait_split(fleet: &Fleet, percentages: &[(&str, u32)]) {
     wait_for("requests are split by weight", FLEET_TIMEOUT, || {
         let mut counts = BTreeMap::<String, u32>::new();
@@ -314,7 +313,7 @@ fn wait_split(fleet: &Fleet, percentages: &[(&str, u32)]) {
 
 #[test]
 #[ignore = "needs root"]
-fn service_moves_by_weight_from_vms_to_a_cluster_and_to_another() {
+fn weights_shift_traffic_between_vms_and_clusters() {
     let fleet = fleet_builder(&["blue", "green"]).prepare();
     let (blue, green) = (
         Cluster::start(&fleet, "blue", 1),
@@ -339,7 +338,7 @@ fn service_moves_by_weight_from_vms_to_a_cluster_and_to_another() {
     apply(&[&blue_source(0)], &[&vm_field(100)]);
     fleet.wait_routes_to(&fleet.node_numbers(), slice::from_ref(&vm));
     let haproxy = fleet.node(1).wait_single_haproxy();
-    // The load avoids node 1, where it would disturb the samples of the round robin.
+    // Send no load to node 1, because extra requests would skew the round robin that `wait_split` measures there.
     let targets = vec![
         fleet.node(2).traffic_address(),
         fleet.node(3).traffic_address(),
@@ -383,12 +382,11 @@ fn service_account_signs_in_with_its_token() {
         plane.kubectl(&command.split(' ').collect::<Vec<_>>());
     }
 
-    // The provider `discovered` fetches its keys from the cluster, which the role binding above permits.
+    // The OIDC provider `discovered` makes the agent fetch the cluster's signing keys. The binding above allows that.
     let claims = json!({"/kubernetes.io/namespace": "default", "/kubernetes.io/serviceaccount/name": "deployer"});
     let rules = json!([{"claims": claims, "user": "deployer", "role": "operator"}]);
     let provider = json!({"name": "discovered", "issuer": plane.url(), "audience": "hafleet-shop", "ca": CA_FILE, "rules": rules});
-    // By default, a cluster does not serve its keys to anonymous clients, so the provider `static` has them in the
-    // spec.
+    // The provider `static` has the keys in the spec instead, for clusters that do not serve them anonymously.
     let with_keys = merge(
         provider.clone(),
         json!({"name": "static", "ca": null, "keys": "keys.json"}),
@@ -398,7 +396,7 @@ fn service_account_signs_in_with_its_token() {
     let spec = fleet.spec_with_sign_in(&[provider, with_keys], &ca_pem);
     fleet.enable_sign_in(&spec.replace("files: {", &format!("files: {{\"keys.json\": {keys}, ")));
 
-    // With either provider, a token needs both the configured audience and a service account that a rule matches.
+    // With either provider, the token must have the configured audience, and its service account must match a rule.
     for provider in ["discovered", "static"] {
         let job = fleet.client_as(provider, &[1]);
         let login = |account: &str, options: &[&str]| {

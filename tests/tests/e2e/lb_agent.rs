@@ -1,7 +1,7 @@
 //! The HTTP API that emulates lb-agent, another HAProxy manager. Clients post a haproxy.cfg and query server states.
 //!
-//! A posted file becomes the fleet's spec. With `scope = "node"`, it instead becomes the *local configuration* of the
-//! node that received it, which then ignores the spec (`own_configuration` in the API).
+//! A posted file becomes the fleet's spec. With `scope = "node"` in `agent.toml`, the file instead becomes the
+//! receiving node's *local configuration* (`own_configuration` in the gRPC API). That node then ignores the spec.
 
 use std::fs;
 use std::io::Write as _;
@@ -31,8 +31,8 @@ struct Response {
     body: Value,
 }
 
-/// Starts a fleet with `section` appended to `[lb_agent]` in the agent configuration. `{pki}` stands for the
-/// certificate directory and `{address}` for the node's address. The user `ada` is an admin, and `vic` is a viewer.
+/// Starts a fleet with `section` appended to `[lb_agent]` in `agent.toml`. In `section`, `{pki}` expands to the
+/// certificate directory and `{address}` to the node's address. The user `ada` is an admin, and `vic` is a viewer.
 fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(move |settings| {
         let pki = settings
@@ -116,8 +116,8 @@ fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> Resp
     curl(fleet, number, &arguments)
 }
 
-/// Adds a Lua script to `config`. Returns the new configuration and the path of a file that the script creates. The
-/// validation sandbox prevents that write, so the file shows that the serving HAProxy has loaded the script.
+/// Adds a Lua script that creates a file to `config`. Returns the new configuration and the file's path. The script
+/// cannot write during validation, which is sandboxed. If the file exists, the live HAProxy has loaded the script.
 fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     let loaded_file = fleet.scratch().path().join("loaded");
     let text =
@@ -139,7 +139,7 @@ fn error_of(response: &Response) -> &str {
     response.body["error"].as_str().unwrap_or_default()
 }
 
-/// Returns the node-local configuration of node `number`, as reported by node `observer`.
+/// Returns the local configuration of node `number`, as node `observer` reports it.
 fn local_config_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::OwnConfiguration> {
     let status = fleet.status_of(observer).expect("a status");
     let id = fleet.node(number).id();
@@ -249,7 +249,6 @@ fn posted_config_becomes_the_spec_unless_invalid() {
     assert_eq!(post(&fleet, follower, &large, &chunked), success_response());
     fleet.wait_served("large");
 
-    // A wrong method and an unknown path are errors.
     let Response { status, body } = curl(
         &fleet,
         follower,
@@ -259,14 +258,13 @@ fn posted_config_becomes_the_spec_unless_invalid() {
     let Response { status, body } = curl(&fleet, follower, &[&format!("{LOCAL_URL}/stats")]);
     assert_eq!(status, 404, "{body}");
 
-    // Posts are audited.
     let audit = fleet
         .client_for(follower)
         .run(&["audit", "--output", "json"])
         .expect_code(0);
     assert!(audit.stdout.contains("POST /reloadHaproxy"), "{audit}");
 
-    // A fleet with teams rejects posts, because a complete configuration would remove the teams' services.
+    // A fleet with teams rejects a posted file, because the file would replace the spec and remove the teams' services.
     fleet.apply_and_wait(follower, &fleet.spec_with_teams("teams", &["shop"]));
     let rejected = post(&fleet, follower, &first, &[]);
     assert!(
@@ -277,7 +275,7 @@ fn posted_config_becomes_the_spec_unless_invalid() {
 
 #[test]
 #[ignore = "needs root"]
-fn fleet_scope_merges_server_states_and_needs_every_node() {
+fn fleet_wide_server_states_combine_all_nodes() {
     let fleet = start_fleet(3, "certificate = \"{pki}/ada/cert.pem\"");
     assert_eq!(
         post(&fleet, 1, &fleet_config(&fleet, "first", 8001), &[]),
@@ -300,7 +298,7 @@ fn fleet_scope_merges_server_states_and_needs_every_node() {
     wait_state(&fleet_url, "i-1", "UP: Layer4 check passed");
     wait_state(&fleet_url, "web2", "no check: ");
 
-    // A server that only node 2 cannot reach is reported as down in the fleet scope.
+    // Only node 2 cannot reach the server. `?scope=fleet` reports it as down, although node 1 sees it as up.
     fleet
         .network()
         .partition(fleet.node(2).address(), fleet.outside_address());
@@ -315,7 +313,7 @@ fn fleet_scope_merges_server_states_and_needs_every_node() {
     drained.expect_code(0);
     wait_state(&fleet_url, "i-1", "DRAIN");
 
-    // If an agent does not respond, the fleet scope fails and the node scope still works.
+    // If an agent does not respond, `?scope=fleet` fails. A query for the local node still works.
     fleet.suspend_agent(3);
     let unavailable = wait_for(
         "the fleet scope reports the missing node",
@@ -481,14 +479,14 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     let expected = "n2: running a local configuration, set by node n2";
     assert!(nodes.stdout.contains(expected), "{nodes}");
 
-    // `node follow-fleet` discards it, after confirmation.
+    // `node follow-fleet` discards the local configuration, after confirmation.
     let follow = ["node", "follow-fleet", "n2"];
     let warning = "n2 will switch to the fleet's spec and discard a local configuration";
     let exit_code =
         Terminal::run_with_confirmation(&fleet.client_for(1), &follow, warning, ANSWER_NO);
     assert_eq!(exit_code, Some(EXIT_REFUSED));
     fleet.client_for(1).run(&follow).expect_code(0);
-    // The change is visible immediately, so the next `apply --wait` also waits for this node.
+    // Node 1 sees the change immediately, so that a subsequent `apply --wait` would also wait for node 2.
     assert_eq!(local_config_of(&fleet, 2, 1), None);
     fleet.wait_served_by(&[2], "fleet");
     fleet.wait_converged(&fleet.spec_revision(1));
@@ -551,9 +549,9 @@ fn only_root_and_listed_local_users_may_write() {
         );
     }
 
-    // If a client closes its socket before the agent inspects it, the kernel reports root as the owner. The agent must
-    // not trust that. The body is one byte short, because the agent might never process a complete request on a closed
-    // socket.
+    // The agent identifies a local caller by the owner of its socket. For a socket that is already closed, the kernel
+    // reports root, which the agent must not trust. The request body is deliberately one byte short: if a complete
+    // request is followed by a close, the agent might never process it.
     fleet.suspend_agent(1);
     let config = config_with("closed");
     let request = format!(
@@ -581,7 +579,7 @@ fn only_root_and_listed_local_users_may_write() {
     assert!(audit.stdout.contains("daemon, uid 1"), "{audit}");
     fleet.assert_serves(1, "daemon");
 
-    // `status` reports the unknown user in `users`, and `check security` the user who may write.
+    // `status` reports the nonexistent user in the `users` setting. `check security` lists the user who may write.
     let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(
         status
@@ -603,7 +601,7 @@ fn only_root_and_listed_local_users_may_write() {
 fn writes_proxied_by_haproxy_are_rejected() {
     let fleet = start_fleet(1, "scope = \"node\"");
     let address = fleet.node(1).address();
-    // HAProxy runs as root here, so any client's request that it proxies to the agent appears to come from root.
+    // HAProxy runs as root here, so every request that it proxies to the agent appears to come from root.
     let proxy_config = format!(
         "global\n    user root\n{}listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n",
         node_config(&fleet, 1, "first", 8001)

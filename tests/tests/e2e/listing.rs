@@ -7,7 +7,7 @@ use serde_json::Value;
 
 #[test]
 #[ignore = "needs root"]
-fn every_noun_is_listed_as_text_and_json() {
+fn every_list_command_prints_text_and_json() {
     let (fleet, _) = Fleet::start_serving();
     let client = fleet.client();
     for noun in [

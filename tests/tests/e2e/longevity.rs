@@ -21,11 +21,11 @@ const SECONDS_PER_DAY: i64 = 86_400;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The path, on the machines, of the file that sets their clock.
 const CLOCK_FILE: &str = "/srv/clock";
-/// The number of the machine that `assert_works` joins to the fleet, destroys and removes on each simulated day.
+/// The number of a short-lived machine. Each call of `assert_works` joins it, destroys it and removes it.
 const TEMPORARY_NODE: u8 = 4;
 
-/// A fleet's machines and name server (Knot DNS), with a simulated date. All machines see the site's shared directory
-/// as `/srv`.
+/// A fleet's machines and name server (Knot DNS), with a simulated date. The `Site` is their simulated network. It has
+/// a shared directory, which all machines see as `/srv`.
 struct AgingFleet {
     machines: Vec<SiteMachine>,
     knot: Knot,
@@ -83,8 +83,8 @@ impl AgingFleet {
         Some(fleet)
     }
 
-    /// Restores the fleet that release 596981f created with `hafleet init` and `node token`. All certificates but the
-    /// first node's are valid for 30 days, and the root CA is in `/srv/authority`.
+    /// Restores a fleet that release 596981f created with `hafleet init` and `node token`. It has no intermediate CA,
+    /// and its root CA is in `/srv/authority`. Except on the first node, certificates last only 30 days.
     fn from_release() -> Option<Self> {
         let site = Site::new();
         let shared = site.shared_dir();
@@ -128,7 +128,7 @@ impl AgingFleet {
         Some(())
     }
 
-    /// Joins `machine` with a token from the machine that joined last.
+    /// Adds `machine` to the fleet. The most recently joined machine issues the join token.
     fn join(&mut self, machine: SiteMachine) {
         let sponsor = self.machines.last().expect("the fleet has a machine");
         let created = self.hafleet(sponsor, &format!("node token {}", machine.name));
@@ -155,7 +155,8 @@ impl AgingFleet {
         machine.run("env", &args)
     }
 
-    /// Runs `hafleet` as root on `machine`. If it suggests issuing an admin certificate first, does so and retries.
+    /// Runs `hafleet` as root on `machine`. If the output suggests `hafleet pki issue` to get an admin certificate,
+    /// runs that command and retries.
     fn hafleet(&self, machine: &SiteMachine, args: &str) -> MachineOutput {
         let output = self.run(machine, &format!("hafleet {args}"));
         let mut lines = output.text.lines().map(str::trim);
@@ -166,8 +167,8 @@ impl AgingFleet {
         self.run(machine, &format!("hafleet {args}"))
     }
 
-    /// Sets the clocks to `day`. Touches a file in each identity directory, so that the agents check their certificates
-    /// now instead of within a minute.
+    /// Sets the clocks to `day`. Also touches a file in each identity directory, which makes the agents check their
+    /// certificates immediately instead of within a minute.
     fn advance_to(&mut self, day: i64) {
         self.day = day;
         let seconds = self.start_offset + day * SECONDS_PER_DAY;
@@ -228,7 +229,7 @@ impl AgingFleet {
     /// Asserts that the fleet accepts a spec, a new user and a new node, and can remove that node after it dies.
     fn assert_works(&mut self) {
         self.wait_healthy();
-        // Open connections would hide expired certificates, so a restart forces new handshakes.
+        // An expired certificate does not affect open connections, so restart an agent to force new TLS handshakes.
         let restarted = self.machines.last().expect("the fleet has a machine");
         restarted
             .systemd
@@ -291,7 +292,7 @@ fn unattended_fleet_keeps_working() {
     let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
         return;
     };
-    // A short run can stop at day 45, because `node_rejoins_automatically_after_a_year_offline` runs until day 500.
+    // Only `make test-long` goes past day 45. `node_rejoins_automatically_after_a_year_offline` always reaches day 500.
     fleet.assert_works_on_days(&[0, 21, 45]);
     if is_long_run() {
         fleet.assert_works_on_days(&[67, 91, 120, 364, 366, 730, 3_650]);
@@ -335,7 +336,7 @@ fn node_rejoins_automatically_after_a_year_offline() {
             is_waiting.then_some(()).ok_or(status_text)
         },
     );
-    // Correct the clock. The node must then rejoin without help.
+    // Correct the clock. The node must then rejoin automatically.
     fleet.machines.push(offline);
     fleet.advance_to(500);
     fleet.assert_works();

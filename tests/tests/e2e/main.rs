@@ -1,7 +1,7 @@
 //! End-to-end tests: the `hafleet` binary with real HAProxies, mostly in network namespaces.
 //!
-//! All modules are linked into one binary, so a change costs one link. Nextest still runs each test in its own process;
-//! select a module with `-E 'binary(e2e) & test(/^writes::/)'`.
+//! All modules form one test binary, so that a change needs only one link step. Nextest still runs each test in its own
+//! process. Select a module with `-E 'binary(e2e) & test(/^writes::/)'`.
 
 // Lets clippy treat helper functions as test code, which may panic and print.
 #![cfg(test)]
@@ -117,7 +117,7 @@ const EXIT_HAS_CHANGES: i32 = 5;
 const CHECK_OK: i32 = 0;
 const CHECK_WARNING: i32 = 1;
 const CHECK_CRITICAL: i32 = 2;
-/// Also the status for usage errors, because `EXIT_INVALID` would mean CRITICAL.
+/// `check` also uses this status for usage errors, because Nagios would read `EXIT_INVALID` (2) as CRITICAL.
 const CHECK_UNKNOWN: i32 = 3;
 
 /// The keys that decline a confirmation prompt.

@@ -100,7 +100,7 @@ fn upgrading_page_upgrades_without_failed_requests() {
     }
     let site = Site::for_docs();
     let shared = site.shared_dir();
-    // Package 1 has the previous release, if it is available, and package 2 has this build.
+    // Package 2 contains this build. Package 1 contains the previous release, or this build if there is none.
     build_deb(&shared, 1, &previous);
     build_deb(&shared, 2, &hafleet_binary());
     let mut runner = DocRunner::new("upgrading.md", site, BTreeMap::new());
@@ -160,7 +160,7 @@ fn api_page_calls_the_api_from_python() {
     let Some(mut runner) = DocRunner::new("api.md", site, BTreeMap::new()).set_up_fleet() else {
         return;
     };
-    // The page assumes the source tree and a Python with gRPC.
+    // The page assumes that the reader has the repository's `proto` directory, and a Python with gRPC.
     runner.run_command("lb1", "ln -s /srv/proto .");
     runner.run_command("lb1", &format!("PATH={}:$PATH", bin_dir.display()));
     runner.run_to_end();
@@ -222,14 +222,14 @@ fn keepalived_page_fails_over_both_vips() {
         systemd.systemctl_checked(&["daemon-reload"]);
         systemd.systemctl_checked(&["start", "keepalived"]);
     }
-    // First, hafleet manages a second VIP. That VIP leaves a drained node and does not move back.
+    // The page first adds a VIP that hafleet manages. A drain moves that VIP, and an undrain does not move it back.
     runner.run_until("hafleet status");
     wait_managed_vip(&runner, &["lb1", "lb2"]);
     runner.run_until("hafleet node drain lb1");
     wait_managed_vip(&runner, &["lb2"]);
     runner.run_until("hafleet node undrain lb1");
     wait_managed_vip(&runner, &["lb2"]);
-    // Then the existing keepalived tracks `/ready`. Its VIP leaves a drained node and does move back.
+    // The page then makes the existing keepalived poll the agent's `/ready`. That VIP does move back after an undrain.
     runner.run_until("hafleet node drain lb1");
     wait_existing_vip(&runner, "lb2");
     runner.run_until("hafleet node undrain lb1");
@@ -243,17 +243,15 @@ fn keepalived_page_fails_over_both_vips() {
     wait_existing_vip(&runner, "lb1");
 }
 
-/// Waits until only the machine `name` holds the existing keepalived's VIP, and serves clients on it.
 fn wait_existing_vip(runner: &DocRunner, name: &str) {
     wait_vip_served_by_one_of(runner, EXISTING_VIP_OCTET, &[name]);
 }
 
-/// Waits until exactly one of the machines `names` holds hafleet's VIP, and serves clients on it.
 fn wait_managed_vip(runner: &DocRunner, names: &[&str]) {
     wait_vip_served_by_one_of(runner, MANAGED_VIP_OCTET, names);
 }
 
-/// Waits until exactly one machine holds 192.0.2.`last_octet`, is among `names`, and serves HTTP on that address.
+/// Waits until exactly one machine holds the VIP and serves HTTP on it. That machine must be one of `names`.
 fn wait_vip_served_by_one_of(runner: &DocRunner, last_octet: u8, names: &[&str]) {
     wait_for("the VIP is on the expected machine", WAIT_TIMEOUT, || {
         let holds_vip = |name: &&str| {

@@ -1,5 +1,8 @@
-//! Fleet membership: leaving, removal and rejoining of nodes, witnesses (voting nodes without HAProxy), seeds, and
-//! agent panics. In a status, `majority` is the quorum size, and `unmet_seeds` are seeds that were never reached.
+//! Tests fleet membership: how nodes leave, are removed and rejoin. Also tests agent panics.
+//!
+//! - A *witness* is a node that counts towards the quorum, but runs no HAProxy.
+//! - A *seed* is a peer address in `agent.toml`. In a status, `unmet_seeds` lists the seeds that were never reached.
+//! - `majority` in a status is the quorum size. `node forget` removes a dead node from the fleet.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -17,7 +20,6 @@ fn node_id(fleet: &Fleet, number: usize) -> String {
     fleet.node(number).id().to_owned()
 }
 
-/// Polls the status of node `number` until it meets `condition`, and returns that status.
 #[track_caller]
 fn wait_status(
     fleet: &Fleet,
@@ -34,7 +36,6 @@ fn wait_status(
     })
 }
 
-/// Waits until node `number` responds, and returns its status.
 #[track_caller]
 fn wait_any_status(fleet: &Fleet, number: usize) -> v1::FleetStatus {
     wait_status(fleet, number, "the node responds", |_| true)
@@ -110,7 +111,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
         "{text_status}"
     );
 
-    // When a second node leaves, the last one continues alone, and refuses to leave.
+    // After a second node has left, the last node continues alone. It is not allowed to leave.
     let last_node = others[0];
     let second_id = node_id(&fleet, others[1]);
     fleet
@@ -162,7 +163,6 @@ fn forgotten_node_rejoins_when_it_returns() {
     let others = fleet.all_except(&[follower]);
     let client = fleet.client_for(others[0]);
 
-    // Only a known node that is not live can be forgotten.
     let forget_live = client
         .run(&["node", "forget", &follower_id])
         .expect_code(EXIT_REFUSED);
@@ -204,7 +204,7 @@ fn forgotten_node_rejoins_when_it_returns() {
         assert_eq!(provenance.comment, "disk failure");
     }
 
-    // The returning node catches up with the changes that it missed. Its old generation stays dead.
+    // The restarted node rejoins, and catches up with the changes that it missed.
     let revision = fleet.apply(others[0], &fleet.spec("second"));
     fleet.node(follower).start_agent();
     fleet.wait_converged(&revision);
@@ -216,8 +216,7 @@ fn forgotten_node_rejoins_when_it_returns() {
 
 #[test]
 #[ignore = "needs root"]
-fn halves_that_force_forget_each_other_merge_after_healing() {
-    // Without seeds, each node can find the other only at its last known address.
+fn partitioned_nodes_reunite_after_forgetting_each_other() {
     let fleet = Fleet::builder().nodes(2).start();
     fleet.partition_all();
     for (number, other) in [(1, 2), (2, 1)] {
@@ -252,7 +251,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
         });
     }
     let leader = fleet.wait_leader();
-    // Both halves wrote a spec, so one revision becomes a conflict, which an operator dismisses.
+    // Both nodes wrote a spec during the partition, so one revision becomes a conflict. An admin dismisses it.
     let status = wait_status(
         &fleet,
         leader,
@@ -262,8 +261,8 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // The write may miss its quorum if the other node has just promised to follow a different leader. The dismissal is
-    // still replicated to that node later.
+    // The command may report a missing quorum if the other node has just promised to follow a different leader. Even
+    // then, the dismissal is stored, and later replicated to the other node.
     assert!(
         matches!(dismissed.code, Some(0 | EXIT_REFUSED)),
         "{dismissed}"
@@ -283,7 +282,6 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
         assert_eq!(&revision.revision, conflict);
         assert_eq!(provenance.author, "ada (admin)");
         assert_eq!(provenance.comment, "not needed");
-        // The dismissed revision can still be read.
         client.run(&["spec", "get", conflict]).expect_code(0);
     }
     let unknown = fleet.client().run(&["spec", "conflicts", "dismiss", "9.9"]);
@@ -321,7 +319,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     assert_eq!(status.majority, 2);
     let text_status = client.run(&["status"]).expect_code(0);
     assert!(text_status.stdout.contains("witness"), "{text_status}");
-    // The witness still answers routing queries.
+    // `hafleet route` also works through the witness.
     let route = fleet
         .client_for(3)
         .run(&["route", "http://a.test:8080/"])
@@ -346,7 +344,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 
-    // Make the witness the leader by restarting the others. It asks a node with HAProxy to validate each spec.
+    // Make the witness the leader by restarting the other nodes. The witness delegates spec validation to those nodes.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     fleet.wait_leader_among(&[3]);
@@ -399,7 +397,7 @@ fn dead_nodes_expire_only_with_a_quorum() {
         Some("expired"),
         "{status:#?}"
     );
-    // The last live node is not a quorum of the two remaining members, so it cannot remove the dead one.
+    // Kill one of the two remaining members. The survivor has no quorum, so it cannot remove the dead node.
     fleet.kill_agent(2);
     wait_status(&fleet, 1, "the other node is reported dead", |status| {
         status
@@ -438,7 +436,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     for number in fleet.node_numbers() {
         let address = fleet.node(number).address();
         metadata.set_value(address, "placement/region", "eu-west-1");
-        // The last node's instance ID becomes available late, so that its agent has to retry.
+        // Node 3 gets its instance ID only later, so that its agent has to retry the metadata request.
         if number < 3 {
             metadata.set_value(address, "instance-id", &instances[number - 1]);
         }
@@ -533,7 +531,7 @@ fn unreached_seeds_are_shown_and_count_towards_quorum() {
         text_status.stdout.contains("seeds   never reached"),
         "{text_status}"
     );
-    // Once the two nodes form a quorum, the third seed is no longer reported.
+    // Once nodes 1 and 2 form a quorum, the seed for node 3 is no longer reported, although that node never started.
     fleet.node(2).start_agent();
     wait_status(&fleet, 1, "two of three nodes form a quorum", |status| {
         status.unmet_seeds.is_empty() && node_ids(status).len() == 2

@@ -1,7 +1,7 @@
-//! Converting the spec that `hafleet adopt --merge` writes to a structured spec, without losing what it preserved.
+//! Converting a *merged* spec to a *structured* spec must not silently lose any configuration.
 //!
-//! That *merged* spec is a haproxy.cfg template, with a conditional for each difference between the nodes' original
-//! files. A *structured* spec has `frontends` and `backends`, and `hafleet spec import` creates it.
+//! `hafleet adopt --merge` creates a merged spec: a haproxy.cfg template with a conditional wherever the nodes'
+//! original files differ. `hafleet spec import` creates a structured spec, which has `frontends` and `backends`.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
@@ -9,7 +9,6 @@ use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
 
 use crate::EXIT_INVALID;
 
-/// Returns a haproxy.cfg whose backend has the lines `backend`.
 fn haproxy_cfg(backend: &str) -> String {
     format!(
         "defaults\n  mode http\n  timeout client 9s\n  timeout connect 9s\n  timeout server 9s\n\
@@ -23,7 +22,7 @@ fn respond_with(marker: &str) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn conversion_keeps_merged_configuration_or_warns() {
+fn converting_a_merged_spec_warns_about_lost_settings() {
     let fleet = Fleet::builder().nodes(2).start();
     let client = fleet.client();
     let write = |name: &str, text: &str| fleet.scratch().file(name, text).display().to_string();
@@ -45,7 +44,7 @@ fn conversion_keeps_merged_configuration_or_warns() {
         client.run(&["spec", "import", &write("current.yaml", &current)])
     };
 
-    // The merged spec cannot be edited by commands, and cannot be imported while the nodes differ.
+    // Commands such as `server add` cannot edit the merged spec. `spec import` rejects it while the nodes differ.
     for edit in [
         &["server", "add", "pay/p3", "192.0.2.3:80"][..],
         &["backend", "set", "pay", "balance=leastconn"],
@@ -55,7 +54,7 @@ fn conversion_keeps_merged_configuration_or_warns() {
     }
     import_fleet_spec().expect_failure(EXIT_INVALID, &["--settle"]);
 
-    // A spec that is imported from n1's original file lacks n2's line and the tests.
+    // Importing n1's original file instead would lose n2's line and the tests, so `plan` and `apply` warn.
     let original = write("haproxy.cfg", &haproxy_cfg(&common_line));
     let imported = client.run(&["spec", "import", &original]).expect_code(0);
     let imported = write("imported.yaml", &imported.stdout);
@@ -71,7 +70,8 @@ fn conversion_keeps_merged_configuration_or_warns() {
     }
     client.run(&["rollback", &merged_revision]).expect_code(0);
 
-    // The manual's procedure loses nothing. It first resolves difference 1 in favour of n2, and then imports the spec.
+    // The manual's procedure causes no warning. `--settle 1=n2` chooses n2's variant of the first (and only)
+    // difference. The merged spec can then be imported.
     client.run(&["adopt", "--settle", "1=n2"]).expect_code(0);
     let converted = import_fleet_spec().expect_code(0).stdout;
     assert!(converted.contains("shop.test"), "{converted}");

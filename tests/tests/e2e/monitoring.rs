@@ -30,7 +30,6 @@ fn start_monitored_fleet() -> Fleet {
     builder.start()
 }
 
-/// Returns a spec with one health-checked server on `port`.
 fn health_checked_spec(fleet: &Fleet, port: u16) -> String {
     let server = fleet.outside_address();
     format!(
@@ -84,7 +83,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         bad.stderr.contains(&format!("hafleet rollback {good}")),
         "{bad}"
     );
-    // Poll, because HAProxy does not report the result of a health check while the next check is running.
+    // Poll for the cause, because HAProxy hides the last health check's result while the next check is running.
     wait_for(
         "the status reports the backend as down",
         FLEET_TIMEOUT,
@@ -118,7 +117,6 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
     let status = client.run(&["status"]).expect_code(0);
     assert!(status.stdout.contains(": healthy"), "{status}");
 
-    // With `--rollback-on-failure`, the rollback is automatic.
     let options = ["--wait", "30s", "--rollback-on-failure"];
     let rolled_back = client.apply(&health_checked_spec(&fleet, CLOSED_PORT), &options);
     assert_eq!(rolled_back.code, Some(EXIT_FAILED), "{rolled_back}");
@@ -143,7 +141,7 @@ fn prometheus_scrapes_metrics_and_problems() {
         )
         .expect_code(0);
 
-    // The metrics page passes promtool's lint and needs the token. The probes need none.
+    // `/metrics` passes promtool's lint and requires the scrape token. `/live` and `/ready` need no token.
     let metrics = fetch_page(&fleet, 1, "/metrics");
     let file = fleet.scratch().file("metrics.txt", &metrics);
     let lint = format!("promtool check metrics < {}", file.display());
@@ -195,8 +193,8 @@ fn prometheus_scrapes_metrics_and_problems() {
     );
 }
 
-/// Returns the series of a metrics page as `name labels`, except those whose value is NaN. The labels are sorted, and
-/// exclude `fleet` and `node`, which only the agent adds.
+/// Returns each series of a metrics page as its name followed by its sorted labels. Skips series whose value is NaN.
+/// Omits the labels `fleet` and `node`, because HAProxy's built-in exporter does not have them.
 fn series_in(page: &str) -> BTreeSet<String> {
     let mut all_series = BTreeSet::new();
     for line in page.lines().filter(|line| !line.starts_with('#')) {
@@ -241,7 +239,8 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     let built_in = series_in(&String::from_utf8_lossy(&built_in_page));
     assert!(built_in.len() > 200, "{built_in:?}");
     let exported = series_in(&fetch_page(&fleet, 1, "/metrics"));
-    // The agent deliberately omits a legacy alias, check results that did not occur, and absent check codes.
+    // The agent deliberately omits some series. `agg_server_check_status` is a legacy alias. `check_status` has only
+    // the last result instead of all possible results. `check_code` is absent if the check returned no code.
     let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
             && !name.starts_with("haproxy_server_check_status ")
@@ -278,7 +277,7 @@ fn apply_produces_one_trace_across_all_nodes() {
         settings.extra_sections = vec![format!("[traces]\notlp = {collector:?}\n")];
     });
     let fleet = builder.start();
-    // The address had to be hard-coded before the fleet existed, so confirm that it is the test's own.
+    // `collector` had to be hard-coded before the fleet existed. Confirm that it is the address where the test listens.
     assert!(collector.contains(&fleet.outside_address().to_string()));
     let client = fleet.client();
     let spec = health_checked_spec(&fleet, SERVER_PORT);
@@ -293,7 +292,7 @@ fn apply_produces_one_trace_across_all_nodes() {
     ] {
         assert!(explained.stdout.contains(expected), "{explained}");
     }
-    // The collector is not running yet. That did not delay the apply, and it receives all spans once it is up.
+    // The collector is not running yet, but the apply has succeeded. The agents must deliver all spans once it starts.
     wait_for("the export failure is reported", FLEET_TIMEOUT, || {
         let status = client.run(&["status"]);
         match status.stdout.contains("cannot send its traces") {

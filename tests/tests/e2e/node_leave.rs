@@ -22,7 +22,7 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
     let id = fleet.node(leaving_node).id();
     let client = fleet.client_for(leader);
 
-    // While the leader's Route53 writes are held, the node stays in the fleet, drained, and the command reports this.
+    // Delay the leader's Route53 writes. The command then times out, and the node stays in the fleet, drained.
     dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
     let timed_out = client.run(&["node", "leave", id, "--wait", "3s"]);
     let timed_out = timed_out.expect_code(EXIT_TIMED_OUT);
@@ -39,7 +39,7 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
     wait_until("the agent exits", FLEET_TIMEOUT, || {
         !fleet.node(leaving_node).is_agent_running()
     });
-    // Find when the node was removed from the A record, and check that it left at least one TTL later.
+    // The node must have left the fleet at least one TTL after its address was removed from the A record.
     let batches = dns_fleet.recorder().batches();
     let address = fleet.node(leaving_node).address().to_string();
     let record_sets: Vec<_> = batches
@@ -107,7 +107,7 @@ fn leave_with_stop_haproxy_waits_for_open_connections() {
     }
 }
 
-/// Upgrades a node and lets it leave, then lets an old node leave. `make upgrade-test` supplies the previous version.
+/// First an upgraded node leaves, and then a node of the previous version, which `make upgrade-test` supplies.
 #[test]
 #[ignore = "needs root"]
 fn node_leaves_a_mixed_version_fleet() {
@@ -134,7 +134,7 @@ fn node_leaves_a_mixed_version_fleet() {
     assert_eq!(fleet.wait_leader(), leader);
     leave(others[0], leader);
 
-    // Restarting the leader may pass leadership to the remaining old node, which must still be able to leave.
+    // Upgrading the leader may pass leadership to the node that is not upgraded. That node must still be able to leave.
     upgrade(leader);
     fleet.wait_leader_among(&[leader, others[1]]);
     leave(others[1], leader);

@@ -7,10 +7,10 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
 const FLEET_SIZE: usize = 3;
-/// The number of complete sets of machines: the initial set and its replacements.
+/// The test uses this many sets of [`FLEET_SIZE`] machines: the initial set and one set of replacements.
 const MACHINE_SETS: usize = 2;
 
-/// Waits until each of `members` sees exactly those nodes as live and counts them towards the quorum.
+/// Waits until every node in `members` reports that exactly `members` are live and count towards the quorum.
 #[track_caller]
 fn wait_membership(fleet: &Fleet, members: &[usize]) {
     for number in members {
@@ -30,7 +30,7 @@ fn wait_membership(fleet: &Fleet, members: &[usize]) {
 #[test]
 #[ignore = "needs root"]
 fn writes_succeed_while_all_machines_are_replaced() {
-    // The initial nodes have each other as seeds, and each later node has its three predecessors.
+    // The initial nodes have each other as seeds. The seeds of each later node are the three nodes before it.
     let seeds_of = |id: &str| -> Vec<_> {
         let number: usize = id.trim_start_matches('n').parse().unwrap_or(1);
         let first_seed = number.saturating_sub(FLEET_SIZE).max(1);
@@ -78,7 +78,7 @@ fn writes_succeed_while_all_machines_are_replaced() {
             !fleet.node(old_node).is_agent_running()
         });
         write_spec_via(new_node);
-        // Restart all nodes in turn, as an upgrade does, so that newer nodes also become the leader.
+        // Restart all nodes in turn, as an upgrade does, so that leadership also passes to the newer nodes.
         if is_long_run() || new_node == FLEET_SIZE * MACHINE_SETS {
             for number in members.clone() {
                 fleet.restart_agent(number);

@@ -67,8 +67,8 @@ fn list_overrides(fleet: &Fleet, number: usize) -> v1::ListOverridesResponse {
     fleet.client_for(number).run(&args).expect_code(0).json()
 }
 
-/// Asserts that every node already routes only to `servers`. Then waits until each of these servers has responded:
-/// other clients share the round robin, so a fixed number of requests might miss a server.
+/// Asserts that every node already routes only to `servers`. Then waits until each of these servers has responded. A
+/// fixed number of requests might miss a server, because background load also advances the round robin.
 fn assert_served_from(fleet: &Fleet, servers: &[BackendServer]) {
     let name = |server: &BackendServer| format!("s{}", server.address().port());
     let expected: BTreeSet<_> = servers.iter().map(name).collect();
@@ -167,7 +167,6 @@ fn overrides_survive_reloads_and_restarts() {
     apply_server_command(&fleet, 1, &["maint", "app/s8102"]);
     apply_server_command(&fleet, 1, &["weight", "app/s8103", "0"]);
 
-    // The overrides survive a reload.
     let load = start_load(&fleet);
     let processes_before = haproxy_processes(&fleet);
     fleet.apply_and_wait(1, &spec("second", &servers));
@@ -181,7 +180,6 @@ fn overrides_survive_reloads_and_restarts() {
     });
     assert_served_from(&fleet, &servers[3..]);
 
-    // They survive a restart of all agents.
     for number in fleet.node_numbers() {
         fleet.restart_agent(number);
     }
@@ -189,7 +187,7 @@ fn overrides_survive_reloads_and_restarts() {
     assert_served_from(&fleet, &servers[3..]);
     load.stop_expecting_no_errors();
 
-    // They survive a crash of HAProxy.
+    // The overrides also survive a crash of HAProxy.
     let follower = fleet.wait_follower();
     fleet.node(follower).wait_single_haproxy().kill();
     fleet.wait_routes_to(&[follower], &servers[3..]);
@@ -206,7 +204,7 @@ fn overrides_survive_reloads_and_restarts() {
     assert_served_from(&fleet, &servers);
 }
 
-/// Returns a spec with a complete `haproxy_cfg` that has the same servers as [`spec`].
+/// Like [`spec`], but as a verbatim haproxy.cfg in the field `haproxy_cfg`.
 fn raw_spec(marker: &str, servers: &[BackendServer]) -> String {
     let server_line = |server: &BackendServer| {
         let address = server.address();
@@ -303,7 +301,6 @@ fn timed_override_expires_even_without_a_quorum() {
         },
     );
 
-    // Expiry needs no quorum.
     apply_server_command(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
     let survivor = fleet.wait_follower();
     for number in fleet.node_numbers() {
@@ -319,7 +316,7 @@ fn timed_override_expires_even_without_a_quorum() {
     );
 }
 
-/// Returns the ID of each node with clock skew and how many seconds its clock is ahead, as reported by node `number`.
+/// Returns the clock skews that node `number` reports, as pairs of a node ID and the seconds that its clock is ahead.
 fn clock_offsets(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
     let nodes = fleet.status_of(number)?.nodes.into_iter();
     let ahead = nodes.filter_map(|node| Some((node.id, node.clock_ahead?.seconds)));
@@ -368,7 +365,7 @@ fn override_duration_survives_failover_to_a_skewed_leader() {
     let drain = ["server", "drain", "app/s8102", "--for", "12s"];
     fleet.client_for(new_leader).run(&drain).expect_code(0);
     fleet.wait_routes_to(&others, &servers[2..]);
-    // Each override keeps its duration, although they were set by different clocks.
+    // Both overrides keep their durations, although the leaders that set them had different clocks.
     let list = list_overrides(&fleet, new_leader).servers;
     let durations = list.iter().map(|server| {
         let provenance = server.provenance.clone().unwrap_or_default();
@@ -378,7 +375,7 @@ fn override_duration_survives_failover_to_a_skewed_leader() {
     assert_eq!(durations.collect::<Vec<_>>(), [3_600, 12], "{list:#?}");
     fleet.restart_agent(old_leader);
     fleet.wait_formed();
-    // On every clock, the 12-second override has expired and the one-hour override has not.
+    // Despite the skew, all nodes agree that the 12-second override has expired and the one-hour override has not.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     assert_served_from(&fleet, &servers[1..]);
 }
@@ -430,7 +427,7 @@ fn drained_node_is_reported_and_keeps_serving() {
 
 #[test]
 #[ignore = "needs root"]
-fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
+fn override_needs_a_known_target_but_outlives_its_removal() {
     let (fleet, servers) = start_fleet();
     let run = |args: &[&str]| fleet.client().run(args);
     run(&["node", "drain", "n9"]).expect_failure(EXIT_INVALID, &["no node n9", "n1, n2, n3"]);
@@ -442,7 +439,7 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     run(&["node", "undrain", "n1", "--wait"]).expect_code(EXIT_INVALID);
     assert!(list_overrides(&fleet, 1).servers.is_empty());
 
-    // A timed override cannot be added to a server that has a permanent one.
+    // All overrides of a server share one expiry time, so a timed weight conflicts with the permanent `maint`.
     apply_server_command(&fleet, 1, &["maint", "app/s8101"]);
     let conflicting_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
     run(&conflicting_expiry).expect_failure(EXIT_INVALID, &["share one expiry time"]);

@@ -1,5 +1,5 @@
-//! Scenarios for hosts, clocks and manual overrides. Each one triggers the problem whose ID it names (see
-//! `docs/src/problems.md`), and returns a closure that clears the problem.
+//! Alert scenarios for hosts, clocks and manual overrides. A scenario triggers one problem of `hafleet status`, and
+//! returns a closure that clears the problem. `docs/src/problems.md` explains the problem IDs.
 
 use std::time::Duration;
 
@@ -20,7 +20,6 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
         Box::new(move || haproxy.signal(Signal::CONT))
     })
     .with_client_probe(|fixture| fixture.fails_on(&[2], 8080)),
-    // The clock of node 3 is a minute ahead of the other clocks.
     scenario("clock-apart", |fixture| {
         set_clock(fixture, 60, "server weight app/s0 9");
         Box::new(|| set_clock(fixture, 0, "server weight app/s0"))
@@ -30,7 +29,7 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
 ];
 
 /// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s, and whenever a server's weight changes.
-/// To avoid the wait, short runs also change a weight by running `weight_command`.
+/// Unless `HAFLEET_LONG` is set, this function therefore also runs `weight_command`, to avoid the wait.
 fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight_command: &str) {
     clock::set_offset(fixture.fleet.node(3).settings(), seconds);
     if !is_long_run() {
@@ -71,9 +70,8 @@ pub(crate) const LOST_ADDRESS: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[1, 2], 8080)),
 ];
 
-/// Manual overrides that have lasted for over a day, which the problem IDs call "forgotten". These scenarios run
-/// together, and `drain-forgotten` advances all clocks by 25 hours (1500 minutes). The 1510-minute drain of
-/// `drain-ends` then has ten minutes left, so it is reported as about to expire.
+/// These scenarios must run together, because `drain-forgotten` advances all clocks by 25 hours (1500 minutes) for all
+/// of them. An override that is over a day old and has no expiry is reported as "forgotten".
 pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("server-forgotten", |fixture| {
         let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
@@ -100,6 +98,7 @@ pub(crate) const OVERRIDES: &[Scenario] = &[
         fixture.run("node drain n3 --for 30h");
         Box::new(|| fixture.run("node undrain n3"))
     }),
+    // This drain has ten minutes left once the clocks have advanced, so it is reported as about to expire.
     scenario("drain-ends", |fixture| {
         fixture.run("node drain n2 --for 1510m");
         Box::new(|| fixture.run("node undrain n2"))
@@ -121,7 +120,6 @@ pub(crate) const NODE_CERTIFICATE_EXPIRY: &[Scenario] = &[scenario("no-issuer", 
     advance_clocks(fixture, 280 * 24 * SECONDS_PER_HOUR)
 })];
 
-/// Sets the clocks of all nodes `seconds` ahead.
 pub(crate) fn advance_clocks<'s>(fixture: &'s Fixture<'_>, seconds: i64) -> Undo<'s> {
     let set = |seconds| {
         for number in fixture.fleet.node_numbers() {
@@ -132,8 +130,7 @@ pub(crate) fn advance_clocks<'s>(fixture: &'s Fixture<'_>, seconds: i64) -> Undo
     Box::new(move || set(0))
 }
 
-/// Fills the disks of the nodes `numbers` without causing a write, so that the agents must detect the condition
-/// themselves.
+/// Fills the disks of the given nodes. No write follows, so the agents must detect the full disks by themselves.
 fn fill_disks<'s>(fixture: &'s Fixture<'_>, numbers: &[usize]) -> Undo<'s> {
     let data_dir = |number: &usize| fixture.fleet.node(*number).settings().data_dir();
     let disks: Vec<_> = numbers.iter().map(data_dir).collect();

@@ -1,7 +1,7 @@
 //! Verifies the *problems* that `hafleet status` reports, each of which has a section in `docs/src/problems.md`.
 //!
-//! Each test triggers the real cause of a problem in a fleet that a real Prometheus monitors with the shipped rules. It
-//! then checks that the problem is reported as critical exactly when clients get errors.
+//! Each test runs a fleet, and a real Prometheus with the shipped alerting rules. The test triggers the real cause of a
+//! problem, and checks that the problem is critical if and only if clients get errors.
 //!
 //! Every new problem in the manual needs a [`Scenario`](fixture::Scenario) here that triggers and clears it.
 
@@ -46,12 +46,8 @@ const SCENARIOS: &[&[Scenario]] = &[
 
 /// The IDs of problems that have no scenario here.
 ///
-/// Most need a special HAProxy or special clients, so the backup, block, VIP, Elastic IP, traffic analysis and rollout
-/// tests trigger them. Four have only unit tests in the agent:
-///
-/// - One cannot coexist with the problem `rollout`.
-/// - Two take at least ten minutes to appear.
-/// - One clears before the status, metrics and dashboard have all reported it.
+/// Most need a special HAProxy or special clients, so other end-to-end tests trigger them. Four have only unit tests,
+/// because they take at least ten minutes to appear, clear too quickly, or cannot coexist with the problem `rollout`.
 const TESTED_ELSEWHERE: [&str; 20] = [
     "address-not-served",
     "address-nowhere",
@@ -80,7 +76,7 @@ fn every_documented_problem_is_tested() {
     let tested = SCENARIOS.iter().flat_map(|scenarios| scenarios.iter());
     let tested: BTreeSet<_> = tested.map(|scenario| scenario.id.to_owned()).collect();
     let mut documented = rules::documented_problems();
-    // No agent can report this problem; the `healthy` module tests it.
+    // No agent can report `no-agent`, so the `healthy` module tests it without a scenario.
     documented.remove("no-agent");
     documented.retain(|id| !TESTED_ELSEWHERE.contains(&id.as_str()));
     assert_eq!(tested, documented);
@@ -90,8 +86,7 @@ fn monitored_fleet() -> FleetBuilder {
     monitored_fleet_with(|_| String::new())
 }
 
-/// Returns a builder for a fleet that exports metrics. `extra_config` returns additional `agent.toml` text for each
-/// node.
+/// Returns a builder for a fleet that exports metrics. `extra_config` returns text to add to a node's `agent.toml`.
 fn monitored_fleet_with(extra_config: impl Fn(&AgentSettings) -> String + 'static) -> FleetBuilder {
     Fleet::builder().settings(move |settings| {
         enable_monitoring(settings);

@@ -13,7 +13,6 @@ fn read(path: &str) -> String {
     fs::read_to_string(repository_root().join(path)).expect("repository file should be readable")
 }
 
-/// Returns the problem IDs that the manual documents.
 pub(crate) fn documented_problems() -> BTreeSet<String> {
     let text = read("docs/src/problems.md");
     let headings = text.lines().filter_map(|line| line.strip_prefix("## "));
@@ -35,11 +34,11 @@ fn test_rules(directory: &Path, tests: &str) {
     assert!(output.status.success(), "{stderr}");
 }
 
-/// Each problem fires one alert per severity, even if it spreads to more nodes and another agent starts reporting it.
+/// A problem fires only one alert per severity, even if it spreads to more nodes and a different agent reports it.
 #[test]
 fn each_documented_problem_fires_one_alert() {
     let mut ids = documented_problems();
-    // These alerts use other metrics and are tested in `hafleet.rules.test.yml`.
+    // The alerts for these two problems do not use the `hafleet_problem` metrics. `hafleet.rules.test.yml` tests them.
     for id in ["no-agent", "no-majority"] {
         assert!(ids.remove(id), "{id}");
     }
@@ -51,7 +50,7 @@ fn each_documented_problem_fires_one_alert() {
         .flat_map(|id| [(id, "warning"), (id, "critical")])
     {
         let subject = format!("{id} {severity}");
-        // In promtool's notation, `1x30` repeats the value 1, and `_x30` is a gap: lb1 reports first, then lb2.
+        // lb1 reports the problem first, then lb2. In promtool's notation, `1x30` repeats 1, and `_x30` is a gap.
         for (name, node, nodes, values) in [
             ("hafleet_problem", "lb1", "lb1", "1x30"),
             ("hafleet_problem_seen", "lb2", "lb1,lb2", "_x30 1x30"),
@@ -97,7 +96,7 @@ fn haproxy_metric_names(text: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-fn scrape_config_selects_the_metrics_that_are_used() {
+fn scrape_config_selects_the_metrics_used_by_dashboard_and_rules() {
     let config = read("deploy/prometheus/prometheus.yml");
     let (dashboard, rules) = (
         read("deploy/grafana/hafleet.json"),

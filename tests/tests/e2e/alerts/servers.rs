@@ -1,5 +1,5 @@
-//! Scenarios for health checks, service discovery, spec changes and deny lists. Each one triggers the problem whose ID
-//! it names (see `docs/src/problems.md`), and returns a closure that clears the problem.
+//! Alert scenarios for health checks, service discovery, spec changes and deny lists. A scenario triggers one problem
+//! of `hafleet status`, and returns a closure that clears the problem. `docs/src/problems.md` explains the problem IDs.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -24,7 +24,7 @@ const BACKENDS: [(&str, &[u16]); 5] = [
 ];
 /// The port of a TCP frontend that keeps connections open.
 const LONG_LIVED_PORT: u16 = 9000;
-/// The leader reports discovery problems only after 10 s.
+/// Allows for the 10 s that the leader waits before it reports a discovery problem.
 const DISCOVERY_REPORT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(25);
 
 pub(crate) fn server_ports() -> Vec<u16> {
@@ -112,7 +112,7 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         let list = ServerListFile::new(fixture.fleet.scratch());
         list.write(["127.0.0.1:8108".parse().expect("address should be valid")]);
         let opt_in = backend_with_source("local", &list).replace("}]}", ", loopback: true}]}");
-        // Discard the undo closure. The second `add_backend` replaces this backend and returns an equivalent closure.
+        // The undo closure is not needed, because the closure from the second `add_backend` removes the same backend.
         drop(fixture.add_backend("local", &opt_in));
         wait_for_server(fixture, "local", 8108);
         // Remove `loopback: true` again. The server keeps receiving traffic, although the spec no longer allows it.
@@ -156,9 +156,10 @@ pub(crate) const SPEC_CHANGES: &[Scenario] = &[
     }),
 ];
 
-/// The first scenario triggers all three problems, so the other two scenarios do nothing. Its spec has an invalid deny
-/// list line (`blocklist-lines`) and a failing routing test (`route-tests-fail`). It then empties another deny list,
-/// which the agents treat as a mistake and do not apply (`blocklist-held-back`).
+/// The first scenario triggers all three problems, so the other two scenarios do nothing:
+/// - `blocklist-lines`: one deny list has an invalid line.
+/// - `route-tests-fail`: a routing test fails.
+/// - `blocklist-held-back`: the other deny list becomes empty. The agents suspect a mistake, and keep the old list.
 pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
     scenario("blocklist-held-back", |fixture| {
         let scratch = fixture.fleet.scratch();
@@ -186,7 +187,6 @@ pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
     scenario("route-tests-fail", |_| Box::new(|| {})),
 ];
 
-/// Makes the server on `port` unreachable from node 3 only.
 fn block_server_from_node_3<'s>(fixture: &'s Fixture<'_>, port: u16) -> Undo<'s> {
     let rule = format!("OUTPUT -p tcp --dport {port} -j REJECT");
     fixture.run_on_node(3, &format!("iptables -A {rule}"));
@@ -197,7 +197,6 @@ fn server_address(fixture: &Fixture<'_>, port: u16) -> SocketAddr {
     (fixture.fleet.outside_address(), port).into()
 }
 
-/// Returns the YAML of a backend `name` that discovers its servers from the file `list`.
 fn backend_with_source(name: &str, list: &ServerListFile) -> String {
     format!(
         "- {{name: {name}, sources: [file: {{path: {}}}]}}\n",
@@ -205,7 +204,6 @@ fn backend_with_source(name: &str, list: &ServerListFile) -> String {
     )
 }
 
-/// Waits until `backend` lists the discovered server on `port`.
 fn wait_for_server(fixture: &Fixture<'_>, backend: &str, port: u16) {
     wait_for("the server is discovered", FLEET_TIMEOUT, || {
         let servers = fixture.client().run(&["servers", backend]);
@@ -214,7 +212,7 @@ fn wait_for_server(fixture: &Fixture<'_>, backend: &str, port: u16) {
     });
 }
 
-/// Adds a backend `name` that discovers the servers on `ports` from a file, then applies `change` to that file.
+/// Adds a backend that discovers its servers from a file, which lists `ports`. Then edits the file with `change`.
 fn discover_then_change<'s>(
     fixture: &'s Fixture<'_>,
     name: &'static str,

@@ -1,4 +1,5 @@
-//! The action in `deploy/fail2ban`, run by the real fail2ban against a fleet.
+//! Tests the fail2ban action in `deploy/fail2ban`, which turns fail2ban's *bans* into the fleet's *blocks*. Each block
+//! has an *owner*: a label that names the host and the jail, so that an unban removes only its own block.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,8 +11,8 @@ use hafleet_tests::{Fleet, wait_for, wait_until};
 
 use super::{ATTACKER, assert_blocked, assert_served, list_blocks, send_request};
 
-/// A fail2ban server with its own host name. Its jails are `logins` (10 minutes), `repeat` (permanent), `years` (longer
-/// than a block can last) and `growing` (5 seconds, then much longer).
+/// A fail2ban server with its own host name. Its jails differ in their ban time: `logins` (10 minutes), `repeat`
+/// (permanent), `years` (above the maximum for a timed block) and `growing` (5 seconds first, then one hour).
 struct Fail2ban<'a> {
     fleet: &'a Fleet,
     dir: PathBuf,
@@ -19,7 +20,7 @@ struct Fail2ban<'a> {
 }
 
 impl<'a> Fail2ban<'a> {
-    /// Starts a server under `host_name`, with an operator certificate of that name, and waits until its jails run.
+    /// Starts fail2ban and waits until its jails run. Its action uses an operator certificate named `host_name`.
     fn start(fleet: &'a Fleet, host_name: &str) -> Self {
         let dir = fleet.scratch().directory(host_name);
         fleet.ca().issue_user(host_name, "operator");
@@ -77,7 +78,6 @@ impl<'a> Fail2ban<'a> {
         fs::read_to_string(self.dir.join("server.log")).unwrap_or_default()
     }
 
-    /// Runs `fail2ban-client` with the space-separated `arguments`.
     #[track_caller]
     fn run(&self, arguments: &str) {
         let mut command = Command::new("fail2ban-client");
@@ -103,7 +103,7 @@ impl<'a> Fail2ban<'a> {
         expected.sort_unstable();
         wait_for("the blocks match the bans", FLEET_TIMEOUT, || {
             let list = list_blocks(self.fleet);
-            // A change is listed as soon as it is stored, before HAProxy enforces it.
+            // The list shows a change before HAProxy enforces it, so also wait until every node has applied it.
             let stored = list.revision.unwrap_or_default().revision;
             if list.nodes.iter().any(|node| node.revision != stored) {
                 return Err(format!("{stored} is not applied: {:?}", list.nodes));
@@ -168,7 +168,6 @@ fn unban_keeps_the_blocks_of_other_jails_machines_and_users() {
     ]);
     assert_blocked(&fleet, &attacker, &[1]);
 
-    // An unban on web1 keeps the block of web2.
     web1.run(&format!("unban {ATTACKER}"));
     web1.wait_for_blocks(&[on_web2]);
     assert_blocked(&fleet, &attacker, &[1]);
@@ -201,7 +200,8 @@ fn bans_of_any_form_become_blocks_and_survive_a_restart() {
     web1.run(&format!(
         "set logins banip 2001:db8::1 2001:db8::2 {ATTACKER}"
     ));
-    // A ban that is too long becomes a permanent block. Each IPv6 address blocks its /64, under an owner of its own.
+    // The 1000-day ban becomes a permanent block. A ban of an IPv6 address blocks the whole /64. The owner then
+    // includes the address, so that two addresses in one /64 have separate blocks.
     let still_banned = [
         "10.77.0.200/30 fail2ban/web1/years forever",
         "2001:db8::/64 fail2ban/web1/logins/2001:db8::2 10",
@@ -215,7 +215,7 @@ fn bans_of_any_form_become_blocks_and_survive_a_restart() {
     web1.wait_for_blocks(&still_banned);
     assert_blocked(&fleet, &attacker, &[1]);
 
-    // Stopping a jail removes its blocks, and the reload that restarts the jail restores them.
+    // Stopping a jail removes its blocks. Reloading fail2ban restarts the jail, which adds the blocks again.
     web1.run("stop years");
     web1.wait_for_blocks(&still_banned[1..]);
     assert_served(&fleet, &attacker, &[1]);
@@ -236,7 +236,8 @@ fn incremented_ban_extends_the_block() {
         web1.log().contains("Unban")
     });
     web1.wait_for_blocks(&[]);
-    // If the block expires before the unban, it leaves the list without a new revision to wait for.
+    // The block may have expired before the unban. An expiry creates no revision, so `wait_for_blocks` may have
+    // returned while HAProxy still enforced the block.
     wait_for("the client is served again", FLEET_TIMEOUT, || {
         send_request(&attacker, fleet.node(1).traffic_address())
     });

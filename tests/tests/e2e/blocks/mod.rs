@@ -62,7 +62,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
 
     // A block applies to the running nodes, with a warning about the stopped one. Other clients are still served.
     fleet.kill_agent(stopped);
-    // The command fails, instead of warning, while the leader considers the stopped node live.
+    // Wait until the leader considers the stopped node dead. Until then, `block` would fail instead of warning.
     let leader = fleet.wait_leader();
     wait_for(
         "the leader detects the stopped agent",
@@ -143,13 +143,11 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         assert!(rejected.stderr.contains(reason), "{rejected}");
     }
 
-    // A viewer may list blocks, but not add them.
     fleet.ca().issue_user("vera", "viewer");
     let vera = fleet.client_as("vera", &all);
     vera.run(&["block", ATTACKER]).expect_code(EXIT_REFUSED);
     vera.run(&["blocks"]).expect_code(0);
 
-    // A block ends when it is removed or expires.
     let unblocked = fleet.client().run(&["unblock", ATTACKER]);
     unblocked.expect_code(0);
     assert_served(&fleet, &attacker, &all);
@@ -225,7 +223,7 @@ fn exact_removal_keeps_and_lists_overlapping_blocks() {
 fn unenforced_blocks_are_reported_until_the_rule_is_added() {
     let fleet = Fleet::builder().nodes(1).start();
     let attacker = fleet.add_external_host(1);
-    // This spec is a verbatim haproxy.cfg, so HAProxy enforces blocks only if `rule` does.
+    // This spec is a verbatim haproxy.cfg, so hafleet adds no rule for blocks. The user must supply it as `rule`.
     let spec = |rule: &str| {
         let address = fleet.node(1).traffic_address();
         format!(
@@ -274,7 +272,7 @@ fn broken_feed_keeps_the_previous_deny_list() {
         fleet.client().run(&[&args[..], options].concat())
     };
 
-    // A feed with 21 networks is accepted, with a warning about its one invalid line.
+    // A feed is a deny list that a job downloads regularly. This one has 21 networks and one invalid line.
     let networks = |count: u8| (0..count).map(|last| format!("192.0.2.{last}\n"));
     let feed = format!("; header comment\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
@@ -286,7 +284,7 @@ fn broken_feed_keeps_the_previous_deny_list() {
         let status = fleet.client().run(&["status"]).expect_code(0).stdout;
         status.contains("keeping the previous list: feed.txt")
     };
-    // An error page, or a list less than half as long, looks like a failed download and does not replace the list.
+    // An error page is rejected as a failed download, and so is a list that has shrunk by more than half.
     put("<h1>Busy</h1>\n", &[])
         .expect_failure(EXIT_INVALID, &["networks to none", "--allow-shorter"]);
     put(&networks(10).collect::<String>(), &[])
@@ -304,7 +302,7 @@ fn broken_feed_keeps_the_previous_deny_list() {
 
 #[test]
 #[ignore = "needs root"]
-fn published_lists_are_normalized_and_cause_no_lockout() {
+fn third_party_deny_lists_are_normalized_and_cause_no_lockout() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
     let attacker = fleet.add_external_host(1);
@@ -313,8 +311,7 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
     let spec = fleet
         .spec("first")
         .replacen("default_backend:", deny_rule, 1);
-    // Applies a spec whose `feed.txt` is the YAML value `entry`. The offline `spec check` must agree on the exit
-    // status.
+    // Applies a spec with `entry` as the value of `feed.txt`. An offline `spec check` must exit with the same status.
     let check_and_apply = |entry: &str| {
         let spec = format!("{spec}files:\n  feed.txt: {entry}\n");
         let file = fleet
@@ -377,8 +374,8 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
     assert_served(&fleet, &other_client, &[1]);
 }
 
-/// Restarts the leader until one of the nodes `numbers` leads. Each restart moves the leadership, because a
-/// restarted agent waits before it claims leadership.
+/// Restarts the leader until one of the given nodes leads. A restarted agent waits before it claims leadership, so each
+/// restart changes the leader.
 fn move_leadership_to_one_of(fleet: &Fleet, numbers: &[usize]) {
     let mut kills = 0;
     while !numbers.contains(&fleet.wait_leader()) {
@@ -396,10 +393,9 @@ fn move_leadership_to_one_of(fleet: &Fleet, numbers: &[usize]) {
     }
 }
 
-/// Node 1, which wins elections because it has the lowest ID, runs the binary in `HAFLEET_PREVIOUS` if that is set.
-///
-/// If that binary supports blocks, they work under any leader. Otherwise, nodes 2 and 3 keep enforcing existing
-/// blocks, but no block can be added while node 1 leads.
+/// Node 1 runs the old binary that `HAFLEET_PREVIOUS` names, if the variable is set. It has the lowest ID, so it wins
+/// elections. If the old binary does not support blocks, no block can be added while node 1 leads. Nodes 2 and 3 must
+/// still enforce the existing blocks.
 #[test]
 #[ignore = "needs root"]
 fn blocks_survive_a_leader_of_the_previous_version() {

@@ -10,7 +10,6 @@ use hafleet_tests::{CommandOutput, Fleet};
 use super::{PORTS, VIEWER, assert_contains, start_fleet};
 use crate::{EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_UNREACHABLE};
 
-/// Plans the file or directory at `path` as a viewer, with Markdown output.
 fn plan_path(fleet: &Fleet, path: &Path, options: &[&str]) -> CommandOutput {
     let path = path.to_str().expect("a UTF-8 path");
     let arguments = [&["plan", path, "--output", "markdown"], options].concat();
@@ -27,13 +26,13 @@ fn plan_comment(fleet: &Fleet, text: &str, code: i32) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn comment_reports_reloads_tests_undone_changes_and_errors() {
+fn comment_describes_the_effects_and_errors_of_a_change() {
     let (fleet, spec) = start_fleet();
     let unchanged = plan_comment(&fleet, &spec, 0);
     assert_contains(&unchanged, &[": no changes\n", "Reloads: none", "1 passed"]);
     assert!(!unchanged.contains("<details>"), "{unchanged}");
 
-    // The spec contains Markdown and HTML. The diff needs a longer code fence, so that this text cannot escape from it.
+    // The spec contains a Markdown code fence and HTML. The diff needs a longer fence to keep them in its code block.
     let reformatted = format!("# ``` @all </details>\n{spec}").replace('\n', "\r\n");
     let diff = "<details><summary>Diff</summary>\n\n````diff\n";
     let expected = ["only formatting or comments change", "Reloads: none", diff];
@@ -42,7 +41,6 @@ fn comment_reports_reloads_tests_undone_changes_and_errors() {
         &expected,
     );
 
-    // A new bind needs a reload.
     let new_port = spec.replace("    binds:\n", "    binds:\n      - {port: 8099}\n");
     let expected = [
         ": changes\n",
@@ -60,7 +58,6 @@ fn comment_reports_reloads_tests_undone_changes_and_errors() {
     assert!(long.len() < 65_536, "{}", long.len());
     assert_contains(&long, &["Reloads: **1 of 1", "more lines are not shown"]);
 
-    // A failing routing test and invalid YAML are rejected.
     let failing_test = spec.replace("\", backend: app}", "\", status: 403}");
     let expected = [": rejected\n", "tests[0]", "http://www.test:8080/"];
     assert_contains(
@@ -77,7 +74,8 @@ fn comment_reports_reloads_tests_undone_changes_and_errors() {
     let server = format!("{}:9", fleet.outside_address());
     ada.run(&["server", "add", "app/hotfix", &server])
         .expect_code(0);
-    // Part changes must not count towards the limited number of revisions that are searched for undone changes.
+    // `plan` searches only the last few revisions for such changes. Revisions that only change a part must not count
+    // towards that limit, or these 11 would hide the admin's change.
     for number in 0..11 {
         let part = Service::new("shop", &format!("s{number}")).part(&fleet, PORTS[0]);
         fleet
@@ -89,7 +87,7 @@ fn comment_reports_reloads_tests_undone_changes_and_errors() {
     assert_contains(&stale, &["**Undoes changes", "by ada", "servers[hotfix]"]);
     assert_eq!(stale.matches("by ada").count(), 1, "{stale}");
 
-    // Only `plan` prints Markdown, and it does so even if no agent is reachable.
+    // Other commands reject `--output markdown`. `plan` prints a comment even if no agent is reachable.
     let status = ada.run(&["status", "--output", "markdown"]);
     status.expect_failure(
         EXIT_INVALID,
@@ -120,7 +118,7 @@ fn raw_text_of_a_viewer_is_shown_but_not_validated() {
     let file = fleet.scratch().file("raw.yaml", &raw);
     plan_path(&fleet, &file, &[]).expect_code(0);
 
-    // With table output, the viewer's `raw` change is rejected. For an admin, HAProxy validates the change.
+    // With table output, `plan` rejects the viewer's `raw` change. An admin's `raw` change is validated with HAProxy.
     let path = file.to_str().expect("a UTF-8 path");
     let table = fleet.client_as(VIEWER, &[1]).run(&["plan", path]);
     table.expect_failure(EXIT_INVALID, &["requires permission to apply specs"]);
@@ -141,9 +139,9 @@ fn raw_text_of_a_viewer_is_shown_but_not_validated() {
 
 #[test]
 #[ignore = "needs root"]
-fn comments_cover_parts_and_directories() {
+fn comment_describes_a_part_or_a_spec_directory() {
     let (fleet, spec) = start_fleet();
-    // Plan a single part: new, then reformatted, then with a host outside the team's grant.
+    // Plan a new part, a reformatted part, and a part with a host outside the team's grant.
     let cart = Service::new("shop", "cart");
     let [first, second] = PORTS.map(|port| cart.part(&fleet, port));
     let expected = [": changes\n", "2 passed", "\n+part: shop/cart\n"];
@@ -179,7 +177,7 @@ fn comments_cover_parts_and_directories() {
     let other_test = first.replace("8080/cart/", "8080/cart/items");
     assert_contains(&plan_directory(&other_test), &[": changes\n", "2 passed"]);
 
-    // After an admin has changed or removed the part, the comment warns that the old file would undo that.
+    // An admin changes the part, and later removes it. Each time, the comment warns that the old file would undo that.
     fleet.client().apply(&second, &["--wait"]).expect_code(0);
     let expected = ["**Undoes changes", "servers[one].port", "Reloads: none"];
     assert_contains(&plan_comment(&fleet, &first, EXIT_HAS_CHANGES), &expected);

@@ -5,13 +5,13 @@ mod workflows;
 
 use hafleet_tests::Fleet;
 
-/// The user of pull request jobs, who is a viewer and belongs to no team.
+/// The user name under which pull request jobs run. This user is a viewer and belongs to no team.
 const VIEWER: &str = "pull-requests";
 
 /// The ports of the backend servers that the team's parts use.
 const PORTS: [u16; 2] = [9001, 9002];
 
-/// Starts one node that serves a spec with the marker `first`, a routing test and the team `shop`. Returns the spec too.
+/// Starts a one-node fleet, and returns it with its spec. The spec has a routing test and the team `shop`.
 fn start_fleet() -> (Fleet, String) {
     let fleet = Fleet::builder().nodes(1).start();
     let tests = "tests:\n  - {url: \"http://www.test:8080/\", backend: app}\n";

@@ -1,5 +1,5 @@
-//! Runs the jobs of the workflows in `deploy/ci` against a fleet. A stub of `curl` stands in for the comment APIs of
-//! GitHub and GitLab, and a fake issuer for their ID tokens. The sign-in rules are those in the manual.
+//! Runs the jobs of the workflows in `deploy/ci` against a fleet. A `curl` stub emulates the comment APIs of GitHub and
+//! GitLab, and a fake OIDC issuer provides the jobs' ID tokens. The fleet uses the sign-in rules from the manual.
 //!
 //! Each workflow has three jobs: `plan` comments on a pull request, `apply` runs after a merge, and `drift` runs on a
 //! schedule and fails if the fleet differs from the repository.
@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use super::{PORTS, assert_contains, start_fleet};
 use crate::{EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_REFUSED, EXIT_UNREACHABLE};
 
-/// Emulates the comment APIs of GitHub and GitLab, and stores the comments in `comments.json`. The loop visits each
-/// argument as `$url`, which therefore ends up as the last argument.
+/// Emulates the comment APIs of GitHub and GitLab, and stores the comments in `comments.json`. The `for` loop assigns
+/// each argument to `$url` in turn. After the loop, `$url` holds the last argument, which is the actual URL.
 const CURL_STUB: &str = r#"#!/bin/sh
 set -eu
 method=GET
@@ -144,12 +144,12 @@ impl<'a> Repository<'a> {
         client.run_command(command)
     }
 
-    /// Runs the workflow's command for `job`, after the event that triggers that job.
+    /// Runs the command of `job`, with the ID token that the job normally gets.
     fn run_job(&self, job: &str) -> CommandOutput {
         self.run_job_triggered_as(job, job)
     }
 
-    /// Runs the workflow's command for `job`, with an ID token for the event that triggers the job `trigger`.
+    /// Runs the command of `job`, but with the claims of the job `trigger` in its ID token.
     fn run_job_triggered_as(&self, job: &str, trigger: &str) -> CommandOutput {
         // An empty line ends each section. GitHub's jobs are indented, and GitLab's are top-level keys.
         let section = |name: &str| {
@@ -174,8 +174,8 @@ impl<'a> Repository<'a> {
             names.filter_map(|name| Some((name, setting(&self.workflow, name)?.to_owned())));
         let mut variables: Vec<_> = settings.collect();
 
-        // Provide an ID token only if the job requests one: on GitHub through a permission, and on GitLab through the
-        // template that the job extends.
+        // Provide an ID token only if the job requests one. A GitHub job requests it with a permission. A GitLab job
+        // inherits the request from the template that it extends.
         let mut claims = job_claims(trigger);
         claims["environment"] = json!(setting(job, "environment"));
         // A GitHub job's own permissions replace those of the workflow.
@@ -192,7 +192,6 @@ impl<'a> Repository<'a> {
         self.shell_with(command.trim_start_matches("run: "), variables)
     }
 
-    /// Returns the bodies of the comments on the pull request.
     fn comments(&self) -> Vec<String> {
         let json = fs::read(self.directory.join("comments.json")).expect("a file");
         let comments: Vec<Value> = serde_json::from_slice(&json).expect("JSON");
@@ -209,7 +208,7 @@ fn setting<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
     lines.find_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix(": "))
 }
 
-/// Returns the claims that GitHub and GitLab document for the event that triggers `job`. Both send only strings.
+/// Returns the ID token claims for `job`, as GitHub and GitLab document them. Both providers send only string values.
 fn job_claims(job: &str) -> Value {
     let (event, source, reference) = match job {
         "plan" => ("pull_request", "merge_request_event", "refs/pull/7/merge"),
@@ -247,8 +246,8 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     let rejection = repository.comments().concat();
     assert_contains(&rejection, &[file, ": rejected\n"]);
 
-    // Insert 100 copies of that comment by another user. The next plan leaves them alone, and updates the job's own
-    // comment, which is now on the second page.
+    // Insert 100 copies of that comment under another user's name, which pushes the job's own comment to the API's
+    // second page. The next plan must update only the job's own comment.
     let pad =
         "jq '[range(100) as $id | .[0] + {id: $id, user: {login: \"ada\"}}] + [.[0] + {id: 100}]'";
     let script = format!("{pad} comments.json >new.json; mv new.json comments.json");
@@ -274,7 +273,7 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     let drift = repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
     assert_contains(&drift.stdout, &["port: 9002"]);
 
-    // A part that has no file in the repository is drift too.
+    // `drift` also fails if the fleet has a part that has no file in the repository.
     repository.write(file, &second);
     let without_file = Service::new("shop", "search").part(&fleet, PORTS[0]);
     member.apply(&without_file, &[]).expect_code(0);
@@ -298,7 +297,7 @@ fn gitlab_workflow_deploys_the_fleet_and_keeps_the_parts() {
     let spec = spec + &repository.sign_in_section("role: admin");
     fleet.enable_sign_in(&spec);
 
-    // A plan without changes posts no comment. Plans with changes share one comment.
+    // A plan without changes posts no comment. The first plan with changes posts one, and later plans update it.
     repository.write("fleet/spec.yaml", &spec);
     repository.run_job("plan").expect_code(0);
     assert_eq!(repository.comments(), [""; 0]);
@@ -313,7 +312,7 @@ fn gitlab_workflow_deploys_the_fleet_and_keeps_the_parts() {
         assert_contains(&comments[0], &["not validated by HAProxy", marker]);
     }
 
-    // The changed spec is drift until it is applied, which the token of the scheduled job does not permit.
+    // The `drift` job fails until the changed spec is applied. Its own ID token does not permit an apply.
     repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
     repository
         .run_job_triggered_as("apply", "drift")
