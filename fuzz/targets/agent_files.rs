@@ -32,8 +32,8 @@ mod netrc;
 
 use identity::{ProcessId, all_processes};
 
-// The modules above are private to their crates, so they are included by path. The items from here to the end of
-// `mod files` are stand-ins that satisfy their imports.
+// The modules above are private to their crates, so they are included by path. They import other private items. The
+// stubs from here to the end of `mod files` stand in for those items.
 
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct ListeningSocket {
@@ -42,7 +42,6 @@ struct ListeningSocket {
     inode: u64,
 }
 
-/// A stub, because this target inspects no processes.
 fn listening(_: ProcessId) -> std::io::Result<Vec<ListeningSocket>> {
     Ok(Vec::new())
 }
@@ -70,7 +69,7 @@ mod runtime {
     pub(crate) use hafleet_haproxy::runtime::AdminState;
 }
 
-/// The subset of HAProxy's state directory that reading and writing `applied.json` requires.
+/// A stub of the code that manages HAProxy's state directory. It supports only reading and writing `applied.json`.
 mod files {
     use std::path::{Path, PathBuf};
 
@@ -125,7 +124,7 @@ fuzz_target!(|input: &[u8]| -> Corpus {
 
 /// Parses `content` as the file `name`. Rejects the input if the name is unknown.
 ///
-/// The `fuzzing` functions make their own assertions. Where a result is discarded, the parser only must not panic.
+/// The `fuzzing::*` functions contain their own assertions. Where a result is discarded, only panics are detected.
 fn parse_file(name: &str, content: &[u8], directory: &Path) -> Corpus {
     let path = directory.join("file");
     let write_input = || write_private(&path, content).expect("failed to write the input");
@@ -183,7 +182,7 @@ fn parse_file(name: &str, content: &[u8], directory: &Path) -> Corpus {
     Corpus::Keep
 }
 
-/// Writes a file with mode 0600, because some files are rejected if other users can read them.
+/// Writes a file with mode 0600, because the agent rejects some files if other users can read them.
 fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let mut options = std::fs::OpenOptions::new();
     let file = options
@@ -195,7 +194,6 @@ fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
     file?.write_all(content)
 }
 
-/// Checks that the state in `applied.json`, if it parses, survives a round trip.
 fn check_applied_state(path: &Path) {
     let files = files::Files(path.to_owned());
     if let Ok(applied::AppliedStateFile::Applied(state)) = applied::read_applied(&files) {

@@ -1,13 +1,12 @@
-//! Fuzzes API requests and the responses of other agents. Each must be accepted or rejected with an error, without a
-//! panic.
+//! Fuzzes API requests and the responses of other agents. Any input may be rejected, but none may cause a panic.
 //!
-//! The first line of an input selects how the rest is used:
+//! The first line of an input is a selector, which determines what the remaining bytes are:
 //!
 //! - A method path, such as `/hafleet.v1.Admin/ApplySpec`: the request message.
-//! - `vouched`: the header with which a node forwards a user's call.
+//! - `vouched`: the header that carries the user's certificate when a node forwards a user's call.
 //! - A response type, such as `NodePart`: a message of that type.
 //! - `refusal`: the details of an error status.
-//! - Anything else: the whole input is sent to the lb-agent listener.
+//! - Anything else: the whole input is an HTTP request to the listener that emulates the lb-agent API.
 
 #![no_main]
 
@@ -42,7 +41,6 @@ use tower::{Layer as _, Service as _};
 #[path = "api/stub_agent.rs"]
 mod stub_agent;
 
-/// The header that carries the user's certificate in a forwarded call.
 const ON_BEHALF_OF_HEADER: &str = hafleet_api::delegation::ON_BEHALF_OF_BIN;
 
 /// The compression flag and the four-byte length that precede each gRPC message.
@@ -100,7 +98,7 @@ impl Harness {
         }
     }
 
-    /// Calls the method at `path` as an administrator. The call may fail, but only with a deliberate status code.
+    /// Calls the method at `path` as an admin. The call may fail, but not with a code that indicates a bug.
     async fn call(&self, path: &str, message: &[u8]) {
         let (status, body) = self
             .send(request(path, message, caller(admin_user())))
@@ -180,8 +178,7 @@ impl Harness {
     }
 }
 
-/// Decodes `bytes` as the response type `name` and exercises its conversions, which must not panic.
-/// Returns false for an unknown name.
+/// Decodes `bytes` as the response type `name` and runs its conversions. Returns `false` if `name` is unknown.
 fn check_response(name: &str, bytes: &[u8]) -> bool {
     match name {
         "NodePart" => {
@@ -283,7 +280,7 @@ fn gate() -> Gate {
     Gate::new(Arc::new(credentials), stub_agent::shared())
 }
 
-/// Starts the lb-agent listener, which treats every client as local root, and returns its address.
+/// Starts the lb-agent listener and returns its address. The listener treats every client as the local root user.
 async fn serve_lb_agent(gate: Gate) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0")
         .await

@@ -32,7 +32,7 @@ fuzz_target!(|bytes: &[u8]| {
     check_identifiers(text);
 });
 
-/// A root CA and an intermediate CA with new keys, which cannot have signed any input.
+/// A root CA and an intermediate CA. Their keys are generated at startup, so no fuzz input can carry their signature.
 struct TestPki {
     root_ca: RootCa,
     intermediate_ca: IntermediateCa,
@@ -70,8 +70,7 @@ impl TestPki {
         );
     }
 
-    /// Checks that an issued certificate takes only the public key from the CSR, and everything else from the CA's own
-    /// request.
+    /// Checks that the CSR cannot choose the issued certificate's identity, addresses or CA flag.
     fn check_csr(&self, csr: &[u8]) {
         let node = NodeId::new("lb7").expect("invalid node ID");
         let address = [192, 0, 2, 7].into();

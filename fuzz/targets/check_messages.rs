@@ -22,8 +22,8 @@ mod text {
     pub(crate) use hafleet_haproxy::text::without_comment;
 }
 
-/// A structured spec, a template, and `haproxy_cfg` without and with files. The parser maps messages to rendered lines,
-/// whose origins differ between these forms.
+/// Four forms of spec: structured, a template, `haproxy_cfg`, and `haproxy_cfg` with files. The parser maps each line
+/// number in HAProxy's messages back to a spec field, and that mapping differs for each form.
 const SPECS: [&str; 4] = [
     "version: 1\nfrontends:\n- {name: web, binds: [{port: 80}], default_backend: app, raw: [maxconn 7]}\n\
      backends:\n- {name: app, servers: [{name: one, address: 127.0.0.1, port: 1}]}\nraw: |\n  listen more\n    bind :81\n",

@@ -13,8 +13,8 @@ use hickory_resolver::proto::rr::RData;
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 
-// The source files are included directly, because their crate depends on a cloud SDK that the parsers do not need. This
-// alias and the re-exports below let their imports resolve.
+// The parsers' source files are included by path, to avoid building the cloud SDK that their crate depends on. This
+// alias and the re-exports below make the imports in those files resolve.
 extern crate self as hafleet_discovery;
 
 pub use response::{
@@ -134,7 +134,7 @@ fn check_node_report(bytes: &[u8]) {
     }
 }
 
-/// Parses `bytes` as a DNS response to its own first question, and checks the selected SRV targets.
+/// Parses `bytes` as a DNS response, and checks the selected SRV targets. The query is taken from the response itself.
 fn check_dns_response(bytes: &[u8]) {
     let Ok(message) = Message::from_vec(bytes) else {
         return;

@@ -1,11 +1,11 @@
-//! Fuzzes two inputs of DNS failover. An *ownership record*, the TXT record that names the leader that last wrote a DNS
-//! name, must round-trip if it parses. A zone transfer must yield well-formed record sets or fail.
+//! Fuzzes two inputs of DNS failover: zone transfers and ownership records. An *ownership record* is a TXT record that
+//! identifies the last leader to write a DNS name.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 
-// The source files are included directly, because the crate depends on a whole cloud SDK that they do not need.
+// The source files are included by path, to avoid building the cloud SDK that their crate depends on.
 #[path = "../../crates/dns/src/fence.rs"]
 #[allow(dead_code)]
 mod fence;

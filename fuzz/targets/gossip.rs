@@ -1,6 +1,6 @@
-//! Fuzzes gossip. A frame must either be rejected before it reaches the gossip library, chitchat, or be safe for its
-//! decoder. A text input is also parsed as a node's *facts*: the node ID, then one `key=value` pair per line. Facts
-//! that parse must re-encode within the size limits and parse again.
+//! Fuzzes the validation of gossip frames. A frame that passes must be safe input for chitchat, the gossip library.
+//!
+//! A text input is also parsed as one node's gossiped *facts*: the node ID, then one `key=value` pair per line.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
 //! Fuzzes the decoding of the RPC messages that agents send each other, and their conversion to domain types (`wire`).
-//! A document that decodes must round-trip. Where a result is discarded, the call only must not panic.
+//! A document that decodes must round-trip. Where a result is discarded, only panics are detected.
 
 #![no_main]
 

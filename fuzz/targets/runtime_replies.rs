@@ -61,9 +61,8 @@ impl Harness {
         }
     }
 
-    /// Sends `command` through the real client and serves `reply` in response.
     async fn exchange(&self, command: &[u8], reply: &[u8]) -> Corpus {
-        // An empty line terminates a reply, except in an interactive (`prompt`) session, where the prompt does.
+        // A reply ends with an empty line. An interactive (`prompt`) session is exempt: its replies end with a prompt.
         let is_terminated = reply == b"\n" || reply.ends_with(b"\n\n") || command == b"prompt";
         let is_complete = is_terminated && reply.len() <= MAX_REPLY_LEN;
         let socket = &self.socket;
@@ -96,7 +95,7 @@ impl Harness {
         }
     }
 
-    /// Responds to every connection with `reply`, regardless of the command, and closes it.
+    /// Writes `reply` to each new connection, regardless of the command, and then closes the connection.
     async fn serve(&self, reply: &[u8]) {
         let mut command = [0; 256];
         while let Ok((mut stream, _)) = self.listener.accept().await {

@@ -1,5 +1,5 @@
-//! Fuzzes ID tokens, key sets, and the rules that evaluate claims. No input may pass as a token of the provider, and
-//! any claims that the provider signs must yield a valid user name or an error.
+//! Fuzzes OIDC ID tokens, key sets, and the sign-in rules that evaluate claims. No input may be accepted as a valid
+//! token. If the identity provider signs the input as claims, the rules must yield a valid user name or an error.
 
 #![no_main]
 
@@ -26,7 +26,7 @@ fuzz_target!(|bytes: &[u8]| {
             "accepted a token that the issuer did not sign"
         );
     }
-    // The input as a key set, which cannot contain the issuer's new key.
+    // The input as a key set. It cannot contain the issuer's key, so it must not verify the issuer's token.
     if let Ok(keys) = KeySet::parse(bytes) {
         let token = ISSUER.sign(&json!({
             "iss": ISSUER.provider.issuer, "sub": "ada", "aud": "hafleet", "iat": 0, "exp": 60,
@@ -43,7 +43,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-/// A provider with a new key, which cannot have signed any input.
+/// An identity provider. Its key is generated at startup, so no fuzz input can carry its signature.
 struct TestIssuer {
     provider: SignInProvider,
     signing_key: EncodingKey,
@@ -84,7 +84,6 @@ impl TestIssuer {
         Some(claims)
     }
 
-    /// Signs `payload` as a token. If the token is accepted, asserts its issuer, audience and user name.
     fn check_signed_claims(&self, payload: &Value) {
         let Some(claims) = self.verify(&self.sign(payload), &self.keys) else {
             return;

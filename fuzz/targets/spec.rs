@@ -1,5 +1,5 @@
-//! Fuzzes the loading of specs and parts, and rendering, which must be deterministic and map every line to its origin.
-//! Wrapping a haproxy.cfg in a spec must preserve its text.
+//! Fuzzes the loading of specs and parts, and the rendering of specs. Rendering must be deterministic, and must map
+//! every output line to its origin in the spec. Wrapping a `haproxy.cfg` in a spec must preserve the file's text.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Fuzzes opening a corrupt store. The store must open in its latest or an earlier state, or fail with an error that
-//! names the file. It must never return a body other than the one that was written.
+//! Fuzzes opening a corrupt store. The store may open, possibly in an earlier state, or fail with an error that names
+//! the file. It must never return a document body that differs from the body that was written.
 //!
 //! The first byte of an input selects the kind of corruption:
 //!
@@ -50,8 +50,8 @@ fuzz_target!(init: install_panic_hook(), |input: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// Installs a panic hook that tolerates redb's panics while the store is opened. redb panics on some invalid lengths,
-/// which the store catches and reports as corruption. All other panics reach the fuzzer's hook.
+/// Installs a panic hook that ignores redb's panics inside `Store::open`. redb panics on some invalid lengths, and
+/// `Store::open` catches such a panic and reports corruption. All other panics reach the fuzzer's hook.
 fn install_panic_hook() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -62,7 +62,6 @@ fn install_panic_hook() {
     }));
 }
 
-/// Returns whether the panic occurred outside `Store::open`, where nothing catches it.
 fn is_outside_store_open() -> bool {
     let backtrace = std::backtrace::Backtrace::force_capture().to_string();
     !backtrace.contains("open_database")
@@ -128,7 +127,7 @@ impl SampleStore {
         bytes
     }
 
-    /// Returns the sample's bytes after `edits`, each a three-byte offset and an XOR mask.
+    /// Returns the sample's bytes with `edits` applied. Each edit is a three-byte offset followed by an XOR mask.
     fn with_flipped_bits(&self, edits: &[u8]) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
         for edit in edits.chunks_exact(4) {
@@ -218,11 +217,10 @@ fn document(sequence: u64, body: &str) -> Document {
     Document::new(header, body).expect("digest mismatch")
 }
 
-/// Inserts `record` into `table` under a key that an agent reads. For the two metadata tables, `table` names the key
-/// instead. Returns `None` for an unknown name, or if a numeric key's record is not a number.
+/// Inserts `record` directly into the redb file, under a key that the agent reads. `table` names either a table or a
+/// metadata key. Returns `None` if the name is unknown, or if the key needs a number and `record` is not one.
 fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
-    // Document keys are (kind, term, sequence[, digest]), where kind 1 is the spec. The sample has term 3, and
-    // sequence numbers 1 to 5.
+    // Document keys are (kind, term, sequence[, digest]), and kind 1 is the spec. The sample has revisions 3.1 to 3.5.
     const HISTORY: TableDefinition<'_, (u8, u64, u64), &str> = TableDefinition::new("line");
     const CONFLICTS: TableDefinition<'_, (u8, u64, u64, &str), &str> =
         TableDefinition::new("conflicts");
@@ -248,7 +246,7 @@ fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
                 .expect("insert failed");
         }
         "bodies" => {
-            // Overwrite the body of the sample's newest revision, whose key contains the digest of the original body.
+            // Overwrite the body of the sample's newest revision. Its key contains the original body's digest.
             let newest = document(5, &"# a line\n".repeat(5 * 200))
                 .revision_id()
                 .digest

@@ -66,11 +66,12 @@ pub(crate) enum Request {
     ReachableLeader,
 }
 
-/// The successful result of the [`Request`] with the same name. `Document` is the result of [`Request::Fetch`].
+/// The successful result of a [`Request`].
 #[derive(Debug, Clone)]
 pub(crate) enum Response {
     Heads(Vec<(DocumentKind, RevisionId)>),
     Push(PushOutcome),
+    /// The fetched revision and its ancestry.
     Document(Box<Document>, Vec<RevisionId>),
     Conflicts(Vec<RevisionId>),
     /// Whether the peer has the revocation list.
@@ -89,12 +90,11 @@ pub(crate) fn to_call_error(error: HandlerError) -> PeerCallError {
     }
 }
 
-/// A call to AWS. The leader works in *rounds*: each reads the state of AWS, and then makes any necessary changes.
+/// A call to AWS. The leader works in *rounds*. In each round, it reads the state of AWS and then corrects that state.
 #[derive(Debug, Clone)]
 pub(crate) enum CloudRequest {
     /// Reads the DNS records and the Elastic IP's association.
     Read,
-    /// Changes DNS records.
     Change {
         changes: Vec<Change>,
         quorum_context: QuorumContext,
@@ -109,11 +109,11 @@ pub(crate) enum CloudRequest {
     },
 }
 
-/// The data from which the invariant checker decides whether the requesting leader could have had a quorum.
+/// Extra data for the invariant checker, which verifies that the requesting leader could have had a quorum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QuorumContext {
-    /// The time after which the leader must have reached a quorum. For a DNS change, this is the start of the leader's
-    /// term. For an Elastic IP move, it is the start of the current round (see [`CloudRequest`]).
+    /// The leader must have been in contact with a quorum at or after this time. For a DNS change, this is the start
+    /// of the leader's term. For an Elastic IP move, it is the start of the current round.
     pub(crate) since: Millis,
     /// The number of fleet members that the leader knows.
     pub(crate) members: usize,
@@ -131,7 +131,7 @@ pub(crate) enum CloudReply {
         from: Option<Association>,
         to: Association,
     },
-    /// The reply to a DNS change, whether applied or rejected, and to a rejected move. It does not imply success: the
-    /// leader learns the outcome from its next [`CloudRequest::Read`].
+    /// The reply to any DNS change, and to a rejected move. The leader learns the outcome only from its next
+    /// [`CloudRequest::Read`].
     Empty,
 }

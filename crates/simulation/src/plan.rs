@@ -1,8 +1,8 @@
 //! Generates a [`Plan`], the schedule of faults and client requests, from a seed.
 //!
-//! The schedule is a plain list, built before the simulation starts, so that a failing plan can be reduced to fewer
-//! actions. Each feature seeds its own generator with `seed ^ arbitrary_constant`, so that its random choices do not
-//! affect the rest of the plan.
+//! The schedule is a plain list that is built before the simulation starts. A failing plan can therefore be reduced to
+//! fewer actions. Each optional scenario, such as a late join, has its own random number generator, seeded with
+//! `seed ^ arbitrary_constant`. The scenario's random choices thus do not affect the rest of the plan.
 
 use std::fmt;
 
@@ -46,7 +46,7 @@ pub enum Action {
     /// A node loses power, either immediately or during a later disk write.
     PowerLoss {
         node: usize,
-        /// The disk write that is interrupted, counting the next one as 1, or 0 to lose power immediately.
+        /// When power is lost: 0 means immediately, 1 during the next disk write, 2 during the write after that, etc.
         interrupted_write: u64,
         /// Whether the interrupted write takes effect.
         keeps_interrupted_write: bool,
@@ -78,7 +78,7 @@ pub enum Action {
     SendImplausibleTerm {
         node: usize,
     },
-    /// A node stores an implausibly high term, as earlier releases could.
+    /// A node stores an implausibly high term. Earlier hafleet releases could persist such a term.
     StoreImplausibleTerm {
         node: usize,
     },
@@ -246,7 +246,7 @@ pub enum LastNode {
     Founder,
     /// The node replaces a decommissioned machine, and two of its three configured peer addresses no longer exist.
     Replacement,
-    /// The node previously ran as a single-node fleet, whose revisions are higher than this fleet's.
+    /// The node previously ran as a single-node fleet. Its revisions from that time are higher than this fleet's.
     FromOtherFleet,
 }
 
@@ -259,8 +259,8 @@ pub struct Plan {
     pub nodes: usize,
     /// Whether nodes use the real redb store, on a device that loses unsynced writes.
     pub has_real_store: bool,
-    /// When the last node first starts, if it joins late without the fleet's revocation list. If this is set,
-    /// `last_node` is always `Founder`.
+    /// The time of the last node's first start, if that node joins late. A late node starts without the fleet's
+    /// revocation list. If this is set, `last_node` is always `Founder`.
     pub late_join_at: Option<Millis>,
     pub last_node: LastNode,
     /// The bug to inject, which is only set for mutation testing.
@@ -277,7 +277,7 @@ pub const RECOVERY_PERIOD: Millis = 45_000;
 
 const EARLIEST_WRITE_AT: Millis = 2_000;
 
-// A seed has a feature such as `LATE_JOIN` if `seed % LATE_JOIN_EVERY == LATE_JOIN_REMAINDER`.
+// Each pair of constants selects the seeds that get an optional scenario: `seed % *_EVERY == *_REMAINDER`.
 const REAL_STORE_EVERY: u64 = 64;
 const REAL_STORE_REMAINDER: u64 = 63;
 const LATE_JOIN_EVERY: u64 = 16;
@@ -309,7 +309,6 @@ impl Plan {
         };
         generator.add_faults_and_writes(&mut rng);
         let late_join_at = late_join_time(seed, faults_end_at);
-        // A separate generator, so that these choices do not affect the rest of the plan.
         let mut separate_rng = Rng::new(!seed);
         generator.add_implausible_terms(&mut separate_rng);
         let last_node = random_last_node(&mut separate_rng);
@@ -344,8 +343,8 @@ impl Plan {
             late_join_at,
             last_node: match last_node {
                 _ if late_join_at.is_some() => LastNode::Founder,
-                // A node from another fleet only joins an established fleet. A fleet that is still forming during
-                // faults may form around that node instead, in which case I14 is not guaranteed.
+                // Add a node from another fleet only if this fleet forms before the faults start. Otherwise this fleet
+                // might adopt that node's documents while it forms, and I14 does not cover that case.
                 LastNode::FromOtherFleet if faults_start_at == 0 => LastNode::Founder,
                 last_node => last_node,
             },
@@ -361,7 +360,7 @@ impl Plan {
         actions.any(|(_, action)| matches!(action, Action::Rollout { .. }))
     }
 
-    /// Returns whether any write is forced, in which case a committed revision may become a conflict.
+    /// Returns whether any write is forced. A forced write can turn even a quorum-stored revision into a conflict.
     pub fn has_forced_write(&self) -> bool {
         let mut actions = self.actions.iter();
         actions.any(|(_, action)| {
@@ -437,7 +436,6 @@ fn blocklist_writes(
 
 struct ActionGenerator {
     nodes: usize,
-    /// Whether some writes may be forced.
     may_force: bool,
     faults_start_at: Millis,
     faults_end_at: Millis,
@@ -471,7 +469,6 @@ impl ActionGenerator {
         }
     }
 
-    /// Adds faults with implausibly high terms to some plans.
     fn add_implausible_terms(&mut self, rng: &mut Rng) {
         if rng.chance(20) {
             let node = rng.index(self.nodes);
@@ -479,7 +476,8 @@ impl ActionGenerator {
             self.actions
                 .push((at, Action::SendImplausibleTerm { node }));
         }
-        // A node with an implausible term rejects all pushes, and a two-node fleet needs both nodes for a quorum.
+        // A node that has stored an implausible term rejects all pushes. Skip two-node fleets, because they need both
+        // nodes for a quorum.
         if self.nodes > 2 && rng.chance(5) {
             let node = rng.index(self.nodes);
             let at = rng.between(self.faults_start_at, self.faults_end_at);
@@ -488,7 +486,7 @@ impl ActionGenerator {
         }
     }
 
-    /// Schedules a random fault from `at` to `until`. The more numbers a match arm covers, the likelier its fault is.
+    /// Schedules a random fault from `at` to `until`. The width of each match arm's range is the weight of its fault.
     fn add_fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
         let mut schedule = |at, action| self.actions.push((at, action));
@@ -571,7 +569,6 @@ impl ActionGenerator {
                     millis: until - at,
                 },
             ),
-            // Step the clock, or fill the disk.
             14 => match rng.chance(50) {
                 true => {
                     let magnitude =

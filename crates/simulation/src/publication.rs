@@ -1,6 +1,8 @@
 //! The leader's decisions about one DNS name. Calls the pure logic of `hafleet-dns` in the same order as the real
-//! publisher, but without its backoff and rate limits. The name's *ownership record* identifies the leader that wrote
-//! last, and renewing that record extends the leader's *lease* on the name.
+//! agent, but without backoff or rate limits.
+//!
+//! The name's *ownership record* identifies the leader that wrote last. That leader holds a *lease* on the name, and
+//! extends the lease by rewriting the record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,9 +46,9 @@ pub(crate) struct LeaderContext<'a> {
 /// The state that a leader keeps about the name during one term.
 #[derive(Debug, Default)]
 pub(crate) struct Publication {
-    /// The ownership record that was read last, and when it was first read.
+    /// The most recently read ownership record, and the time at which this leader first saw that value.
     last_ownership: Option<(Ownership, Millis)>,
-    /// When this leader last sent a batch.
+    /// When this leader last sent DNS changes.
     last_write_at: Millis,
     is_held: bool,
 }
@@ -57,7 +59,7 @@ impl Publication {
         self.is_held
     }
 
-    /// Records the ownership record that was just read, and returns how long this leader has seen it unchanged.
+    /// Remembers the `current` ownership record, and returns how long this leader has seen it unchanged.
     fn observe_ownership(&mut self, current: Option<&Ownership>, now: Millis) -> Duration {
         let Some(ownership) = current else {
             return Duration::ZERO;
@@ -92,7 +94,6 @@ impl Publication {
         };
         let local_id = local.report.id.clone();
 
-        // Check whether the lease allows this leader to write.
         let current = current_records(NAME, records);
         let unchanged_for = self.observe_ownership(current.ownership.as_ref(), now);
         let claimant = Claimant {
@@ -111,7 +112,6 @@ impl Publication {
             return DnsDecision::NoChange;
         }
 
-        // Compute the changes that publish the nodes in service.
         let nodes = node_observations(view, probe);
         let previously_published = published_nodes(&nodes, &current.sets);
         let name = published_name();
@@ -131,8 +131,8 @@ impl Publication {
             return DnsDecision::NoChange;
         };
 
-        // Without changes, write only to renew the lease. The last renewal is dated to the earlier of two times: when
-        // the current ownership record was first read, and when this leader last sent a batch.
+        // Without changes, write only if the lease is due for renewal. The lease's age is measured both from the first
+        // read of the current ownership record and from this leader's last write. The greater age counts.
         let time_since_renewal = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
         if changes.is_empty() && self.is_held && time_since_renewal < renewal_interval(LEASE) {
             return DnsDecision::NoChange;
@@ -155,8 +155,8 @@ impl Publication {
     }
 }
 
-/// Returns the term for [`DnsDecision::Superseded`] if a rival leader owns the name. A rival in the same term counts as
-/// having the next term, because only a higher term breaks the tie.
+/// Returns the term that this leader must exceed if a rival leader owns the name. If both leaders have the same term,
+/// returns the next term, because only a higher term breaks the tie.
 fn superseding_term(lease: &Lease, local_term: Term) -> Option<Term> {
     match lease {
         Lease::Superseded { term, .. } => Some(*term),

@@ -1,5 +1,5 @@
-//! The simulation's only source of randomness. It is implemented here so that updating a dependency cannot change the
-//! meaning of a seed.
+//! The simulation's only source of randomness. It uses no library, so a dependency update cannot change the sequence
+//! that a seed produces.
 
 /// SplitMix64 (Steele, Lea, Flood: Fast Splittable Pseudorandom Number Generators, 2014).
 #[derive(Debug, Clone)]

@@ -1,5 +1,7 @@
-//! Checks the rollout invariants, I15 to I19. A simulated spec is plain text, to which a rollout adds the line `try ID`
-//! and an edit adds the line `edit ID`. A rollout without a `plan` is a manual canary, which waits for an operator.
+//! Checks the rollout invariants, I15 to I19.
+//!
+//! A simulated spec is plain text. A rollout's candidate adds the line `try ID` to the spec, and an edit adds the line
+//! `edit ID`. A rollout that has no `plan` of waves is a manual canary, which waits for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +42,7 @@ pub(crate) struct RolloutChecker {
     /// When each rollout was rolled back, replaced or promoted.
     ended_at: BTreeMap<u64, Millis>,
     faults_end_at: Millis,
-    /// The highest revisions that any leader held when one of its writes was *committed*, that is, stored by a quorum.
+    /// The highest revisions that any leader has held right after a *committed* write (a write that a quorum stored).
     committed_heads: Option<Heads>,
 }
 
@@ -68,7 +70,7 @@ impl RolloutChecker {
         }
     }
 
-    /// Records a client's command, and the rollout that is active on `process`, which is about to execute it.
+    /// Records a client's command just before `process` executes it, along with the rollout that is active there.
     pub(crate) fn record_command(
         &mut self,
         write_id: u64,
@@ -117,7 +119,6 @@ impl RolloutChecker {
         }
         self.record_committed_heads(process);
 
-        // Record whether the client's command has ended a rollout.
         let Some((command, rollout_id)) = self.commands.get(&write_id) else {
             return Ok(());
         };
@@ -139,7 +140,7 @@ impl RolloutChecker {
         let Some(heads) = current_heads(process) else {
             return;
         };
-        // Keep the maximum, because a leader that was stalled acknowledges its write late, with outdated revisions.
+        // Keep the maximum. A stalled leader may acknowledge its write late, when its revisions are already outdated.
         let committed = self.committed_heads.get_or_insert(heads);
         committed.spec = committed.spec.max(heads.spec);
         committed.overrides = committed.overrides.max(heads.overrides);
@@ -152,8 +153,8 @@ impl RolloutChecker {
         local.spec >= committed.spec && local.overrides >= committed.overrides
     }
 
-    /// Checks that a promoted candidate contains every line of the spec that it replaces, and that its last wave was
-    /// observed for long enough (I17).
+    /// Checks I17 for a promotion. The new spec must keep every line of the old spec, and the rollout's last wave must
+    /// have been observed for long enough.
     fn check_promotion(&self, before: &str, after: &str, now: Millis) -> CheckResult {
         let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
         let added_lines = after.lines().filter(|line| !has_line(before, line));
@@ -224,8 +225,8 @@ impl RolloutChecker {
             ));
         }
 
-        // After a rollout ends, a node must stop running the candidate as soon as it stores the committed spec and
-        // overrides. The deadline is `PROPAGATION_LIMIT` after the rollout ends or the faults stop, whichever is later.
+        // A node must not run the candidate of an ended rollout once it has the committed spec and overrides. It may
+        // lag for `PROPAGATION_LIMIT`, counted from the end of the rollout or of the faults, whichever is later.
         let is_up_to_date = self.has_committed_heads(process);
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
@@ -251,7 +252,6 @@ impl RolloutChecker {
             return Err(("I16", message));
         };
 
-        // The candidate must contain every edit of the spec.
         let edits = candidate.spec.body().lines();
         let mut edits = edits.filter(|line| line.starts_with("edit "));
         match edits.find(|edit| !text.lines().any(|line| line == *edit)) {
@@ -275,7 +275,7 @@ impl RolloutChecker {
             let Some(rollout) = &overrides.rollout else {
                 continue;
             };
-            // The leader may take `CLEANUP_LIMIT` to remove an expired canary, which counts as waiting until then.
+            // An expired canary counts as waiting for `CLEANUP_LIMIT` more, because the leader needs time to remove it.
             let cleanup_cutoff =
                 i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
             let matches_spec = spec_digest.is_some_and(|base| rollout.patch_for(base).is_some());

@@ -8,7 +8,8 @@ use crate::rng::Rng;
 /// A seed has rollouts if `seed % ROLLOUTS_EVERY == ROLLOUTS_REMAINDER`.
 const ROLLOUTS_EVERY: u64 = 5;
 const ROLLOUTS_REMAINDER: u64 = 4;
-/// The number of distinct replacement specs. It is small, so that replacements often restore a rollout's base spec.
+/// The number of distinct specs for `Replace`. It is small, so that a `Replace` often restores the exact text on which
+/// an earlier rollout was based.
 const SPEC_VARIANTS: u64 = 3;
 
 /// A client's request to the leader that affects a rollout.
@@ -28,7 +29,7 @@ pub enum RolloutCommand {
     Abort,
     /// Replaces the whole spec.
     Replace {
-        /// The number of the replacement spec, from 1 to `SPEC_VARIANTS`.
+        /// Selects the new spec's text. Ranges from 1 to `SPEC_VARIANTS`.
         variant: u64,
     },
     /// Removes the rollout from the overrides with a forced write.
@@ -78,7 +79,6 @@ pub(crate) fn generate_commands(
             5..=9 => RolloutCommand::Edit,
             10 => RolloutCommand::Promote,
             11 => RolloutCommand::Abort,
-            // Without `may_force`, these values fall through to `Replace`.
             12 | 13 if may_force => RolloutCommand::Force,
             _ => RolloutCommand::Replace {
                 variant: rng.between(1, SPEC_VARIANTS),

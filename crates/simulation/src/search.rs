@@ -27,7 +27,7 @@ pub struct SearchSummary {
 }
 
 impl SearchSummary {
-    /// Shrinks the failing plan, if any, and returns its report.
+    /// Minimises the failing plan, if any, and returns a readable report of the failure.
     pub fn explanation(&self) -> Option<String> {
         let (plan, violation) = self.failed.as_ref()?;
         Some(explain(plan, violation))

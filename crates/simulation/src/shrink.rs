@@ -6,7 +6,7 @@ use crate::world::run;
 
 const MAX_SIMULATIONS: u32 = 600;
 
-/// Returns the smallest plan found that violates the same invariant as `violation`, which `plan` caused.
+/// Returns the smallest variant of `plan` that still violates `violation.invariant`. The search is not exhaustive.
 pub fn shrink(plan: &Plan, violation: &Violation) -> Plan {
     let mut shrinker = Shrinker {
         best: plan.clone(),
@@ -26,7 +26,7 @@ struct Shrinker {
 }
 
 impl Shrinker {
-    /// Runs `plan`, keeps it as the best one if it violates the same invariant, and returns whether it did.
+    /// Runs `plan` and returns whether it violates the same invariant. If it does, `plan` becomes the new `best`.
     fn try_plan(&mut self, plan: Plan) -> bool {
         self.simulations += 1;
         let report = run(&plan);
@@ -65,7 +65,7 @@ impl Shrinker {
     }
 
     fn remove_nodes(&mut self) {
-        // Nodes are removed from the end, so a plan whose last node joins late keeps all its nodes.
+        // Each pass removes the last node. A plan with a late join is not reduced, because its last node is the joiner.
         while self.best.nodes > 2
             && self.best.late_join_at.is_none()
             && self.simulations < MAX_SIMULATIONS

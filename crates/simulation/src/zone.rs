@@ -28,7 +28,7 @@ pub(crate) struct Zone {
 #[derive(Debug)]
 struct Holder {
     ownership: Ownership,
-    /// When this node took over the name.
+    /// When the leader's node took over the DNS name.
     since: Millis,
     renewed_at: Millis,
 }
@@ -62,7 +62,7 @@ impl Zone {
         true
     }
 
-    /// Checks a batch that was just applied. `has_quorum` is whether its writer could reach a quorum during its term.
+    /// Checks a batch that was just applied. `has_quorum` is whether the writer reached a quorum in its current term.
     pub(crate) fn check(
         &mut self,
         changes: &[Change],
@@ -75,7 +75,7 @@ impl Zone {
         }
         self.was_published |= is_published;
 
-        // The ownership record must get a value that it never had, or a stale compare-and-swap could still succeed.
+        // Each value of the ownership record must be new. Otherwise a stale compare-and-swap could succeed (ABA).
         let mut writes = changes
             .iter()
             .filter(|change| !matches!(change, Change::Delete(_)));
@@ -91,7 +91,7 @@ impl Zone {
             return Err(("I9", format!("{ownership} was written twice")));
         }
 
-        // The writer must not have an earlier term than the holder, and needs a quorum to end the holder's lease early.
+        // The writer's term must be at least the holder's. A takeover before the holder's lease expires needs a quorum.
         let mut held_since = now;
         if let Some(holder) = &self.holder {
             let Ownership { leader, term, .. } = &holder.ownership;

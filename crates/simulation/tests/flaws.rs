@@ -8,8 +8,8 @@ use hafleet_simulation::mutations::{detect_flaw, plan_with_flaw};
 use hafleet_simulation::plan::Plan;
 use hafleet_simulation::run;
 
-/// Each flaw with a seed that detects it. If a change to the simulation invalidates a seed, `make simulate-mutations`
-/// finds a new one.
+/// Pairs each flaw with an RNG seed whose simulation detects it. If a seed stops detecting its flaw,
+/// `make simulate-mutations` finds a new seed.
 const DETECTING_SEEDS: &[(Flaw, u64)] = &[
     (Flaw::TermNotDurable, 10),
     (Flaw::RevisionNotDurable, 9),

@@ -105,7 +105,7 @@ fn regression_seeds_pass() {
 
 #[test]
 fn simulation_is_deterministic() {
-    // Seed 63 uses the real store.
+    // Seed 63 uses the real redb store instead of the in-memory one.
     for seed in [1, 17, 42, 63] {
         let plan = Plan::from_seed(seed);
         let (first, second) = (run_traced(&plan), run_traced(&plan));
@@ -119,11 +119,10 @@ fn simulation_is_deterministic() {
     }
 }
 
-/// Nodes 3 and 4 join the leader, node 0, at the moment when it is partitioned from nodes 1 and 2. The fleet's members
-/// are still nodes 0 to 2, so the leader's side must not have a quorum.
+/// Nodes 0 to 2 form a fleet that node 0 leads. Node 0 is then partitioned from nodes 1 and 2, just as nodes 3 and 4
+/// join on its side. The new nodes are not members yet, so they must not give node 0 a quorum.
 ///
-/// The plan is written out because a seed stops reproducing its fault when the simulation changes. Sets of nodes are
-/// bit masks, and times are in milliseconds.
+/// The plan is explicit, because a seed stops reproducing its fault when the simulation changes. Times are in ms.
 #[test]
 fn joining_nodes_do_not_give_a_minority_a_quorum() {
     let majority = (1 << 1) | (1 << 2);

@@ -51,18 +51,18 @@ fn terms_and_generations_are_monotonic() {
         assert_eq!(storage.raise_term(Term(7)).unwrap(), Term(7));
         assert_eq!(storage.raise_term(Term(3)).unwrap(), Term(7));
         assert_eq!(storage.highest_term().unwrap(), Term(7));
-        // A generation is the given wall-clock time, or the previous generation plus one if that is higher.
+        // The second argument is the wall-clock time. The new generation is `max(time, previous generation + 1)`.
         assert_eq!(storage.begin_generation(&node("a"), 100).unwrap(), 100);
         assert_eq!(storage.begin_generation(&node("a"), 5).unwrap(), 101);
         storage.raise_generation(500).unwrap();
         assert_eq!(storage.begin_generation(&node("a"), 5).unwrap(), 501);
-        // The storage belongs to node a.
+        // The first call bound the storage to node "a", so another node ID is rejected.
         assert!(storage.begin_generation(&node("b"), 5).is_err());
     }
 }
 
 #[test]
-fn established_flag_is_stored() {
+fn establish_sets_the_established_flag() {
     for storage in implementations() {
         assert!(!storage.is_established().unwrap());
         storage.establish().unwrap();
@@ -71,12 +71,12 @@ fn established_flag_is_stored() {
 }
 
 #[test]
-fn change_moves_revisions_between_history_and_conflicts() {
+fn store_changes_move_revisions_between_history_and_conflicts() {
     for storage in implementations() {
         let first = document(1, 1, "one");
         let second = document(1, 2, "two");
         let fork = document(2, 2, "other");
-        // `fork` replaces `second`, which becomes a conflict and keeps its body.
+        // Store `first` and `second`. Then `fork` replaces `second`, which becomes a conflict but keeps its body.
         for document in [&first, &second] {
             let change = StoreChange {
                 put: Some(document.clone()),
@@ -104,8 +104,8 @@ fn change_moves_revisions_between_history_and_conflicts() {
         let body = storage.body(KIND, second.revision_id()).unwrap();
         assert_eq!(body.as_deref(), Some("two"));
 
-        // `between` adds ancestors of a fetched revision to the history. The conflict `second` returns to the history.
-        // `unknown` was never stored, so it is recorded by its ID only, without a header.
+        // The field `between` lists ancestors to insert into the history. Listing `second` moves it from the conflicts
+        // back to the history. `unknown` was never stored, so only its ID is recorded, without a header.
         let unknown = document(1, 3, "unseen");
         let change = StoreChange {
             between: vec![second.revision_id(), unknown.revision_id()],
@@ -121,7 +121,8 @@ fn change_moves_revisions_between_history_and_conflicts() {
         // The history is `first`, `second`, `unknown`, `fork`.
         assert_eq!(has_header, [true, true, false, true]);
 
-        // `between` may name a stored revision, because a failed change may have been persisted. Its header is kept.
+        // A change that reported an error may still have been persisted, so `between` can list a revision that is
+        // already stored. That revision must keep its header.
         let repeated = StoreChange {
             between: vec![first.revision_id()],
             ..StoreChange::default()
@@ -129,7 +130,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
         storage.apply(KIND, &repeated).unwrap();
         assert!(storage.history(KIND).unwrap()[0].header.is_some());
 
-        // `unknown` loses a fork (`lost`) and `first` is pruned (`trimmed`), so two revisions remain in the history.
+        // Remove `unknown` as the loser of a fork, and prune `first`. Two revisions remain in the history.
         let change = StoreChange {
             lost: vec![(unknown.revision_id(), ConflictReason::Fork)],
             trimmed: vec![first.revision_id()],
@@ -150,7 +151,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
 #[test]
 fn term_is_promised_to_only_one_leader() {
     for storage in implementations() {
-        // `promise` returns the requested term if it is granted, and a higher term otherwise.
+        // `promise` returns the requested term if it grants the promise, and a higher term if it refuses.
         let promise = |term, name: &str| storage.promise(Term(term), &node(name)).unwrap();
         assert_eq!(promise(3, "a"), Term(3));
         assert_eq!(promise(3, "a"), Term(3));
@@ -182,7 +183,7 @@ fn members_are_stored_and_removed() {
 }
 
 #[test]
-fn interrupted_write_is_kept_or_lost() {
+fn power_loss_keeps_or_drops_the_interrupted_write_as_configured() {
     for keeps_interrupted_write in [true, false] {
         let memory = MemoryStorage::default();
         memory.raise_term(Term(1)).unwrap();

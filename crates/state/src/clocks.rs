@@ -1,9 +1,9 @@
-//! Detects clock skew, and maintains the *expiry clocks*, against which the entries of the overrides and the blocklist
-//! expire (see `documents::writer_clock`).
+//! Detects clock skew, and maintains the expiry clocks. The overrides and the blocklist each have an *expiry clock*,
+//! which decides when their entries expire (see `documents::writer_clock`). An expiry clock needs the leader's time to
+//! determine the age of a document that arrived late.
 //!
-//! Agents never order events by wall clocks. Skew is still reported, because it affects certificate expiry and log
-//! correlation, and because AWS and DNS servers reject requests that are minutes off. An expiry clock also needs the
-//! leader's time, to determine the age of a document that arrived late.
+//! Agents never order events by wall clocks, but they still report skew. Skew affects certificate expiry and log
+//! correlation, and AWS and DNS servers reject requests whose timestamps are minutes off.
 //!
 //! Agents of all versions send a `Date` header (RFC 9110, section 6.6.1), so any response from the leader gives its
 //! time to the second.
@@ -30,14 +30,14 @@ use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use crate::time::now_ms;
 
-/// The loop's schedule. Rounds are infrequent, because wall clocks drift slowly and are rarely set. Each round also
-/// saves the expiry clocks, so if the agent is killed, they fall behind by at most one interval.
+/// Rounds are infrequent, because wall clocks drift slowly and are rarely set. Each round also saves the expiry clocks
+/// to disk. If the agent is killed, the saved clocks are therefore at most one interval behind.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
-/// The maximum latency of a response that is still accurate enough to compare clocks.
+/// A slower response is too inaccurate for comparing clocks.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The delay before retrying a leader that did not respond, such as a newly elected one.
+/// The delay before querying the leader again if it did not respond. A newly elected leader may not respond yet.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The resolution of the `Date` header. Changes in skew up to this size are noise.
@@ -52,7 +52,7 @@ pub struct ClockLoop {
     expiring_documents: [watch::Receiver<Option<Arc<Document>>>; 2],
     /// The leader in the last round.
     leader: Option<NodeId>,
-    /// The offset in this node's report, or `None` if the skew is not significant.
+    /// The clock offset that this node currently gossips, or `None` if its skew is not significant.
     published: Option<ClockOffset>,
 }
 
@@ -199,8 +199,8 @@ pub fn with_date_header<B>(mut response: http::Response<B>) -> http::Response<B>
 
 /// Returns the live nodes with significant clock skew, and how many seconds each is ahead (negative if behind).
 ///
-/// Nodes measure their offset from the leader. Skew is relative to the median offset, so if most nodes disagree with
-/// the leader's clock, the leader is the node that is reported.
+/// Each node gossips its offset from the leader's clock. A node's skew is its distance from the median offset. If the
+/// leader's own clock is the outlier, the leader is therefore reported instead of all other nodes.
 pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     let Some(leader) = &view.leadership.leader else {
         return BTreeMap::new();
@@ -220,8 +220,8 @@ pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     skewed.collect()
 }
 
-/// Returns the median offset. With an even count, any number between the two middle values is a median. The one nearest
-/// to zero is chosen, which favours the leader's clock.
+/// Returns the median offset. With an even count, any number between the two middle values is a median. This function
+/// picks the number nearest to zero, because zero is the leader's offset.
 fn median(mut values: Vec<i64>) -> i64 {
     values.sort_unstable();
     let value_at = |index: usize| values.get(index).copied().unwrap_or_default();

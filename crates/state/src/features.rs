@@ -1,7 +1,7 @@
 //! Optional integrations, which the CLI crate selects with Cargo features.
 //!
-//! A binary without an integration rejects specs that need it, and is ineligible to lead a fleet that has such a spec.
-//! It still serves as a follower, because only the leader calls EC2 and watches Kubernetes.
+//! If a spec needs an integration that this binary lacks, the node rejects the spec. If the fleet already has such a
+//! spec, the node cannot lead. It can still be a follower, because only the leader calls EC2 and watches Kubernetes.
 
 use hafleet_aws::EC2_DISABLED;
 use hafleet_aws::{DisabledEc2, Ec2Factory};
@@ -13,9 +13,9 @@ use hafleet_model::spec::{Diagnostic, Diagnostics, LoadedSpec, Source};
 /// The optional integrations that are compiled into this binary.
 #[derive(Debug, Clone, Copy)]
 pub struct Features {
-    /// The constructor of EC2 clients, if the binary has the `ec2` feature.
+    /// `None` if the binary lacks the `ec2` feature.
     pub ec2: Option<Ec2Factory>,
-    /// The constructor of the Kubernetes client, if the binary has the `kubernetes` feature.
+    /// `None` if the binary lacks the `kubernetes` feature.
     pub kubernetes: Option<KubernetesFactory>,
 }
 
@@ -59,7 +59,7 @@ impl Features {
     }
 }
 
-/// Returns the paths of the sources of one `kind`, which `is_kind` selects.
+/// Returns the field paths of the discovery sources that match `is_kind`. `kind` is the last segment of each path.
 fn source_fields(spec: &Spec, kind: &str, is_kind: fn(&Source) -> bool) -> Vec<String> {
     let mut paths = Vec::new();
     for (index, backend) in spec.backends.iter().enumerate() {

@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts the node `n1` of the fleet `test`, and waits until it leads.
+/// Starts the node `n1` of the fleet `test`, and waits until it is the leader.
 pub(crate) async fn start_cluster(directory: &Path) -> Cluster {
     hafleet_identity::install_default_provider();
     let (fleet, id) = (FleetName::new("test").unwrap(), NodeId::new("n1").unwrap());

@@ -15,8 +15,8 @@ use crate::reconcile::{Activation, Reconcile, watch_for};
 pub trait LeaderTask: Send {
     /// The task's name in logs and metrics.
     const NAME: &'static str;
-    /// How long to defer a round while a peer has a newer spec or newer overrides. `None` if the task can safely run
-    /// with outdated documents.
+    /// How long to defer a round (one run of the loop) while a peer has a newer spec or newer overrides. `None` if the
+    /// task can safely run with outdated documents.
     const CATCH_UP_DELAY: Option<Duration> = Some(Duration::from_millis(200));
 
     /// Resolves when an input other than leadership has changed. Must be cancel-safe.
@@ -34,7 +34,7 @@ pub trait LeaderTask: Send {
     /// Runs one round as the leader of `term`.
     fn lead(&mut self, term: Term, view: &View) -> impl Future<Output = Outcome> + Send;
 
-    /// Discards the state of the last term.
+    /// Discards the state that the task built up while it was active. Runs in every round in which it is inactive.
     fn step_down(&mut self) {}
 }
 
@@ -43,7 +43,7 @@ pub struct LeaderLoop<T> {
     task: T,
     fleet: Fleet,
     view: watch::Receiver<Arc<View>>,
-    /// The term that this node led in the last round.
+    /// This node's term in the last round, or `None` if it was not the leader.
     term: Option<Term>,
 }
 

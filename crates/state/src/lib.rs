@@ -2,8 +2,8 @@
 //!
 //! - [`Fleet`] is the entry point. It gives access to the documents and members, and checks capabilities in
 //!   mixed-version fleets.
-//! - [`Replicated`] provides cached reads and compare-and-swap updates of one document. The API reports a write as a
-//!   [`WriteResult`].
+//! - [`Replicated`] provides cached reads and compare-and-swap updates of one document.
+//! - [`WriteResult`] describes a finished write for API responses.
 //! - [`Reconcile`] is a control loop, and [`LeaderTask`] is a control loop that is active only on the leader.
 //! - [`Peer`] is a client for other agents, and [`Permits`] limits the concurrency of expensive requests.
 //! - [`Vault`] and [`sealing`] encrypt the fleet's secrets.

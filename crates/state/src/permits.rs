@@ -15,11 +15,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time limit for parsing a proposed spec. The largest valid one takes a few seconds.
+/// The time limit for parsing a proposed spec. Parsing the largest valid spec takes a few seconds.
 const PARSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// The maximum number of queued requests per caller. Each one holds its payload in memory.
 const MAX_WAITING: usize = 64;
-/// The number of tracked callers above which idle ones are evicted.
+/// When more callers than this have a semaphore, the semaphores of idle callers are dropped.
 const MAX_CALLERS: usize = 1_000;
 
 /// A concurrency limiter for one kind of work. Clones share the permits.
@@ -71,8 +71,6 @@ impl Permits {
         }
     }
 
-    /// Waits for a permit for `caller`.
-    ///
     /// # Errors
     /// Returns [`Failure::Busy`] after [`ACQUIRE_TIMEOUT`], or if the caller already has too many queued requests.
     pub async fn acquire(&self, caller: &Identity) -> Result<Permit, Failure> {
@@ -100,8 +98,8 @@ impl Permits {
         permit.ok_or_else(busy)
     }
 
-    /// Waits for a permit to validate a spec. Returns `None` for a caller who may apply specs, because the limit
-    /// applies only to previews.
+    /// Waits for a permit to validate a spec. Only callers who may preview specs but not apply them need a permit. For
+    /// a caller who may apply specs, returns `None` immediately.
     pub async fn acquire_for_validation(&self, caller: &Caller) -> Result<Option<Permit>, Failure> {
         match access::spec_permission(caller) {
             SpecPermission::Apply => Ok(None),
@@ -160,7 +158,7 @@ mod tests {
         let permit = permits.acquire(&viewer("ada")).await.unwrap();
         let (finish, finished) = std::sync::mpsc::channel::<()>();
         let parse = parse_with_timeout(Some(permit), move || finished.recv());
-        // The paused clock does not auto-advance while a blocking task runs.
+        // Advance tokio's paused clock explicitly, because it does not auto-advance while a blocking task runs.
         let (result, ()) = tokio::join!(biased; parse, tokio::time::advance(PARSE_TIMEOUT));
         assert!(result.unwrap_err().to_string().contains("limit of 25 s"));
         assert_eq!(permits.semaphore_for(&viewer("ada")).available_permits(), 0);

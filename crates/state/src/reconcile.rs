@@ -1,7 +1,7 @@
 //! Control loops, which repeatedly observe, plan, apply and report.
 //!
 //! A [`Reconcile`] implementation watches its inputs and drives actual state toward desired state. [`run`] schedules
-//! its rounds: at startup, after each change, periodically, and with exponential backoff after a failure.
+//! its *rounds* (iterations): at startup, after each change, periodically, and with backoff after a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 /// The event that triggered a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activation {
-    /// The loop has just started.
     Start,
     /// An input has changed.
     Change,
@@ -26,7 +25,6 @@ pub enum Activation {
     Retry,
 }
 
-/// The result of a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The loop has nothing to do, for the given reason.
@@ -89,7 +87,7 @@ pub async fn watch_for<T>(receiver: &mut watch::Receiver<T>, predicate: impl FnM
     }
 }
 
-/// The timing of rounds that no change triggers.
+/// When to run the next round if no input changes.
 #[derive(Debug, Clone, Copy)]
 pub struct Schedule {
     /// The interval after a successful round.
@@ -133,13 +131,12 @@ pub fn round_counts() -> BTreeMap<&'static str, RoundCounts> {
     ROUNDS.lock().clone()
 }
 
-/// Runs `reconciler` until `stop` is cancelled.
 pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Schedule, stop: CancellationToken) {
     let mut backoff = Backoff::new(schedule.initial_backoff, schedule.max_backoff);
     let mut activation = Activation::Start;
     let mut last_outcome = None;
     loop {
-        // Some futures are large. Boxing them means that they use memory only during a round.
+        // Some `reconcile` futures are large. A boxed future uses memory only during the round.
         let outcome = Box::pin(reconciler.reconcile(activation)).await;
         log_change(R::NAME, &outcome, last_outcome.as_ref());
         count_round(R::NAME, &outcome);
@@ -216,8 +213,8 @@ mod tests {
 
     const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(5_000, 12_000);
 
-    /// Runs a loop that returns `outcomes`. Returns each round's activation and start time, a trigger for input
-    /// changes, and the stop token.
+    /// Spawns a [`ScriptedLoop`]. Returns its `rounds` channel, a `Notify` that simulates an input change, and the
+    /// token that stops the loop.
     fn spawn_loop(
         outcomes: Vec<Outcome>,
     ) -> (
@@ -245,7 +242,7 @@ mod tests {
             assert_eq!(rounds.recv().await.unwrap().0, Activation::Timer);
         }
         stop.cancel();
-        // The channel closes only if the loop stops.
+        // Wait for the loop to stop, which closes the channel.
         while rounds.recv().await.is_some() {}
     }
 
@@ -266,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn deferred_round_runs_on_change_and_at_its_deadline() {
+    async fn deferred_loop_wakes_on_a_change_and_at_the_deadline() {
         let until = Instant::now() + Duration::from_secs(3);
         let deferred = || Outcome::Deferred {
             until,

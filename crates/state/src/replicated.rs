@@ -14,7 +14,7 @@ use crate::write_result::write_failure;
 /// The parsed form of one kind of document.
 pub trait Content: Clone + Default {
     const KIND: DocumentKind;
-    /// The error message for an update whose attempts all conflicted with concurrent writes.
+    /// The error message for an update that loses every compare-and-swap attempt to a concurrent write.
     const CONTENTION_MESSAGE: &'static str;
     /// The maximum number of compare-and-swap attempts per update.
     const MAX_ATTEMPTS: u32 = 10;
@@ -28,7 +28,6 @@ pub trait Content: Clone + Default {
 pub struct Replicated<T> {
     pub(crate) cluster: Cluster,
     cache: Arc<Mutex<Cache<T>>>,
-    /// See [`Self::lock`].
     update_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -39,7 +38,6 @@ struct Cache<T> {
     content: T,
 }
 
-/// The author of a write, and whether they force it.
 #[derive(Debug, Clone, Copy)]
 pub struct Author<'a> {
     /// The name in the document's history.
@@ -81,7 +79,7 @@ impl Draft {
 /// An error from an update that stored nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateError {
-    /// The document has a newer format, or would exceed a limit.
+    /// The stored document has a newer format than this agent supports, or the new document would exceed a limit.
     #[error(transparent)]
     Document(#[from] BodyError),
     #[error(transparent)]
@@ -127,7 +125,7 @@ impl<T: Content> Replicated<T> {
         self.cached().clone()
     }
 
-    /// Locks the cached content, after loading the newest revision if it has changed.
+    /// Locks the cache, brings it up to date with the newest revision, and returns the content.
     pub(crate) fn cached(&self) -> MappedMutexGuard<'_, T> {
         let mut cache = self.cache.lock();
         let document = self.document();
@@ -143,8 +141,8 @@ impl<T: Content> Replicated<T> {
         MutexGuard::map(cache, |cache| &mut cache.content)
     }
 
-    /// Takes a lock that callers hold around [`Self::update`], so that this node's updates run one at a time. The lock
-    /// is optional, but without it concurrent updates may conflict until they exhaust [`Content::MAX_ATTEMPTS`].
+    /// Serializes this node's updates. Hold the guard while calling [`Self::update`]. Locking is optional, but unlocked
+    /// concurrent updates may conflict until they exhaust [`Content::MAX_ATTEMPTS`].
     pub async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.update_lock.lock().await
     }
@@ -205,7 +203,7 @@ mod tests {
         }
     }
 
-    /// Adds one to the number, while another writer adds ten during each of the first `conflicts` attempts.
+    /// Adds 1 to the number. To force retries, a competing write adds 10 during each of the first `conflicts` attempts.
     async fn increment(number: &Replicated<Number>, conflicts: u32) -> Result<(), UpdateError> {
         let mut attempts = 0;
         let updated = number.update(Author::named("ada"), |_| {
@@ -222,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn update_retries_up_to_the_limit_and_unreadable_revisions_are_ignored() {
+    async fn update_retries_up_to_the_attempt_limit() {
         let directory = tempfile::tempdir().unwrap();
         let number = Replicated::new(start_cluster(directory.path()).await, Number(0));
         increment(&number, 2).await.unwrap();
@@ -241,7 +239,7 @@ mod tests {
             "three more conflicting writes and no increment"
         );
 
-        // An unreadable revision keeps the previous content.
+        // After an unreadable revision, the cache still returns the previous content.
         write(&number.cluster, Number::KIND, "unreadable").await;
         assert_eq!(number.newest().0, 51);
     }

@@ -14,10 +14,10 @@ use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Reconcile, Schedule};
 use crate::vault::{KeyChoice, Vault, VaultError, all_support_sealing};
 
-/// The loop's schedule. Retries are frequent, because a node without the key cannot serve TLS.
+/// Retries are frequent, because a node without the key cannot serve TLS.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
 
-/// The retry delay for erasing plaintext revisions from the store, while earlier revisions are still being fetched.
+/// The delay before erasing plaintext again. It applies while this node is still fetching earlier revisions.
 const ERASE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The prefix of every sealed body that this version writes. Matching it avoids parsing each revision in the history.
@@ -32,17 +32,16 @@ pub struct SealingLoop {
     vault: Vault,
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    /// The cluster state in the last round.
     last_inputs: SealingInputs,
-    /// The number of conflicts of the secrets when all plaintext revisions were last erased, or `None` if an erasure is
-    /// due. A new conflict may be plaintext, so the erasure is repeated when the number changes.
+    /// How many conflicts the secrets document had when this node last erased its plaintext revisions. A new conflict
+    /// may be plaintext, so a different count triggers another erasure. `None` also triggers an erasure.
     conflicts_at_last_erasure: Option<usize>,
 }
 
 /// The parts of the cluster view whose changes trigger a round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct SealingInputs {
-    /// The term, if this node is the leader. Each new term triggers a round, which retries a superseded write.
+    /// The term, if this node is the leader. A write can fail because the term changed, so each new term retries it.
     leader_term: Option<Term>,
     all_support_sealing: bool,
     /// The number of live nodes. A node that becomes live may have a key that this node lacks.
@@ -73,7 +72,7 @@ impl SealingLoop {
 
     /// Seals the secrets if this node is the leader and all live nodes support sealing.
     async fn seal(&mut self) -> Outcome {
-        // This runs only while the current revision is plaintext, so the store needs another erasure pass.
+        // The current revision is plaintext. Make sure that it is erased once a sealed revision has replaced it.
         self.conflicts_at_last_erasure = None;
         let view = Arc::clone(&self.view.borrow());
         if !view.leadership.is_leader() {
@@ -135,7 +134,6 @@ impl SealingLoop {
             .await)
     }
 
-    /// Erases the bodies of plaintext revisions from the local store.
     async fn erase_plaintext(&mut self) -> Outcome {
         let conflict_count = self.fleet.cluster.conflicts(DocumentKind::Secrets).len();
         if self.conflicts_at_last_erasure == Some(conflict_count) {

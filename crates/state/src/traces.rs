@@ -1,8 +1,7 @@
-//! Traces of how long each spec revision takes to be written and to be applied on each node.
+//! Traces that show how long it takes to write each spec revision and to apply it on each node.
 //!
-//! Each agent records its own steps, which form its *part* of the trace (unrelated to a team's part), and the CLI
-//! combines the parts. All agents derive the same trace ID from a revision, so the OTLP exporter produces a single
-//! trace without context propagation.
+//! Each agent records its own steps as a *trace part*, and the CLI combines the trace parts. All agents derive the same
+//! trace ID from a revision, so their OTLP exports form a single trace without context propagation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,15 +42,14 @@ pub struct TraceRecord {
 pub struct TraceId(Digest);
 
 impl TraceId {
-    /// Derives the trace ID from a revision's header.
     pub fn from_header(header: &Header) -> Self {
         let id = header.id;
         let text = format!("{} {} {}", id.revision, id.digest, header.written_at_ms);
         Self(Digest::of(text.as_bytes()))
     }
 
-    /// Returns the ID of the leader's span, which is the root of the trace. It comes from the 16 hexadecimal digits of
-    /// the digest that follow the trace ID's 32 digits.
+    /// Returns the ID of the leader's span, which is the root of the trace. The digest's first 32 hexadecimal digits
+    /// are the trace ID, and the next 16 are this span ID.
     pub fn root_span_id(self) -> [u8; 8] {
         let span_id = self.hex_slice(TRACE_ID_DIGITS, SPAN_ID_DIGITS);
         u64::try_from(span_id).unwrap_or_default().to_be_bytes()
@@ -88,7 +86,7 @@ impl Traces {
         (traces, export.then_some(receiver))
     }
 
-    /// Records this node's steps for the revision with `header`, and the error if the work failed.
+    /// Records the `steps` that this node performed for the revision with `header`. `error` is set if the work failed.
     pub fn record(&self, header: &Header, work: Work, steps: &[Step], error: Option<&str>) {
         let record = TraceRecord {
             revision: header.id.revision,
@@ -178,7 +176,7 @@ mod tests {
             started_at: UNIX_EPOCH + Duration::from_millis(1_500),
             duration: Duration::from_millis(20),
         };
-        // A successful retry replaces the failed attempt, and another revision's record is kept apart.
+        // Record a failed attempt, its successful retry, and another revision. Only the retry must be returned for 1.2.
         for error in [Some("reload failed"), None] {
             traces.record(
                 &header("1.2"),

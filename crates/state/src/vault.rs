@@ -1,9 +1,9 @@
 //! Encryption of the secrets document, which only the fleet's nodes can read.
 //!
-//! To *seal* the document is to encrypt it with a shared *fleet key*, which is in turn encrypted for each node's public
-//! key (a *recipient*). Sealing happens before the document is passed to the cluster, so the plaintext is never stored
-//! or transmitted. Plaintext documents from earlier versions remain readable; [`crate::SealingLoop`] seals them and
-//! erases the plaintext revisions.
+//! To *seal* the document is to encrypt it with a shared *fleet key*. The fleet key is in turn encrypted for each
+//! *recipient* (a node's public key). Sealing precedes replication, so plaintext is never stored or transmitted.
+//!
+//! Plaintext documents from older agents remain readable. [`crate::SealingLoop`] seals them and erases the plaintext.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -50,7 +50,6 @@ pub enum KeyChoice {
     New,
 }
 
-/// A new body for the secrets document, with details of its encryption.
 pub struct SealedBody {
     pub text: Zeroizing<String>,
     /// The fleet key, or `None` if the body is plaintext because a live node does not support sealing.
@@ -69,7 +68,7 @@ struct Shared {
     node: NodeId,
     fleet: FleetName,
     keyring: Mutex<Keyring>,
-    /// The number of fleet keys that peers have provided. It changes to notify the callers of [`Vault::watch_keys`].
+    /// A count of the fleet keys received from peers. Incrementing it notifies the callers of [`Vault::watch_keys`].
     keys_received: watch::Sender<u64>,
 }
 
@@ -131,8 +130,8 @@ impl Vault {
 
     /// Encodes `secrets` as the revision that follows `current`, sealed for the connected nodes in `view`.
     ///
-    /// Secrets that are not sealed yet stay in plaintext while a live node runs a version without sealing, unless they
-    /// include the intermediate CA or the ACME account.
+    /// If a live node is too old to support sealing, plaintext secrets stay in plaintext. Secrets that include the
+    /// intermediate CA or the ACME account are always sealed.
     ///
     /// # Errors
     /// Fails if the key of `current` is missing or encryption fails.
@@ -148,7 +147,6 @@ impl Vault {
             .filter(|body| SealedText::is_sealed(body))
             .map(SealedText::parse)
             .transpose()?;
-        // The keys of the intermediate CA and of the ACME account are never stored in plaintext.
         let requires_sealing = secrets.intermediate_ca().is_some() || secrets.acme().is_some();
         let key = match (&current_sealed, choice) {
             // Keep plaintext for older agents.
@@ -174,8 +172,8 @@ impl Vault {
 
     /// Returns the public keys of this node and its connected peers.
     ///
-    /// Only an established connection proves that a peer has not been revoked. A node that reconnects later requests
-    /// the key.
+    /// Disconnected peers are left out, because only an established connection proves that a peer has not been
+    /// revoked. A peer that reconnects later requests the fleet key.
     fn recipients(&self, view: &View) -> Recipients {
         let members = view.members.iter();
         let connected = members.filter(|member| member.link == Some(LinkState::Connected));
@@ -194,7 +192,7 @@ impl Vault {
         recipients
     }
 
-    /// Decrypts `sealed_key`, a fleet key from a peer. If its ID is `id`, adds it to the keyring and returns `true`.
+    /// Decrypts a fleet key from a peer and adds it to the keyring. Returns `false` if it is invalid or has another ID.
     pub fn import_key(&self, id: &KeyId, sealed_key: &str) -> bool {
         let imported = sealed_key
             .parse()
@@ -221,7 +219,7 @@ impl KeyProvider for Vault {
     }
 }
 
-/// Returns whether all live peers support sealed secrets.
+/// Agents that are too old to support sealing publish no `sealing_key`.
 pub(crate) fn all_support_sealing(view: &View) -> bool {
     view.live_peers()
         .all(|member| member.report.sealing_key.is_some())

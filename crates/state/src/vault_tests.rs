@@ -44,7 +44,7 @@ impl Fixture {
         &vaults.find(|(id, _)| id.as_str() == name).unwrap().1
     }
 
-    /// Returns the first node's view. The nodes in `legacy` publish no sealing key.
+    /// Returns the first node's cluster view. The nodes in `legacy` act as older agents that do not support sealing.
     fn view(&self, legacy: &[&str]) -> View {
         let member = |(id, vault): &(NodeId, Vault)| Member {
             report: NodeReport {
@@ -80,7 +80,6 @@ fn secrets() -> Secrets {
     secrets
 }
 
-/// Returns a revision of the secrets with `body`.
 fn document(body: &str) -> Document {
     let header = Header {
         kind: DocumentKind::Secrets,
@@ -128,7 +127,7 @@ fn sealing_waits_until_all_live_nodes_support_it() {
     let plaintext = document(&plaintext.text);
     assert_eq!(vault.read(Some(&plaintext)).unwrap(), secrets());
 
-    // Secrets with an intermediate CA are sealed nevertheless.
+    // Secrets with an intermediate CA are sealed even though `n2` does not support sealing.
     let mut with_intermediate_ca = secrets();
     let intermediate_ca = IntermediateCaKey {
         certificate: String::new(),
@@ -190,7 +189,7 @@ fn joining_node_gets_the_key_from_a_peer() {
     let invalid_recipient = "?";
     assert_eq!(existing.share(&key.to_string(), invalid_recipient), None);
 
-    // In production, the sealing loop has already read the document, which adds its key to the keyring.
+    // A node can share a key only from its keyring. Reading the document adds the key there, as the sealing loop does.
     existing.read(Some(&document)).unwrap();
     let share = existing.share(&key.to_string(), &joining.recipient().to_string());
     let keys_received = joining.watch_keys();
@@ -230,7 +229,7 @@ fn disconnected_node_is_not_a_recipient() {
     let fixture = Fixture::new(&["n1", "n2", "revoked"]);
     let vault = fixture.vault("n1");
     let mut view = fixture.view(&[]);
-    // Peers that have not learned of the revocation may still report the node as live.
+    // The revoked node is disconnected but still live in gossip, because some peers do not know of the revocation yet.
     view.members[2].link = Some(LinkState::Unreachable {
         since: std::time::Instant::now(),
         reason: "its certificate is revoked".to_owned(),

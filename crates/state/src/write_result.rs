@@ -11,7 +11,7 @@ use tonic::Response;
 
 use crate::traces::TraceId;
 
-/// The maximum wait for confirmation that a quorum has stored an existing revision. Gossip may lag.
+/// How long to wait for gossip to confirm that a quorum has stored an existing revision.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A written revision and its replication status, from which the responses of write RPCs are built.
@@ -31,10 +31,10 @@ pub struct WriteResult {
 }
 
 impl WriteResult {
-    /// Returns the result of a write that would not change `current`, with its replication status.
+    /// Returns the result for a write request whose content equals the `current` revision.
     ///
-    /// If a revision from a forked history could still replace `current`, writes the same body again as `author`, and
-    /// returns that new revision.
+    /// Normally nothing is written. If `current` is not known to be committed, a fork could still replace it. In that
+    /// case, this commits the same content as a new revision by `author`, and returns the new revision.
     pub async fn confirm_existing(cluster: &Cluster, current: &Document, author: &str) -> Self {
         let confirmed = cluster
             .ensure_committed(current, author, CONFIRM_TIMEOUT)
@@ -147,7 +147,6 @@ impl From<WriteResult> for v1::WriteBlocksResponse {
     }
 }
 
-/// Returns the number of nodes that a write needs in a fleet of `members` nodes.
 pub fn quorum_size(members: usize) -> usize {
     members / 2 + 1
 }
@@ -165,8 +164,8 @@ pub fn describe_role(role: &Role) -> String {
 pub fn write_failure(error: WriteError) -> Failure {
     let message = with_causes(&error);
     match error {
-        // Nothing was written, and `NoLeader` makes the caller retry. A retry is also right if another write created
-        // the document's first revision concurrently (`Expect::Absent`).
+        // These errors wrote nothing, so map them to `NoLeader`, which makes the caller retry. A failed
+        // `Expect::Absent` means that a concurrent write created the document's first revision.
         WriteError::NotLeader { .. }
         | WriteError::Superseded
         | WriteError::PreconditionFailed {

@@ -2,8 +2,8 @@
 //! server and listener.
 //!
 //! [`Statistics`] keeps every value as text and looks up columns by name, so it supports the columns of every HAProxy
-//! version. [`Statistics::select`] extracts a subset that is again a valid page, which is how agents send statistics to
-//! each other. [`TrafficTotals`] sums up connections, requests and errors.
+//! version. [`Statistics::select`] extracts a subset that is itself a valid page. Agents send statistics to each other
+//! as such subsets. [`TrafficTotals`] sums up connections, requests and errors.
 
 mod cells;
 mod totals;
@@ -79,7 +79,6 @@ pub struct Selection {
     pub proxies: Option<BTreeSet<String>>,
 }
 
-/// The columns of a [`Selection`]: either those named, or all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Columns {
     Some(BTreeSet<String>),
@@ -108,8 +107,8 @@ impl Columns {
     }
 }
 
-/// Returns whether `check_status` belongs to a server whose first health check is pending. HAProxy adds the prefix `* `
-/// while a check is running.
+/// Returns whether `check_status` is `INI`, which means that the server's first health check is pending. HAProxy
+/// prefixes the status with `* ` while a check is running.
 pub fn is_untested(check_status: &str) -> bool {
     check_status.trim_start_matches("* ") == "INI"
 }
@@ -134,7 +133,6 @@ pub struct Statistics {
     columns: BTreeMap<Box<str>, usize>,
     /// The index of each of [`KEY_COLUMNS`].
     key_indexes: [usize; 3],
-    /// The kind of each row.
     kinds: Vec<RowKind>,
     /// All values in row-major order, with `header.len()` values per row.
     cells: Cells,
@@ -197,13 +195,13 @@ impl<'a> Row<'a> {
         self.field("status").unwrap_or_default()
     }
 
-    /// Returns whether the server's first health check is pending (`check_status` is `INI`). Until then, `status` shows
-    /// only whether the server receives traffic, not whether it works.
+    /// Returns whether the server's first health check is pending. Until that check finishes, `status` shows only
+    /// whether the server receives traffic, not whether it is healthy.
     pub fn is_untested(self) -> bool {
         self.field("check_status").is_some_and(is_untested)
     }
 
-    /// Returns the name and value of each non-empty column, except HAProxy's unnamed last column and its `-` separator.
+    /// Returns the name and value of each non-empty column. Skips the unnamed last column and the separator column `-`.
     pub fn fields(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let columns = self.page.header.iter().zip(self.values());
         columns.filter(|(name, value)| !name.is_empty() && *name != "-" && !value.is_empty())
@@ -251,7 +249,6 @@ impl Statistics {
                     expected: header.len(),
                 });
             }
-            // Ignore values beyond the last column of the header.
             record.truncate(header.len());
             let row_type = record.get(type_index).unwrap_or_default();
             let kind = RowKind::parse(row_type).ok_or_else(|| StatisticsError::UnknownKind {
@@ -270,12 +267,11 @@ impl Statistics {
         })
     }
 
-    /// Returns the column names in order.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.header.iter()
     }
 
-    /// Returns the index of a column, which avoids a lookup by name for each row.
+    /// Returns the index of a column. Passing it to [`Row::field_at`] avoids a lookup by name for each row.
     pub fn column(&self, name: &str) -> Option<usize> {
         self.columns.get(name).copied()
     }

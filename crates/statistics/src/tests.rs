@@ -32,7 +32,7 @@ fn fields_are_accessed_by_column_name() {
 }
 
 #[test]
-fn selection_is_a_valid_page() {
+fn selected_subset_is_a_valid_page() {
     let page = Statistics::parse(PAGE).unwrap();
     let subset = page.select(&selection(&[RowKind::Server], &["status"]));
     let csv = subset.to_csv();

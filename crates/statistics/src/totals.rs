@@ -1,8 +1,8 @@
 //! The single definition of how hafleet counts connections, requests and errors.
 //!
-//! The column names are HAProxy's. `scur`, `stot` and `rate` count sessions: open, in total and per second. `req_tot`
-//! and `req_rate` count HTTP requests. `econ` counts failures to connect to a server, and `eresp` counts response
-//! errors.
+//! The column names are HAProxy's. `scur` counts open sessions, `stot` all sessions, and `rate` sessions per second.
+//! `req_tot` and `req_rate` count HTTP requests. `econ` counts failures to connect to a server, and `eresp` counts
+//! response errors.
 
 use crate::{RowKind, Statistics};
 
@@ -25,8 +25,8 @@ pub struct TrafficTotals {
     pub request_rate: u64,
     /// Requests since the process started, or connections in TCP mode.
     pub requests: u64,
-    /// Failed requests, each counted once: 5xx responses from servers or from HAProxy. In TCP mode, these are
-    /// connections that reached no server or that the server aborted.
+    /// Failed requests, each counted once. In HTTP mode, these are 5xx responses from servers or from HAProxy. In TCP
+    /// mode, they are connections that reached no server or that the server aborted.
     pub errors: u64,
 }
 
@@ -75,7 +75,7 @@ impl TrafficTotals {
 pub fn count_errors(kind: RowKind, value: impl Fn(&str) -> Option<u64>) -> u64 {
     let server_errors = || ["econ", "eresp"].into_iter().filter_map(&value).sum();
     match (kind, value("hrsp_5xx")) {
-        // A server's `hrsp_5xx` excludes the error responses that HAProxy generates for it.
+        // A server's `hrsp_5xx` omits the 5xx responses that HAProxy itself sends when the server fails, so add those.
         (RowKind::Server, Some(responses)) => responses.saturating_add(server_errors()),
         (_, Some(responses)) => responses,
         // In TCP mode, `hrsp_5xx` is empty.
@@ -88,7 +88,7 @@ pub fn count_errors(kind: RowKind, value: impl Fn(&str) -> Option<u64>) -> u64 {
 mod tests {
     use super::*;
 
-    /// Output of HAProxy 2.6 after the following traffic. `stats` serves the statistics page.
+    /// Output of HAProxy 2.6 after the following traffic. The proxy `stats` only serves the statistics page.
     ///
     /// - HTTP: a 200 and a 500 response, a request without a route, a backend without servers, a server that refuses
     ///   the connection, a server that closes it, and a client that sends no request.
@@ -106,7 +106,8 @@ mod tests {
     #[test]
     fn each_connection_request_and_error_counts_once() {
         let page = Statistics::parse(PAGE).unwrap();
-        // Sums over the frontends `web`, `plain` (TCP) and `stats`. Two of the errors come from the TCP backend.
+        // The totals cover the frontends `web`, `plain` (TCP) and `stats`. The errors are five from `web` and two from
+        // the TCP backend `plain`.
         let expected = TrafficTotals {
             connections: 4,
             request_rate: 6,

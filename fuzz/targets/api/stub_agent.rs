@@ -116,8 +116,8 @@ impl QueryHandler for StubAgent {
     }
 }
 
-/// Implements `Admin`. The methods in the first list reject every request. Those under `overrides` first parse the
-/// request with the named constructor of `OverrideWrite`, and then reject it too.
+/// Implements the `Admin` service. The methods in the first list reject every request. Each method under `overrides`
+/// parses its request before rejecting it, with the `OverrideWrite` constructor that is named after the colon.
 macro_rules! stub_admin {
     (
         { $($call:ident($request:ident) -> $response:ident;)* }
@@ -150,7 +150,7 @@ macro_rules! stub_admin {
                 request: Request<v1::WatchTrafficRequest>,
             ) -> Result<Response<Self::WatchTrafficStream>, Status> {
                 let filter = hafleet_api::traffic::Filter::parse(request.get_ref())?;
-                // The result is irrelevant: matching only must not panic.
+                // Only check that matching does not panic.
                 filter.matches(&v1::CapturedRequest::default());
                 Ok(Response::new(stream::empty().boxed()))
             }
@@ -277,7 +277,6 @@ stub_admin! {
     }
 }
 
-/// Returns the stub in the `Arc` that each service expects.
 pub(crate) fn shared() -> Arc<StubAgent> {
     Arc::new(StubAgent)
 }

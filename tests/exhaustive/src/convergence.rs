@@ -9,8 +9,7 @@ use crate::state::State;
 /// A fleet that needs more rounds of all-to-all repair than this is considered not to converge.
 const MAX_ROUNDS: usize = 12;
 
-/// Repairs every node from every other node until nothing changes. Returns false if that takes more than
-/// [`MAX_ROUNDS`].
+/// Repairs every node from every other node until nothing changes. Returns `false` after [`MAX_ROUNDS`] rounds.
 fn repair_until_stable(nodes: &mut [Node]) -> bool {
     for _ in 0..MAX_ROUNDS {
         let mut is_stable = true;
@@ -38,8 +37,8 @@ fn repair_until_stable(nodes: &mut [Node]) -> bool {
     false
 }
 
-/// Returns whether all nodes would reach the same newest revision, or *head*. Each node must also store every
-/// acknowledged write, and every committed write must be the head or one of its ancestors.
+/// Returns whether three conditions hold after repair. All nodes have the same *head* (newest revision). Each node
+/// stores every acknowledged write. Every committed write is the head or an ancestor of the head.
 pub(crate) fn converges(state: &State) -> bool {
     let mut nodes = state.nodes.clone();
     if !repair_until_stable(&mut nodes) {

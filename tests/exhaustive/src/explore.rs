@@ -1,4 +1,4 @@
-//! Runs the breadth-first search on all CPUs.
+//! Runs the model checker's breadth-first search on all CPUs.
 
 use std::num::NonZeroUsize;
 use std::thread;
@@ -7,8 +7,7 @@ use stateright::{Checker, HasDiscoveries, Model as _};
 
 use crate::model::FleetModel;
 
-/// The names of the properties that must hold in every state. The model's other properties only show that the search
-/// reaches interesting states.
+/// The names of the properties that must hold in every state.
 pub const SAFETY_PROPERTIES: [&str; 2] = ["no step violates an invariant", "the fleet converges"];
 
 /// Explores the states of `model` breadth first, up to `depth` steps or until the condition `finish` is met.

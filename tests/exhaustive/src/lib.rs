@@ -1,12 +1,13 @@
 //! Bounded model checking of document replication with [stateright](https://docs.rs/stateright).
 //!
-//! [`FleetModel`] runs the production code for promises, request handlers, writes, repair and conflict gathering on the
-//! simulation's in-memory storage, and [`explore`] visits every interleaving within the given [`Bounds`]. Any node may
-//! claim the next term at any time, so nothing can depend on there being a single leader. Requests and responses may be
-//! delayed arbitrarily or lost. A leader may crash between any two steps and keeps only what it has stored.
+//! [`FleetModel`] runs the production replication code on in-memory storage: promises, request handlers, writes, and
+//! the fetching of missed revisions and conflicts. [`explore`] visits every interleaving within the given [`Bounds`].
 //!
-//! The production code keeps all its state in storage. A [`State`] therefore consists of the disk contents, the leaders
-//! and the writes in progress, and each step runs the production code on a copy of one node's disk.
+//! Any node may claim the next term at any time, so several leaders can coexist. Requests and responses may be delayed
+//! arbitrarily or lost. A leader may crash between any two steps, and then keeps only what it has stored.
+//!
+//! The production code keeps all its state in storage. A [`State`] therefore needs only the disk contents, the leaders
+//! and the writes in progress. Each step runs the production code on a copy of one node's disk.
 
 mod convergence;
 mod explore;

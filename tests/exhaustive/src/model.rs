@@ -1,5 +1,6 @@
-//! The stateright model: the steps that are enabled in each state, and the properties to check. A node's *head* is its
-//! newest revision, which a leader collects from a quorum before its first write in a term.
+//! The stateright model: the steps that are enabled in each state, and the properties to check.
+//!
+//! A node's *head* is its newest revision. Before its first write in a term, a leader collects the heads of a quorum.
 
 use std::fmt;
 
@@ -14,11 +15,11 @@ use crate::state::{Phase, State, WriteState};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
     pub nodes: usize,
-    /// The maximum number of terms that nodes claim without an election.
+    /// The maximum number of [`Step::Claim`] steps, in which a node becomes a leader without an election.
     pub claims: usize,
     pub writes: usize,
     pub crashes: usize,
-    /// The maximum number of elections, in which a node attempts to succeed an unreachable leader.
+    /// The maximum number of elections. In an election, a node tries to take over from an unreachable leader.
     pub successions: usize,
 }
 
@@ -38,7 +39,6 @@ impl fmt::Display for Bounds {
     }
 }
 
-/// The model of a fleet that stateright explores.
 #[derive(Debug, Clone, Copy)]
 pub struct FleetModel {
     pub bounds: Bounds,
@@ -48,15 +48,14 @@ pub struct FleetModel {
     pub shares_terms: bool,
 }
 
-/// A state transition. Nodes, writes and elections are given by index, and `is_reply_delivered` is false if the reply
-/// is lost.
+/// A state transition. Each `usize` is the index of a node, a write or an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
     /// A node claims the next term and becomes a leader.
     Claim(usize),
     /// Neither `node` nor `peer` can reach a leader, so `node` requests a promise from `peer`.
     StartElection { node: usize, peer: usize },
-    /// An election's request for a vote, which is a promise, arrives at the peer.
+    /// The election's request for a promise arrives at the peer. The promise is the peer's vote.
     DeliverVoteRequest {
         election: usize,
         is_reply_delivered: bool,
@@ -69,7 +68,7 @@ pub enum Step {
         peer: usize,
         is_reply_delivered: bool,
     },
-    /// The leader of a write stops waiting for heads.
+    /// The leader stops waiting for heads for the write with this index.
     FinishHeads(usize),
     /// A pushed revision arrives at `peer`.
     DeliverPush {
@@ -77,7 +76,7 @@ pub enum Step {
         peer: usize,
         is_reply_delivered: bool,
     },
-    /// The leader of a write stops waiting for pushes and replies to its client.
+    /// The leader stops waiting for push replies, and acknowledges the write with this index to the client.
     Acknowledge(usize),
     /// `node` fetches a revision from `peer`.
     Repair { node: usize, peer: usize },
@@ -186,7 +185,7 @@ impl Model for FleetModel {
 }
 
 impl FleetModel {
-    /// Adds the steps that `node`, which has the index `index`, can initiate within the bounds.
+    /// Adds the steps that `node` can initiate within the bounds. `index` is the node's index.
     fn add_node_steps(&self, state: &State, index: usize, node: &Node, steps: &mut Vec<Step>) {
         let is_leader = node.leader_term.is_some();
         let peers = || (0..self.bounds.nodes).filter(move |peer| *peer != index);
@@ -214,7 +213,7 @@ impl FleetModel {
     /// Adds the enabled steps of one write. Pushes can still arrive after the write has finished.
     fn add_write_steps(&self, write: usize, write_state: &WriteState, steps: &mut Vec<Step>) {
         let peers = (0..self.bounds.nodes).filter(|peer| *peer != write_state.leader);
-        // Only an open write can still receive a reply.
+        // Replies to a finished write are never delivered.
         let reply_outcomes: &[bool] = if write_state.is_open() {
             &[true, false]
         } else {

@@ -24,7 +24,7 @@ pub(crate) struct Node {
     disk: Arc<MemoryStorage>,
     /// A hash of the disk content, for comparing states.
     fingerprint: u64,
-    /// The term in which this node leads.
+    /// `None` unless this node considers itself the leader.
     pub(crate) leader_term: Option<Term>,
     /// The term for which this node has already collected a quorum's *heads* (newest revisions).
     pub(crate) prepared_term: Option<Term>,
@@ -45,7 +45,6 @@ impl Hash for Node {
     }
 }
 
-/// Returns the ID of the node with the index `node`. [`index_of`] is the inverse.
 pub(crate) fn id(node: usize) -> Option<NodeId> {
     NodeId::new(format!("n{node}")).ok()
 }
@@ -141,7 +140,7 @@ impl Node {
             return None;
         };
 
-        // The holder that this selects is not needed, because `other` is the only peer in the view.
+        // This call selects the peer to fetch from. The result is unused, because `other` is the only candidate.
         fetch.next_holder(index_of)?;
         let revision_id = fetch.revision_id();
         let fetched =
@@ -174,8 +173,8 @@ fn address(node: usize) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, last_octet)), 7400)
 }
 
-/// Returns the view of node `index`, in which all nodes are live. `peers` gives each peer's index and newest revision.
-/// `leader_term` is the term in which node `index` leads, if it does.
+/// Builds the cluster view of node `index`, with all nodes live. `peers` gives each peer's index and newest revision.
+/// `leader_term` is `Some` if node `index` is the leader.
 pub(crate) fn view_of(
     index: usize,
     leader_term: Option<Term>,
@@ -197,7 +196,7 @@ pub(crate) fn view_of(
         })
     };
     let members = peers.into_iter().chain([(index, None)]).map(member);
-    // Only leadership matters to the model, so any other role will do for a node that does not lead.
+    // The model only distinguishes leaders from non-leaders, so `Undecided` stands for every other role.
     let role = leader_term.map_or(Role::Undecided { reason: "" }, Role::Leader);
     Some(Arc::new(View {
         members: members.collect::<Option<_>>()?,

@@ -1,8 +1,8 @@
 //! The state of the model: nodes, writes and elections.
 //!
 //! Nodes are identified by their indices in [`State`]. Before its first write in a term, a leader collects its peers'
-//! *heads* (newest revision IDs). It then appends the revision and *pushes* it to them. A write is *acknowledged* once the
-//! client has its receipt, and *committed* if a quorum had stored it by then.
+//! *heads* (newest revision IDs). The leader then appends the new revision and pushes it to the peers. A write is
+//! *acknowledged* once the client has its receipt, and *committed* if a quorum had stored it by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
@@ -20,7 +20,8 @@ use crate::node::{KIND, Node, id, view_of};
 pub(crate) enum Phase {
     CollectingHeads,
     Pushing(RevisionId),
-    /// The leader has completed or abandoned the write. Pushes that it has sent may still arrive.
+    /// The leader has completed or abandoned the write. Contains the revision, if the leader appended one. Pushes of
+    /// that revision may still arrive.
     Finished(Option<RevisionId>),
 }
 
@@ -42,16 +43,16 @@ pub(crate) struct WriteState {
     pub(crate) ancestry: Vec<RevisionId>,
     /// The peers that have received the revision.
     pub(crate) pushed_to: BTreeSet<usize>,
-    /// The peers whose acknowledgement has reached the leader.
+    /// The peers that have confirmed to the leader that they stored the revision.
     pub(crate) stored_by: BTreeSet<usize>,
     /// The number of writes that had been acknowledged when this one started.
     pub(crate) acknowledged_before: usize,
 }
 
-/// An attempt to take over from an unreachable leader, with the promise of one peer that cannot reach it either.
+/// An attempt by the node `candidate` to take over from an unreachable leader. `candidate` needs a promise from `peer`.
 #[derive(Debug, Clone)]
 pub(crate) struct Election {
-    /// The production state machine. The other fields determine its state, so it is neither compared nor hashed.
+    /// The production state machine. `PartialEq` and `Hash` ignore it, because the other fields determine its state.
     pub(crate) machine: Succession,
     pub(crate) candidate: usize,
     pub(crate) peer: usize,
@@ -86,13 +87,12 @@ impl Hash for Election {
     }
 }
 
-/// One state of the whole fleet.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub struct State {
     pub(crate) nodes: Vec<Node>,
     pub(crate) writes: Vec<WriteState>,
     pub(crate) elections: Vec<Election>,
-    /// The acknowledged revisions, each with whether it was committed.
+    /// The acknowledged writes, as `(revision, is_committed)`.
     pub(crate) acknowledged: Vec<(RevisionId, bool)>,
     pub(crate) crashes: usize,
     pub(crate) claims: usize,
@@ -127,7 +127,6 @@ impl WriteState {
         view_of(self.leader, Some(self.term), peers.map(|node| (node, None)))
     }
 
-    /// Returns the received heads in the form that the state machine expects.
     pub(crate) fn heads_responses(&self) -> Option<Vec<(NodeId, HeadsResponse)>> {
         let to_response = |(node, heads): (&usize, &Heads)| {
             let heads = match heads {

@@ -19,7 +19,6 @@ use crate::node::{KIND, Node, id, index_of, view_of};
 use crate::state::{Election, Phase, State, WriteState};
 
 impl FleetModel {
-    /// Applies `step` to `state`. Returns `None` if the step is not possible.
     pub(crate) fn apply_step(&self, state: &mut State, step: Step) -> Option<()> {
         match step {
             Step::Claim(node) => self.claim(state, node),
@@ -55,7 +54,7 @@ impl FleetModel {
     /// Makes `node` the leader of a new term, without an election.
     fn claim(&self, state: &mut State, node: usize) -> Option<()> {
         let local_term = state.nodes.get(node)?.highest_term();
-        // Two nodes can claim the same term only if each considers just its own highest term.
+        // With `shares_terms`, a node ignores the other nodes' terms, so two nodes can claim the same term.
         let highest_term = match self.shares_terms {
             true => local_term,
             false => state.nodes.iter().map(Node::highest_term).max()?,
@@ -68,12 +67,12 @@ impl FleetModel {
         Some(())
     }
 
-    /// Makes `candidate` start a vote in a new term, after `peer` has confirmed that it cannot reach a leader either.
+    /// Starts an election in a new term. The node `candidate` wants to lead, and `peer` is its only voter.
     fn start_election(&self, state: &mut State, candidate: usize, peer: usize) -> Option<()> {
         let peers = (0..self.bounds.nodes).filter(|node| *node != candidate);
         let view = view_of(candidate, None, peers.map(|node| (node, None)))?;
         let mut machine = Succession::begin(&id(candidate)?, &view);
-        // `Ok(None)` is the peer's response that it cannot reach a leader either.
+        // The candidate first asks which leader the peer can reach. `Ok(None)` is the response "none".
         let SuccessionAction::RequestPromises(_) = machine.on_leader_response(&id(peer)?, Ok(None))
         else {
             return None;
@@ -93,7 +92,8 @@ impl FleetModel {
         Some(())
     }
 
-    /// Requests the peer's promise in election `index`, and closes the election. A term may have only one winner (I2).
+    /// Requests the peer's promise in election `index`, and closes the election. Checks that the term has at most one
+    /// winner (I2).
     fn deliver_vote_request(
         &self,
         state: &mut State,
@@ -104,7 +104,7 @@ impl FleetModel {
         let leader = id(election.candidate)?;
         let term = election.term;
         let voter = state.nodes.get_mut(election.peer)?;
-        // A peer promises by responding to a request for heads. One that breaks its promises always agrees.
+        // A peer promises by responding to a request for heads. Without `keeps_promises`, the peer always agrees.
         let has_promised = voter.update(|documents| match self.keeps_promises {
             true => handlers::heads(documents, &leader, term).is_ok(),
             false => true,
@@ -199,7 +199,6 @@ impl FleetModel {
         self.advance_write(state, write, step)
     }
 
-    /// Performs `step`, which the state machine of the write has requested.
     fn advance_write(&self, state: &mut State, write: usize, step: WriteStep) -> Option<()> {
         let leader_index = state.writes.get(write)?.leader;
         match step {
@@ -248,7 +247,7 @@ impl FleetModel {
             }
             None => {
                 write_state.phase = Phase::Finished(None);
-                // The leader has promised a later term to another node, and must claim a higher one to lead again.
+                // If the leader has promised a later term to another node, it steps down.
                 if leader
                     .leader_term
                     .is_some_and(|term| term < leader.highest_term())
@@ -281,7 +280,6 @@ impl FleetModel {
             .get(leader_index)?
             .inspect(Documents::fleet_id)?;
 
-        // The peer handles the push.
         let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
         // To model a broken promise, raise the push's term so that the peer cannot reject it as outdated.
@@ -300,7 +298,6 @@ impl FleetModel {
         })?;
         write_state.pushed_to.insert(peer);
 
-        // The leader handles the reply.
         let response = match stored {
             Ok(outcome) => Ok(PushOutcome::from(outcome)),
             Err(HandlerError::LaterTerm(later)) => Err(PeerCallError::LaterTerm(later)),
@@ -323,7 +320,8 @@ impl FleetModel {
         }
     }
 
-    /// Finishes a write, and checks that a committed write descends from all writes committed before it started (I4).
+    /// Finishes a write. If the write is committed, checks I4: the write must descend from every write that had been
+    /// committed when it started.
     fn acknowledge(&self, state: &mut State, write: usize) -> Option<()> {
         let write_state = state.writes.get_mut(write)?;
         let revision_id = write_state.revision_id()?;
@@ -367,8 +365,7 @@ impl FleetModel {
     }
 }
 
-/// Records `later_term` on the leader `node`, which steps down until its next claim. Does nothing if there is no later
-/// term.
+/// If `later_term` is set, records it on the leader `node` and makes that leader step down.
 fn step_down_for_later_term(
     state: &mut State,
     node: usize,
@@ -385,7 +382,7 @@ fn step_down_for_later_term(
     Some(())
 }
 
-/// Restarts a node, which abandons its writes. Pushes that it has sent may still arrive.
+/// Restarts a node and abandons its writes. Pushes that the node has already sent may still arrive.
 fn crash(state: &mut State, node: usize) -> Option<()> {
     let crashed = state.nodes.get_mut(node)?;
     crashed.leader_term = None;

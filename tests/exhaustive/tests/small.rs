@@ -1,8 +1,8 @@
 //! Model-checks fleets of two and three nodes, exhaustively or to a fixed depth.
 //!
-//! A stateright *discovery* is a counterexample to a safety property, or an example of a state that must be reachable.
-//! `shares_terms` lets two nodes claim the same term. `keeps_promises: false` is a deliberate bug that the checker must
-//! find: nodes accept requests from outdated terms.
+//! In stateright, a *discovery* is either a counterexample to a safety property or an example of a reachable state.
+//! `shares_terms` lets two nodes claim the same term. `keeps_promises: false` makes nodes accept requests from outdated
+//! terms, which is a deliberate bug that the checker must find.
 
 use hafleet_exhaustive::{Bounds, FleetModel, SAFETY_PROPERTIES, explore};
 use stateright::{Checker, HasDiscoveries};
@@ -72,7 +72,7 @@ fn two_nodes_never_lose_acknowledged_writes() {
 }
 
 #[test]
-fn three_nodes_lose_no_acknowledged_write_in_ten_steps() {
+fn three_nodes_lose_no_acknowledged_write_within_ten_steps() {
     assert_eq!(violated_property(correct_model(THREE_NODES), 10), None);
     let model = FleetModel {
         shares_terms: true,

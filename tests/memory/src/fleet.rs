@@ -23,14 +23,12 @@ const PORT: u16 = 7440;
 const SEED_COUNT: usize = 3;
 /// How long the tasks of a killed node may take to release its store.
 const STORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The largest fleet whose nodes start without a delay. All nodes share one machine, which a larger fleet would
-/// saturate with connection setup.
+/// Up to this many nodes start simultaneously. Larger fleets start with [`START_INTERVAL`] between nodes, because their
+/// connection setup would saturate the machine.
 const MAX_UNSTAGGERED_NODES: usize = 50;
-/// The delay between node starts in a larger fleet.
 const START_INTERVAL: Duration = Duration::from_millis(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A running node of a [`MemoryFleet`].
 pub struct MemoryNode {
     pub id: NodeId,
     pub address: SocketAddr,
@@ -120,7 +118,7 @@ impl MemoryFleet {
             .expect("failed to start the node");
         let server_task = tokio::spawn(async move {
             let server = tonic::transport::Server::builder().add_service(peer_service);
-            // The server's result does not matter, because it stops only when the node is taken down.
+            // Ignore the result. The server stops only when the test takes the node down.
             let _ = server.serve_with_incoming(incoming).await;
         });
         let node = MemoryNode {
@@ -153,11 +151,10 @@ impl MemoryFleet {
         node.id
     }
 
-    /// Simulates the loss of the machine of node `number`. Its peers get no resets, only timeouts.
-    /// Returns the node's ID.
+    /// Stops node `number` as if its machine had vanished. Its peers see timeouts, not resets. Returns the node's ID.
     pub fn lose_machine(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
-        // Isolate the address on a side of the partition that no running node uses.
+        // Move the node to partition side `usize::MAX`, which no running node uses.
         self.network.partition(&[node.address], usize::MAX);
         node.server_task.abort();
         node.id

@@ -31,8 +31,8 @@ pub struct MemoryNetwork {
 #[derive(Debug, Default)]
 struct Shared {
     hosts: Mutex<HashMap<SocketAddr, Arc<Host>>>,
-    /// Streams that were dropped during a partition. They stay open until it heals, so that their peers do not see the
-    /// close.
+    /// Streams that were dropped during a partition. They are kept open until the partition heals, so that the other
+    /// end does not see the connection close.
     deferred_closes: Mutex<Vec<DuplexStream>>,
 }
 
@@ -94,8 +94,8 @@ impl Path {
 }
 
 impl MemoryNetwork {
-    /// Binds `address` to a process with `identity`, replacing any earlier binding. Returns the handle through which
-    /// the process opens connections, and its incoming connections.
+    /// Binds `address` to a process with `identity`, replacing any earlier binding. Returns the process's interface for
+    /// outgoing connections, and its stream of incoming connections.
     pub fn listen(
         &self,
         identity: Identity,
@@ -125,8 +125,7 @@ impl MemoryNetwork {
         }
     }
 
-    /// Moves `addresses` to `side` of a partition, which separates them from the hosts on all other sides. Hosts start
-    /// on side 0.
+    /// Moves `addresses` to `side` of a partition. Hosts on different sides cannot communicate. Hosts start on side 0.
     pub fn partition(&self, addresses: &[SocketAddr], side: usize) {
         let hosts = lock(&self.shared.hosts);
         for host in addresses.iter().filter_map(|address| hosts.get(address)) {
@@ -134,7 +133,7 @@ impl MemoryNetwork {
         }
     }
 
-    /// Heals all partitions. Connections that have lost data break, as if the peer had sent a TCP reset.
+    /// Heals all partitions. A connection that lost data during the partition stays broken.
     pub fn heal(&self) {
         for host in lock(&self.shared.hosts).values() {
             host.side.store(0, Ordering::Relaxed);
@@ -214,7 +213,7 @@ impl Network for MemoryInterface {
 
     async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError> {
         let (stream, peer) = self.dial(address).await?;
-        // The connector may be called again, but has only this one stream to hand out.
+        // tonic calls the connector again to reconnect. There is only one stream, so those later calls fail.
         let stream = Arc::new(Mutex::new(Some(stream)));
         let connector = service_fn(move |_: http::Uri| {
             let stream = lock(&stream).take();
@@ -257,7 +256,7 @@ fn endpoint(address: SocketAddr) -> Endpoint {
         .keep_alive_while_idle(true)
 }
 
-/// Connections for `Server::serve_with_incoming`. Once it is dropped, new connections are refused.
+/// Incoming connections, for `Server::serve_with_incoming`. Dropping this value makes the host refuse new connections.
 #[derive(Debug)]
 pub struct Incoming {
     streams: mpsc::UnboundedReceiver<MemoryStream>,

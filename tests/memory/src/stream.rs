@@ -21,7 +21,7 @@ pub struct MemoryStream {
     inner: Option<DuplexStream>,
     path: Arc<Path>,
     either_killed: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Whether `either_killed` has completed, after which it must not be polled again.
+    /// Whether `either_killed` has completed. A completed future must not be polled again.
     is_reset: bool,
     caller: Caller,
     has_lost_bytes: bool,

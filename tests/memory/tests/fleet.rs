@@ -17,7 +17,6 @@ const MINORITY_SIDE: usize = 1;
 /// Generous, because other tests may be loading the machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the distinct leaders that the nodes report.
 fn leaders(fleet: &MemoryFleet) -> BTreeSet<Option<NodeId>> {
     let reported = fleet
         .nodes()
@@ -47,7 +46,7 @@ async fn run() {
     fleet.start_node(SIZE).await;
     write(&fleet, "# after the restart\n").await;
 
-    // Partition a third of the fleet, including the leader.
+    // Separate a third of the fleet, including the leader, from the other nodes.
     let leader = fleet.wait_until_converged(TIMEOUT).await;
     let minority: Vec<usize> = (1..=SIZE)
         .filter(|number| number % 3 == leader % 3)

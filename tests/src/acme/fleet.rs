@@ -16,13 +16,13 @@ use crate::{CommandOutput, Fleet, clock, wait_for};
 pub struct AcmeFleet {
     pub fleet: Fleet,
     pub knot: Knot,
-    /// The CA that `FIRST` stands for in [`Self::spec`], and that certificates use by default.
+    /// The default CA. [`Self::spec`] substitutes it for the placeholder `FIRST`.
     pub ca: MockCa,
-    /// The CA that `SECOND` stands for.
+    /// The CA for the placeholder `SECOND`.
     pub second_ca: MockCa,
     /// The file that the agents see as `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
-    /// The total by which [`Self::advance_clocks`] has moved the clocks.
+    /// The sum of all durations passed to [`Self::advance_clocks`].
     clock_offset: Cell<SignedDuration>,
 }
 
@@ -31,7 +31,6 @@ impl AcmeFleet {
         Self::from_builder(Fleet::builder().nodes(nodes))
     }
 
-    /// Like [`Self::start`], but starts the fleet that `builder` describes.
     pub fn from_builder(builder: FleetBuilder) -> Self {
         let mut fleet = builder.prepare();
         // Knot and the CAs run in `outside`, the clients' network namespace.
@@ -70,7 +69,7 @@ impl AcmeFleet {
         fixture
     }
 
-    /// Points `owner`, a name relative to example.com, at all nodes.
+    /// Gives the name `{owner}.example.com` an A record for each node.
     pub fn point_at_fleet(&self, owner: &str) {
         let nodes = self.fleet.node_numbers().into_iter();
         let records: Vec<_> = nodes
@@ -82,11 +81,11 @@ impl AcmeFleet {
         );
     }
 
-    /// Returns a spec that orders `certificates`, and serves them all on port 443. Each entry is the inside of a YAML
-    /// mapping, such as `names: [www.example.com]`. Entry N is called `cN`.
+    /// Returns a spec that orders `certificates` and serves them all on port 443. Each entry is a YAML mapping without
+    /// its braces, such as `names: [www.example.com]`. The certificates are named `c0`, `c1` and so on.
     ///
-    /// In an entry, `FIRST` and `SECOND` stand for the `name`, `directory` and `ca` fields of the mock CAs, and `KNOT`
-    /// for the DNS provider. The last section is `files`, so a caller can append more files.
+    /// An entry may contain placeholders. `FIRST` and `SECOND` expand to the issuer fields of the two mock CAs, and
+    /// `KNOT` expands to [`Self::dns_provider`]. The spec ends with its `files` section, so a caller can append files.
     pub fn spec(&self, certificates: &[impl AsRef<str>]) -> String {
         let names: Vec<_> = (0..certificates.len())
             .map(|number| format!("c{number}"))
@@ -123,7 +122,7 @@ impl AcmeFleet {
         )
     }
 
-    /// Returns the `provider` of the zones that Knot serves.
+    /// Returns the YAML for a spec's DNS `provider` field, which makes the fleet update records in Knot.
     pub fn dns_provider(&self) -> String {
         format!(
             "{{rfc2136: {{server: '{}', key: fleet}}}}",
@@ -131,7 +130,6 @@ impl AcmeFleet {
         )
     }
 
-    /// Applies [`Self::spec`] for `certificates`.
     pub fn apply(&self, certificates: &[impl AsRef<str>]) {
         self.fleet.apply_and_wait(1, &self.spec(certificates));
     }
@@ -164,7 +162,7 @@ impl AcmeFleet {
         }
     }
 
-    /// Restarts the leader's agent, which makes another node the leader if there is one.
+    /// Restarts the leader's agent. In a fleet with several nodes, this moves leadership to another node.
     pub fn restart_leader(&self) {
         let leader = self.fleet.node(self.fleet.wait_leader());
         leader.terminate_agent();
@@ -172,7 +170,7 @@ impl AcmeFleet {
         self.fleet.wait_formed();
     }
 
-    /// Returns the leader's status of all certificates, in the order of the spec.
+    /// Returns the ACME order status of each certificate, as the leader reports it. The list follows the spec's order.
     pub fn orders(&self) -> Result<Vec<v1::CertificateOrder>, String> {
         let output = self
             .fleet
@@ -184,8 +182,8 @@ impl AcmeFleet {
         }
     }
 
-    /// Waits until the first certificate has no running order and a problem that contains `fragment`. Returns that
-    /// certificate's status.
+    /// Waits until the first certificate reports a problem that contains `fragment`, and its order is no longer
+    /// running. Returns that certificate's status.
     pub fn wait_problem(&self, fragment: &str) -> v1::CertificateOrder {
         wait_for(
             &format!("the order reports {fragment:?}"),
@@ -208,7 +206,7 @@ impl AcmeFleet {
         self.fleet.client().run_command(command).stdout
     }
 
-    /// Returns the certificate that clients receive for `name`, if one of the mock CAs has issued it for that name.
+    /// Returns the certificate that clients receive for `name`. Returns `None` unless a mock CA issued it for `name`.
     pub fn served(&self, name: &str) -> Option<IssuedCertificate> {
         let handshake = self.handshake(name);
         [&self.ca, &self.second_ca].into_iter().find_map(|ca| {
@@ -220,7 +218,7 @@ impl AcmeFleet {
         })
     }
 
-    /// Waits until clients receive a certificate for `name` other than `previous`, and returns it.
+    /// Waits until the certificate that clients receive for `name` differs from `previous`, and returns it.
     pub fn wait_served(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! The HTTP side of the mock CA: responses, and requests whose JWS is decoded but not verified.
+//! The HTTP requests and responses of the mock ACME CA. A request's JWS is decoded, but its signature is not verified.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -58,7 +58,7 @@ pub struct Response {
 }
 
 impl Response {
-    /// Returns a response with a nonce, and with `body` as its content.
+    /// Returns a response with a fixed `Replay-Nonce` header.
     pub fn new(status: u16, body: impl std::fmt::Display) -> Self {
         Self {
             status,
@@ -67,7 +67,7 @@ impl Response {
         }
     }
 
-    /// Returns an ACME error. `problem_type` is the last part of the type, such as `rateLimited`.
+    /// Returns an ACME error. `problem_type` is the last segment of the error's URN, such as `rateLimited`.
     pub fn problem(status: u16, problem_type: &str, detail: &str) -> Self {
         let problem_type = format!("urn:ietf:params:acme:error:{problem_type}");
         Self::new(status, json!({"type": problem_type, "detail": detail}))

@@ -26,10 +26,10 @@ pub const TERMS_URL: &str = "https://ca.test/terms";
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 const LIFETIME: SignedDuration = SignedDuration::from_hours(90 * 24);
 
-/// Returns the response to a request, or `None` to let the CA respond normally.
+/// A hook that sees each request first. It returns a response, or `None` to let the CA respond normally.
 type Interceptor = Box<dyn FnMut(&Request, &mut CaState) -> Option<Response> + Send>;
 
-/// The mock CA, which serves requests for the lifetime of its namespace.
+/// The mock CA, which serves requests for as long as its network namespace exists.
 pub struct MockCa {
     address: SocketAddr,
     server_pem: String,
@@ -41,7 +41,6 @@ struct Shared {
     interceptor: Mutex<Interceptor>,
 }
 
-/// The CA's records and settings.
 pub struct CaState {
     /// The offset of the CA's clock from the host's clock.
     pub clock_offset: SignedDuration,
@@ -117,7 +116,7 @@ impl MockCa {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes each further request to `interceptor` first. Replaces any previous interceptor.
+    /// Installs `interceptor` for all future requests. Replaces any previous interceptor.
     pub fn intercept(
         &self,
         interceptor: impl FnMut(&Request, &mut CaState) -> Option<Response> + Send + 'static,
@@ -125,7 +124,7 @@ impl MockCa {
         *self.shared.interceptor.lock().unwrap() = Box::new(interceptor);
     }
 
-    /// Responds to all further requests for `resource` with `response`. Replaces any previous interceptor.
+    /// Responds to all future requests for `resource` with `response`. Replaces any previous interceptor.
     pub fn fail(&self, resource: &'static str, response: Response) {
         self.intercept(move |request, _| (request.resource == resource).then(|| response.clone()));
     }
@@ -168,7 +167,7 @@ impl CaState {
         Timestamp::now() + self.clock_offset
     }
 
-    /// Counts the requests for `resource` so far, including the current one.
+    /// Counts the requests for `resource` so far. In an interceptor, the count includes the intercepted request.
     pub fn count(&self, resource: &str) -> usize {
         self.requests
             .iter()
@@ -237,7 +236,7 @@ impl CaState {
         Response::new(201, self.order_json(id)).with_header("Location", self.url("order", id))
     }
 
-    /// Creates an order with a pending authorization for each name, and returns the order's ID.
+    /// Returns the new order's ID.
     fn create_order(&mut self, names: Vec<String>) -> usize {
         let first_authorization = self.authorizations.len();
         let pending = names.iter().map(|name| Authorization {
@@ -343,7 +342,7 @@ impl CaState {
         Response::new(200, self.order_json(id))
     }
 
-    /// Suggests a renewal window of two days around the time when a third of the lifetime is left, like Let's Encrypt.
+    /// Suggests a two-day renewal window. As with Let's Encrypt, the window is centred at two thirds of the lifetime.
     fn renewal_info(&self, certificate_id: &str) -> Response {
         // The ID has the form `<authority key identifier>.<serial number>`.
         let serial = certificate_id.rsplit('.').next().unwrap_or_default();

@@ -1,11 +1,10 @@
 //! Simulates how the leader manages resources outside the fleet: one DNS name and one Elastic IP.
 //!
 //! A round reads both resources and changes those that are out of date. Before the first read of a term and before each
-//! Elastic IP move, the leader holds a *vote*, in which a quorum confirms that its term is still current (I21).
+//! Elastic IP move, the leader holds a *vote*, in which a quorum confirms that the term is still current (I21).
+//! A leader without a quorum may make changes too, but only after rival leaders have been inactive for [`LEASE`].
 //!
-//! The `injector` can plant a deliberate bug, to test that the simulation finds it. Normally it changes nothing.
-//!
-//! A leader without a quorum may make changes too, but only after any rival has been inactive for the [`LEASE`] period.
+//! The `injector` can plant a deliberate bug, to test that the simulation finds the bug. Normally it changes nothing.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +34,7 @@ pub(super) struct Publisher {
     /// The vote in progress, and the step that follows it.
     vote: Option<(TermVote, AfterVote)>,
     publication: Publication,
-    /// Decides whether the Elastic IP may move, given that a rival leader may exist and hold a [`LEASE`] on it.
+    /// Prevents an Elastic IP move while a rival leader may still be active.
     fence: Fence<Association>,
 }
 
@@ -47,11 +46,10 @@ enum AfterVote {
 
 #[derive(Debug)]
 struct PendingMove {
-    /// The current association of the Elastic IP, if any.
     from: Option<Association>,
     /// The index of the target node.
     to: usize,
-    /// Whether this leader was the last to write the DNS name, according to the name's ownership record.
+    /// Whether the DNS ownership record names this leader as the last writer.
     holds_dns: bool,
 }
 
@@ -92,7 +90,7 @@ impl NodeProcess {
         });
     }
 
-    /// Starts a vote, in the same way as `Cluster::confirm_term`, and takes the step `next` when it has finished.
+    /// Starts a vote, as `Cluster::confirm_term` does. The step `next` runs after the vote.
     fn confirm_term(&mut self, next: AfterVote) {
         let term = self.publisher.term;
         let view = &self.view;
@@ -104,7 +102,7 @@ impl NodeProcess {
             return self.finish_vote(next, is_won);
         };
 
-        // A peer confirms the term by responding to `Heads`, which is the request for its promise.
+        // `Heads` requests a peer's promise for the term. A successful response counts as that peer's confirmation.
         for peer in vote.pending() {
             match self.linked_peer(&peer) {
                 Some(to) => self.call_peer(
@@ -154,7 +152,7 @@ impl NodeProcess {
         self.calls
             .retain(|_, pending_call| !matches!(pending_call, PendingCall::Vote(_)));
         match next {
-            // Read even after a lost vote: a leader without a quorum may still write once the lease has expired.
+            // Read even after a lost vote. A leader without a quorum may still write once its rival's lease expires.
             AfterVote::Read => {
                 self.publisher.is_confirmed = is_won;
                 self.call_cloud(CloudRequest::Read);
@@ -166,7 +164,8 @@ impl NodeProcess {
     /// Handles a response from AWS. `unreachable` holds the nodes whose listeners do not respond to this node's probes.
     /// `nonce` is a random value for the DNS name's next ownership record.
     ///
-    /// A leader that was replaced in the meantime finishes its round, as a stalled agent would.
+    /// The round continues even if this node has lost leadership since the request. A real agent that stalls in
+    /// mid-round behaves the same way.
     pub(crate) fn on_cloud_reply(
         &mut self,
         call: u64,
@@ -228,7 +227,7 @@ impl NodeProcess {
         let has_quorum = self.view.has_quorum();
         let now = self.config.clock.now();
         let fence = &mut self.publisher.fence;
-        // `observe` corrects `from` if EC2's report predates this leader's own move.
+        // EC2 may still report the association from before this leader's last move. `observe` then corrects `from`.
         fence.observe(ALLOCATION_ID, &mut from, has_quorum, now);
         let is_holder_in_service = from.is_some_and(|Association { node, .. }| {
             let mut live = self.view.live();
@@ -236,7 +235,7 @@ impl NodeProcess {
                 || live.any(|member| index_of(&member.report.id) == Some(node))
         });
         if is_holder_in_service {
-            // No vote follows, so give the fence the quorum status from gossip.
+            // The fence normally learns the quorum status from the vote before a move. Without a move, use gossip.
             fence.set_quorum(has_quorum, now);
             return;
         }
@@ -270,8 +269,6 @@ impl NodeProcess {
         }
     }
 
-    /// Returns the data with which the invariant checker decides whether this leader could have had a quorum at some
-    /// time after `since`.
     fn quorum_context(&self, since: Millis) -> QuorumContext {
         QuorumContext {
             since,

@@ -22,7 +22,6 @@ const CALL_TIMEOUT: Millis = 3_000;
 /// The ID of all writes that the leader starts without a client request.
 pub(super) const INTERNAL_WRITE_ID: u64 = 0;
 
-/// A write's state machine and the replies that it has collected.
 #[derive(Debug)]
 pub(super) struct ActiveWrite {
     pub(super) id: u64,
@@ -57,8 +56,7 @@ impl NodeProcess {
         kind_index.is_some_and(|kind_index| self.writes[kind_index].is_some())
     }
 
-    /// Starts a write with the precondition `expect`. The write is dropped if the document already has a write in
-    /// progress.
+    /// Starts a write. Drops the write if another write to the same document is in progress.
     pub(super) fn begin_conditional_write(
         &mut self,
         id: u64,
@@ -72,7 +70,7 @@ impl NodeProcess {
         };
         if self.writes[kind_index].is_some() {
             self.log(|| format!("drops write {id}: another write is in progress"));
-            // A rollout command may have a spec write that waits for the dropped write.
+            // A rollout command may have queued a spec write to follow this write. Drop the queued write too.
             self.discard_pending_spec(id);
             return;
         }
@@ -90,7 +88,7 @@ impl NodeProcess {
         let injector = self.config.injector;
         let term = self.view.leadership.term;
         let view = injector.view_for_write(&self.view);
-        // A term is *prepared* once the leader has brought this document up to date from a quorum in that term.
+        // The *prepared* term is the last term in which this node brought the document up to date from a quorum.
         let prepared_term = injector.prepared_term(self.prepared_terms[kind_index], term);
         let started = PendingWrite::begin(&self.id, request, &view, prepared_term, now_ms);
         match started {
@@ -112,7 +110,7 @@ impl NodeProcess {
         }
     }
 
-    /// Writes the spec again, unchanged, if it has no fleet ID, so that the write generates one.
+    /// Gives the spec a fleet ID if it has none. The leader rewrites the spec unchanged, which generates the ID.
     pub(super) fn ensure_fleet_id(&mut self) {
         let is_due = self.is_leader()
             && !self.is_writing(DocumentKind::Spec)
@@ -130,8 +128,7 @@ impl NodeProcess {
         }
     }
 
-    /// Executes `step`, which the write's state machine has returned. The write is taken out of `self.writes`, and put
-    /// back unless it has ended.
+    /// Executes a step of the write's state machine. Removes the write from `self.writes` if the step ends the write.
     pub(super) fn advance_write(&mut self, kind_index: usize, step: WriteStep) {
         let Some(mut active) = self.writes[kind_index].take() else {
             return;
@@ -189,10 +186,10 @@ impl NodeProcess {
         }
     }
 
-    /// Records the later term, if any, that a peer or a DNS record has revealed.
+    /// Records a higher term that this node has learned from a peer or from a DNS record.
     pub(super) fn learn_term(&mut self, term: Option<Term>) {
         if let Some(term) = term {
-            // A disk error is reported by the next operation that needs the disk.
+            // Ignore a disk error here. The next operation that needs the disk reports it.
             let _ = self.documents.learn_term(term);
         }
     }
@@ -293,7 +290,6 @@ impl NodeProcess {
         match status {
             PushStatus::Stored => active.stored_by.push(peer),
             PushStatus::Retry => {
-                // The push can be retried only if the peer is still connected.
                 if let Some(peer_index) = target
                     && let Some((document, _)) = &active.pushed
                 {
@@ -304,7 +300,7 @@ impl NodeProcess {
                 }
             }
             PushStatus::NotStored { later_term: later } => later_term = later,
-            // An agent may push again. That is not simulated, because it equals a delayed first push.
+            // A real agent may retry here. The simulation does not, because a retry behaves like a delayed first push.
             PushStatus::Unavailable => {}
         }
         active.pending_replies -= 1;

@@ -17,7 +17,7 @@ impl World<'_> {
         if self.machines[node].process.is_some() {
             return Ok(());
         }
-        // The fleet's name is a valid constant, so it is always present.
+        // `self.fleet` is always `Some`, because it is parsed from a valid constant name.
         let Some(fleet) = self.fleet.clone() else {
             return Ok(());
         };
@@ -104,7 +104,6 @@ impl World<'_> {
         process.and_then(NodeProcess::leader).unwrap_or(node)
     }
 
-    /// Applies the plan's action at `index`, which is a fault or a client request.
     pub(super) fn apply_action(&mut self, index: usize) -> StepResult {
         let Some((_, action)) = self.plan.actions.get(index) else {
             return Ok(());
@@ -180,7 +179,6 @@ impl World<'_> {
     /// Sends a client's write to `node`, which forwards it to the leader.
     fn send_write(&mut self, node: usize, kind: DocumentKind, is_forced: bool) -> StepResult {
         let target = self.forwarding_target(node);
-        // A write is lost if the leader is unreachable or unresponsive.
         if target != node && !self.network.is_connected(node, target) {
             return Ok(());
         }
@@ -226,7 +224,7 @@ impl World<'_> {
             .as_ref()
             .filter(|process| process.is_leader());
         let leader_epoch = leader.map(NodeProcess::epoch);
-        // A leader hands over first and exits later.
+        // A leader first transfers leadership, and exits after `HANDOVER_DELAY`.
         if let Some(epoch) = leader_epoch {
             self.schedule_after(HANDOVER_DELAY, Event::Leave { node, epoch });
             return self.step(node, |process| process.hand_over(now));

@@ -1,7 +1,7 @@
 //! Executes the leaders' calls to the simulated Route 53 and EC2, and checks each change against invariant I21.
 //!
-//! A leader needs a quorum to make a change while a rival holds the *lease*, which each DNS write renews. The checks decide
-//! whether it had a quorum from the actual state of the network, not from the leader's own view.
+//! Each DNS write renews the writer's *lease*. While a rival holds the lease, a leader needs a quorum to make a change.
+//! The checks determine the quorum from the actual state of the network, not from the leader's own view.
 
 use std::collections::BTreeSet;
 
@@ -72,7 +72,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Checks that `node` had a quorum if it moved the Elastic IP while another leader held the DNS lease (I21).
+    /// Checks I21 after `node` has moved the Elastic IP. If another leader held the DNS lease, `node` needed a quorum.
     fn check_move(&self, node: usize, quorum_context: QuorumContext) -> CheckResult {
         let holder = self.zone.lease_holder(quorum_context.since, self.now());
         match holder.filter(|holder| index_of(holder) != Some(node)) {

@@ -1,5 +1,5 @@
 //! A node that ran as a single-node fleet before joining, and still has that fleet's documents.
-//! Those *foreign* revisions have a high term, and must still not replace the main fleet's (invariant I14).
+//! Despite their higher term, these *foreign* revisions must not replace the main fleet's documents (invariant I14).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ fn write_foreign_documents(
     fleet_id: FleetId,
 ) -> Result<BTreeSet<RevisionId>, StoreError> {
     storage.raise_term(FOREIGN_TERM)?;
-    // The node is a confirmed member of its own fleet, so it does not start as a new node.
+    // Mark the node as an established member of its old fleet. Otherwise it would start as a brand-new node.
     storage.establish()?;
     let documents = Documents::load(storage, clock, HISTORY_LIMIT, Arc::default())?;
     let mut revisions = BTreeSet::new();

@@ -11,8 +11,8 @@ use crate::packet::{GossipEntry, Packet};
 use crate::plan::Millis;
 
 const CLONE_GOSSIP_INTERVAL: Millis = 250;
-/// The number of messages after which a clone stops. This stands in for the clone's agent detecting the original, which
-/// is not simulated.
+/// The number of messages after which a clone stops. A real clone stops when its agent detects the original node. The
+/// simulation uses this limit instead.
 const MAX_CLONE_MESSAGES: u64 = 20;
 
 /// A cloned machine that gossips under the ID of a fleet member.
@@ -54,8 +54,7 @@ impl World<'_> {
         self.step(node, |process| process.handle_hung_disk(now))
     }
 
-    /// Starts a clone of `node`, which gossips with a higher generation. See [`Self::gossip_as_clone`] for when it
-    /// stops.
+    /// Starts a clone of `node`. The clone gossips with a higher generation than the original.
     pub(super) fn clone_machine(&mut self, node: usize) -> StepResult {
         let Some(process) = self.machines[node].process.as_ref() else {
             return Ok(());
@@ -65,8 +64,7 @@ impl World<'_> {
         };
         let generation = process.generation + 1 + self.rng.between(0, 10_000);
         let mut report = blank_report(id, generation, address(node));
-        // Like any agent that has just started, the clone is still discovering its peers and does not replace a lost
-        // leader.
+        // A newly started agent is *settling*: it is still discovering its peers, and does not claim leadership yet.
         report.is_settling = true;
         let facts = Facts {
             report: Arc::new(report),
@@ -93,10 +91,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Sends one gossip message from `clone` to a random node, and schedules the next message.
-    ///
-    /// The clone stops when the original has restarted with a higher generation, when it has sent
-    /// [`MAX_CLONE_MESSAGES`], or when the fault phase of the plan ends.
+    /// Sends one gossip message from `clone` to a random node, and schedules the next message. The clone stops early if
+    /// the original has restarted with a higher generation.
     pub(super) fn gossip_as_clone(&mut self, mut clone: ClonedNode) -> StepResult {
         let node = clone.entry.node;
         let process = self.machines[node].process.as_ref();
@@ -124,8 +120,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Restarts a node that has seen a newer generation of itself, with a generation above that one. Only a clone may
-    /// cause this (I5).
+    /// Handles a node that has seen its own ID in gossip with a higher `generation`. The node restarts with an even
+    /// higher generation. I5 is violated unless `generation` belongs to a clone.
     pub(super) fn on_newer_generation(&mut self, node: usize, generation: u64) -> StepResult {
         if !self.clones.contains(&(node, generation)) {
             let message = format!("n{node} sees a newer generation {generation} of itself");

@@ -31,17 +31,16 @@ use crate::rollout_checker::RolloutChecker;
 use crate::zone::Zone;
 use host_faults::ClonedNode;
 
-/// The interval between *refreshes*, in which a node advances its state machines. A real agent refreshes four times per
-/// gossip interval; twice is enough here and faster to simulate.
+/// The interval between ticks. On each tick, a node *refreshes*: it advances its state machines. A real agent refreshes
+/// four times per gossip interval. Twice is enough here, and faster to simulate.
 const TICK: Millis = 500;
 const GOSSIP_INTERVAL: Millis = 1_000;
 /// The delay before a node restarts after it has exited or failed to start.
 const RESTART_DELAY: Millis = 1_000;
 /// How long a stopping leader waits for a successor.
 const HANDOVER_DELAY: Millis = 500;
-/// How much later the last node starts if it joins an existing fleet, and so is not a [`LastNode::Founder`].
+/// The start delay of the last node, unless it is a [`LastNode::Founder`]. The other nodes form the fleet meanwhile.
 const LATE_START_DELAY: Millis = 6_000;
-/// The longest interval between a node's [`Event::Publish`] events.
 const MAX_PUBLISH_INTERVAL: Millis = 3_000;
 /// The delay before a refresh that a node requests between two ticks.
 const EARLY_REFRESH_DELAY: Millis = 2;
@@ -51,7 +50,8 @@ const MAX_CLOUD_LATENCY: Millis = 400;
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
-/// A scheduled event. `epoch` identifies one process on `node`, so that the timers of an earlier process are ignored.
+/// A scheduled event. Each started process has a unique `epoch`. An event is ignored if its process is no longer
+/// running.
 #[derive(Debug)]
 enum Event {
     /// Executes the plan's action with this index.
@@ -111,9 +111,9 @@ enum Event {
         node: usize,
         epoch: u64,
     },
-    /// A revoked node pushes a revision to the joining node.
+    /// A revoked node pushes a revision to the node that joins the fleet late.
     RevokedNodePush,
-    /// A *clone*, a copied machine that uses a member's node ID, sends gossip.
+    /// A clone sends gossip. A *clone* is a copy of a member's machine, with the same node ID.
     CloneGossip(Box<ClonedNode>),
 }
 
@@ -127,7 +127,6 @@ pub struct WriteCounts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     pub violation: Option<Violation>,
-    /// The number of events that were handled.
     pub events: u64,
     pub write_counts: WriteCounts,
     /// An FNV-1a hash of the event sequence, for verifying determinism.
@@ -167,19 +166,19 @@ struct World<'p> {
     now: Arc<AtomicU64>,
     /// Pending events, keyed by time and then by the order in which they were scheduled.
     queue: BTreeMap<(Millis, u64), Event>,
-    /// The number of events scheduled so far, which is the second part of the keys of `queue`.
+    /// The number of events scheduled so far. It orders the events in `queue` that have the same time.
     sequence: u64,
     machines: Vec<Machine>,
     network: Network,
     zone: Zone,
     elastic_ip: ElasticIp,
-    /// When each node (first index) last had a working round trip with each peer (second index).
+    /// `last_contact[node][peer]` is the last time at which a round trip between the two nodes worked.
     last_contact: [[Millis; MAX_NODES]; MAX_NODES],
     /// The node index and generation of each clone.
     clones: BTreeSet<(usize, u64)>,
     checker: InvariantChecker,
     rng: Rng,
-    /// Always `Some`. The `Option` avoids an `unwrap` of the constant name.
+    /// The fleet's name. It is always `Some`, but lints forbid unwrapping it.
     fleet: Option<FleetName>,
     last_epoch: u64,
     last_write_id: u64,
@@ -193,7 +192,7 @@ type StepResult = Result<(), Violation>;
 
 impl<'p> World<'p> {
     fn new(plan: &'p Plan) -> Self {
-        // The constant makes these random numbers differ from those that generated the plan.
+        // XOR with an arbitrary constant, so that the run does not repeat the random sequence that generated the plan.
         let mut rng = Rng::new(plan.seed ^ 0x5eed);
         Self {
             plan,
@@ -261,7 +260,6 @@ impl<'p> World<'p> {
         }
     }
 
-    /// Schedules the start of each node, the plan's actions and the end of the faults.
     fn schedule_plan(&mut self) {
         for node in 0..self.plan.nodes {
             let starts_after_founders =
@@ -275,7 +273,7 @@ impl<'p> World<'p> {
             self.schedule_at(at, Event::Start { node });
         }
         if let (Some(at), Some(joining)) = (self.plan.late_join_at, self.machines.last_mut()) {
-            // A late joiner lacks the fleet's revocation list, and a revoked node immediately contacts it (I11).
+            // The late node starts without the revocation list, and a revoked node immediately pushes to it (I11).
             joining.has_revocation_list = false;
             self.schedule_at(
                 at,
@@ -433,7 +431,6 @@ impl<'p> World<'p> {
         Ok(())
     }
 
-    /// Returns whether the process with `epoch` is still running on `node`.
     fn is_running(&self, node: usize, epoch: u64) -> bool {
         let process = self.machines[node].process.as_ref();
         process.is_some_and(|process| process.epoch() == epoch)
@@ -513,7 +510,7 @@ impl<'p> World<'p> {
                         self.checker
                             .check_write(id, node, process, &receipt, now)
                             .map_err(|failure| self.violation(failure))?;
-                        // A rollout command may have a spec write that waits for this write.
+                        // A rollout command may have queued a spec write to follow this write.
                         process.on_written(id, receipt.committed);
                     }
                     Err(error) => {
@@ -547,7 +544,7 @@ fn describe_write(id: u64, receipt: &WriteReceipt) -> String {
     format!("write {id} is {status} as {revision_id} by{holders}")
 }
 
-/// Returns the node that handles `event`, if the event has to wait while that node is stalled.
+/// Returns the node whose process handles `event`. Returns `None` for external events, which a stall cannot delay.
 fn handling_node(event: &Event) -> Option<usize> {
     match event {
         Event::Tick { node, .. }

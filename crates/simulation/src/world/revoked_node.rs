@@ -1,4 +1,5 @@
-//! A revoked node that repeatedly pushes a very high revision to a joining node (I11).
+//! Simulates a revoked node that repeatedly pushes a very high revision to a joining node. The joining node must not
+//! accept the revision (I11).
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ pub(crate) fn pushed_revision_id() -> RevisionId {
 }
 
 impl World<'_> {
-    /// Pushes the revision to the joining node. A node that has the revocation list rejects the TLS handshake instead.
+    /// Pushes the revision to the joining node. Once that node has the revocation list, the TLS handshake fails and the
+    /// push is not delivered.
     pub(super) fn push_from_revoked_node(&mut self) -> StepResult {
         let Some(joins_at) = self.plan.late_join_at else {
             return Ok(());

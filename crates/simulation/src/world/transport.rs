@@ -17,7 +17,7 @@ use crate::plan::Millis;
 const PEERS_PER_GOSSIP_ROUND: usize = 3;
 /// The mean time until the keep-alive detects a dead connection.
 const KEEP_ALIVE_TIMEOUT: Millis = 3_000;
-/// The chance of that detection on each tick.
+/// The chance, per tick, that the keep-alive detects a dead connection.
 const KEEP_ALIVE_EXPIRY_PERCENT: u64 = 100 * TICK / KEEP_ALIVE_TIMEOUT;
 
 enum PeerCondition {
@@ -68,7 +68,7 @@ impl World<'_> {
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, packet: Packet) -> StepResult {
         let now = self.now();
-        // Record that a round trip works. The checks of DNS and Elastic IP changes use this to decide who had a quorum.
+        // Record that a round trip works. The invariant checker derives from this whether a leader had a quorum.
         if matches!(packet, Packet::Reply { .. }) || self.network.is_connected(from, to) {
             self.last_contact[to][from] = now;
         }
@@ -102,7 +102,6 @@ impl World<'_> {
         }
     }
 
-    /// Runs one gossip round, in which `node` sends its entries to randomly chosen peers.
     pub(super) fn gossip(&mut self, node: usize) -> StepResult {
         let Some(process) = self.machines[node].process.as_mut() else {
             return Ok(());
@@ -128,7 +127,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Updates the *links* of `node`, its view of the connection to each peer, from the simulated network.
+    /// Updates the links of `node` from the simulated network. A *link* is the node's view of its connection to a peer.
     pub(super) fn update_links(&mut self, node: usize) {
         let now = self.now();
         let started_at = self.started_at;
@@ -162,7 +161,7 @@ impl World<'_> {
                 PeerCondition::Unresponsive => {
                     let keeps_state = match &link.state {
                         LinkState::Unreachable { .. } => true,
-                        // A dead connection looks healthy until its keep-alive times out, which is equally likely on each tick.
+                        // A dead connection looks healthy until its keep-alive times out, on a random tick.
                         LinkState::Connected => self.rng.chance(100 - KEEP_ALIVE_EXPIRY_PERCENT),
                         _ => false,
                     };

@@ -7,7 +7,7 @@ use crate::replicated::Replicated;
 
 pub type BlocksCache = Replicated<Timed<Blocklist>>;
 
-// The methods delegate to the inherent methods of the same names.
+// These methods are not recursive: each calls the inherent `Blocklist` method of the same name.
 impl Expiring for Blocklist {
     const KIND: DocumentKind = DocumentKind::Blocks;
     const CONTENTION_MESSAGE: &'static str =

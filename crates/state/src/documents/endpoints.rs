@@ -14,7 +14,7 @@ pub type EndpointsCache = Replicated<LatestEndpoints>;
 
 #[derive(Debug, Clone, Default)]
 pub struct EndpointsRevision {
-    /// The revision ID, or `None` before the first revision, when the endpoints are empty.
+    /// `None` before the first revision. `endpoints` is then empty.
     pub id: Option<RevisionId>,
     pub endpoints: Arc<Endpoints>,
 }
@@ -59,7 +59,7 @@ impl Content for LatestEndpoints {
                 let revision = document.revision();
                 tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
                 self.error = Some(format!("{revision}: {problem}"));
-                // With no earlier revision cached, as after a restart, fall back to the history.
+                // After a restart, no earlier revision is cached. Look for a readable revision in the history.
                 if self.readable.id.is_none()
                     && let PreviousEndpoints::Found(readable) =
                         PreviousEndpoints::before(document.revision_id(), cluster)
@@ -113,7 +113,7 @@ impl PreviousEndpoints {
             return Self::Unknown;
         };
         let mut oldest = id;
-        // The history is ordered newest first.
+        // The history is ordered newest first, so the first match is the closest revision.
         for header in history {
             if header.id.revision >= id.revision {
                 continue;
@@ -124,7 +124,7 @@ impl PreviousEndpoints {
                 return Self::Found(previous);
             }
         }
-        // Sequence 1 is the first revision ever, so nothing was pruned before it.
+        // If the history reaches back to sequence 1, no revision was pruned.
         match oldest.revision.sequence {
             1 => Self::Absent,
             _ => Self::Unknown,

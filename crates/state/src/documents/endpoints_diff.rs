@@ -7,7 +7,8 @@ use hafleet_model::Endpoints;
 use hafleet_model::endpoints::{Endpoint, Service, ServiceKind};
 use hafleet_model::secrets::CertificateName;
 
-/// Reverts the services whose certificate is in `missing` to their state in `before`, and drops those that are new.
+/// Reverts each service whose certificate is in `missing` to its definition in `before`. Drops such a service if
+/// `before` does not have it.
 pub fn revert_services_missing_certs(
     mut endpoints: Endpoints,
     missing: &BTreeSet<CertificateName>,

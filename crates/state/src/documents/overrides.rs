@@ -1,7 +1,7 @@
 //! The overrides document: server states and weights, drained and removed nodes, and the current rollout.
 //!
-//! The expiry times in a revision refer to the wall clock of its *writer*, the leader that wrote it. Another leader
-//! therefore converts them to its own clock before it writes the next revision.
+//! A revision's expiry times are measured by the wall clock of its *writer*, the leader that wrote the revision. A new
+//! leader converts these times to its own clock before it writes the next revision.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -15,9 +15,9 @@ use super::timed::{Expiring, Timed};
 use crate::replicated::{Author, Draft, Replicated, UpdateError};
 use crate::time::now_ms;
 
-/// The largest skew between the writer's clock and this leader's at which timestamps are left unadjusted.
+/// Timestamps are converted only if this node's clock differs from the previous writer's by more than this.
 const SKEW_TOLERANCE_MS: i64 = 2_000;
-/// The maximum wait for confirmation that a quorum has stored the newest revision. Gossip may lag.
+/// How long to wait for gossip to confirm that a quorum has stored the newest revision.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl OverridesUpdate {
 
 pub type OverridesCache = Replicated<Timed<Overrides>>;
 
-// The methods delegate to the inherent methods of the same names.
+// These methods are not recursive: each calls the inherent `Overrides` method of the same name.
 impl Expiring for Overrides {
     const KIND: DocumentKind = DocumentKind::Overrides;
     const CONTENTION_MESSAGE: &'static str =
@@ -62,7 +62,7 @@ impl Expiring for Overrides {
     }
 }
 
-/// Returns the removed nodes that `document` lists, or `None` if it is unreadable.
+/// Returns the nodes that were removed from the fleet, or `None` if the overrides `document` is unreadable.
 pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
     match Overrides::parse(document.body()) {
         Ok(overrides) => Some(overrides.removed.into_keys().collect()),
@@ -74,7 +74,6 @@ pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
     }
 }
 
-/// Returns whether `left` and `right` both have a rollout, with the same candidate.
 fn has_same_candidate(left: &Overrides, right: &Overrides) -> bool {
     let rollouts = left.rollout.as_ref().zip(right.rollout.as_ref());
     rollouts.is_some_and(|(left, right)| left.patches == right.patches)
@@ -83,7 +82,7 @@ fn has_same_candidate(left: &Overrides, right: &Overrides) -> bool {
 impl OverridesCache {
     /// Writes the update that `change` derives from the stored overrides.
     ///
-    /// `change` also receives expired entries. All timestamps are converted to this node's wall clock.
+    /// The overrides passed to `change` include expired entries. Their timestamps are in this node's wall-clock time.
     pub async fn rewrite<E: From<UpdateError>>(
         &self,
         author: Author<'_>,
@@ -98,8 +97,8 @@ impl OverridesCache {
             };
 
             if author.force {
-                // A forced write has no quorum, so drop the rollout. The other side of a partition may have rolled it
-                // back, and this write would restore it when the partition heals.
+                // A forced write has no quorum, so the other side of a partition may have rolled the rollout back. Drop
+                // the rollout, or this write would revive it when the partition heals.
                 update.overrides.drop_rollout();
             }
             update.overrides.check_count().map_err(UpdateError::from)?;
@@ -118,9 +117,10 @@ impl OverridesCache {
         self.update(author, |current| ready(draft(current))).await
     }
 
-    /// Returns whether a quorum has committed the newest revision, which is required before the next membership change.
+    /// Tries to commit the newest revision, and returns whether it is committed. A revision is *committed* once no
+    /// fork can replace it. Committing may write the same content again, with `author` as its author.
     ///
-    /// If the revision could still lose a conflict, the leader rewrites it as `author` to commit it.
+    /// A membership change requires the previous revision to be committed.
     pub async fn ensure_committed(&self, author: &str) -> bool {
         let Some(document) = self.document() else {
             return true;

@@ -1,8 +1,9 @@
 //! The stored format of the teams' parts.
 //!
-//! All parts of a revision form one attachment, which a comment at the end of the stored spec text refers to. The spec
-//! and its parts are therefore one revision, and the admin's text stays exactly as it was written. One attachment per
-//! part would not scale, because each header in the history lists all attachments of its revision.
+//! All parts of a spec revision are stored in one attachment. The stored spec text is the admin's unmodified text,
+//! followed by a YAML comment with that attachment's digest. One revision therefore covers both the spec and its parts.
+//!
+//! One attachment per part would not scale, because each revision's header lists all of its attachments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,15 +23,15 @@ pub struct StoredPart {
     pub text: Arc<str>,
     /// The author of the last change.
     pub author: String,
-    /// `None` if the part was submitted together with the spec. A rollout is identified by the digest of the submitted spec,
-    /// which covers its parts. With a timestamp, resubmitting the same files would give a different digest.
+    /// The time of the last change. `None` if the part was submitted together with the spec, so that resubmitting the
+    /// same files gives the same spec digest. That digest covers the parts, and it identifies a rollout.
     pub changed_at: Option<Timestamp>,
     /// The spec revision that the last change was based on.
     pub previous: Option<Revision>,
 }
 
 impl StoredPart {
-    /// Returns the record for a single-part change that `author` makes now, based on the spec revision `previous`.
+    /// Creates a part that `author` is changing now, separately from the spec. `previous` is the current spec revision.
     pub fn new(text: Arc<str>, author: &str, previous: Revision) -> Self {
         Self {
             text,

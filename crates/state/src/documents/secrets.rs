@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use crate::replicated::{Content, Replicated};
 use crate::vault::{Vault, VaultError};
 
-/// A marker for the encrypted document. Loading it does nothing, because the key may arrive after the document.
+/// The [`Content`] type of the encrypted document. It holds nothing: decryption happens on demand, because the key may
+/// arrive after the document.
 #[derive(Clone, Default)]
 pub struct SealedSecrets;
 

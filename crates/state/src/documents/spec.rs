@@ -1,7 +1,7 @@
 //! A cache of parsed specs, so that control loops and RPC handlers do not parse the same text repeatedly.
 //!
-//! A stored spec text refers by digest to its *attachments*: its files, and one JSON file with all the teams' parts.
-//! Loading a spec inserts the files' contents and merges the parts.
+//! A stored spec has *attachments*: the files that the spec uses, and one JSON file with all teams' parts. The spec's
+//! text refers to each attachment by digest. Loading a spec replaces file digests with contents, and merges the parts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -20,18 +20,17 @@ use super::parts::{StoredParts, split_parts};
 /// The cache capacity: the newest spec, its predecessor and one proposed spec.
 const MAX_CACHED_SPECS: usize = 3;
 
-/// Parsed specs, most recently used first. They are looked up by text, because comparing is faster than hashing.
+/// Parsed specs, most recently used first. Lookups compare the whole text, which is faster than hashing it.
 type RecentSpecs = VecDeque<CachedSpec>;
 
 #[derive(Clone)]
 struct CachedSpec {
-    /// The spec with its parts merged. Its text is only the spec's own, without the reference to the parts.
+    /// The spec with its parts merged. `loaded.text()` is the admin's text, without the reference to the parts.
     loaded: Arc<LoadedSpec>,
     /// The digest of the parts' attachment.
     parts: Option<Digest>,
 }
 
-/// Weak references to file contents, by digest.
 type RegisteredFiles = Vec<(Digest, Weak<str>)>;
 
 /// Access to the fleet's spec, with cached parsing. Clones share the cache.
@@ -39,7 +38,7 @@ type RegisteredFiles = Vec<(Digest, Weak<str>)>;
 pub struct SpecCache {
     cluster: Cluster,
     recent: Arc<Mutex<RecentSpecs>>,
-    /// Held while a stored (never a proposed) spec is parsed, so that concurrent readers share the result.
+    /// Held while a stored spec is parsed, so that concurrent readers parse it only once. Not held for proposed specs.
     parsing: Arc<Mutex<()>>,
     /// Files that were submitted with specs. Each is available as long as a strong reference to it exists.
     registered_files: Arc<Mutex<RegisteredFiles>>,
@@ -67,7 +66,6 @@ impl SpecCache {
         self.read(&document).ok()
     }
 
-    /// Parses a stored spec, or returns its diagnostics if it is invalid.
     pub fn read(&self, document: &Document) -> Result<Arc<LoadedSpec>, Diagnostics> {
         block_in_place(|| {
             let _parsing = self.parsing.lock();
@@ -75,7 +73,7 @@ impl SpecCache {
         })
     }
 
-    /// Makes `attachments` available to specs that reference them by digest, while the caller keeps them alive.
+    /// Lets specs refer to these `attachments` by digest. The registration lasts until the caller drops them.
     pub fn register_files(&self, attachments: &Attachments) {
         let mut files = self.registered_files.lock();
         files.retain(|(_, text)| text.strong_count() > 0);
@@ -124,8 +122,8 @@ impl SpecCache {
         }
     }
 
-    /// Returns the cached spec for `text`, or parses it, merges its parts and caches it. The cache is not locked during
-    /// parsing, because a malicious spec can take seconds to parse.
+    /// Returns the spec for `text`, from the cache if possible. The cache is not locked during parsing, because a
+    /// malicious spec can take seconds to parse.
     fn load(&self, text: &str, attachments: &Attachments) -> Result<Arc<LoadedSpec>, Diagnostics> {
         let (text, parts) = split_parts(text);
         let is_match = |entry: &CachedSpec| entry.parts == parts && entry.loaded.text() == text;
@@ -134,9 +132,8 @@ impl SpecCache {
             Some(entry) => Arc::clone(&entry.loaded),
             None => Arc::new(self.parse_and_merge(text, parts, attachments, &cached)?),
         };
-        // A cached spec is resolved again too, because a file that was missing may have become available.
+        // Resolve files even on a cache hit, because a file that was missing may have become available.
         let loaded = self.resolve_files(loaded, attachments);
-        // Move the spec to the front of the cache.
         let mut recent = self.recent.lock();
         recent.retain(|entry| !Arc::ptr_eq(&entry.loaded, &loaded) && !is_match(entry));
         recent.push_front(CachedSpec {
@@ -147,8 +144,8 @@ impl SpecCache {
         Ok(loaded)
     }
 
-    /// Parses the spec's own `text`, and merges the parts whose attachment has the digest `parts`. Reuses what is
-    /// unchanged from the `cached` specs.
+    /// Parses the admin's `text` and merges the teams' parts. `parts` is the digest of the parts' attachment. Reuses
+    /// unchanged backends and parts from the `cached` specs where possible.
     fn parse_and_merge(
         &self,
         text: &str,
@@ -165,7 +162,7 @@ impl SpecCache {
             let stored = parse_parts(content.or_else(|| self.file_content(digest)))?;
             loaded = merge(loaded, stored, cached)?;
         }
-        // The spec's ELB load balancers expand into frontends and backends, which must not clash with the others.
+        // ELB load balancers expand into frontends and backends. Check that those do not clash with the spec's own.
         elb::check_conflicts(&loaded)?;
         Ok(loaded)
     }
@@ -235,7 +232,7 @@ fn merge(
     }
 }
 
-/// Parses a part, and checks that it names itself `id`.
+/// Parses a part, and checks that its `part` field equals `id`.
 fn load_part(id: &PartId, text: &str) -> Result<Arc<LoadedPart>, Diagnostics> {
     let part = spec::load_part(text)?;
     if part.id() != id {
@@ -257,7 +254,7 @@ mod tests {
     use crate::fixture::start_cluster;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn proposed_spec_does_not_take_the_lock_of_the_stored_spec() {
+    async fn parsing_a_stored_spec_does_not_block_a_proposed_spec() {
         let directory = tempfile::tempdir().unwrap();
         let specs = SpecCache::new(start_cluster(directory.path()).await);
         let (sender, receiver) = mpsc::channel();

@@ -1,5 +1,5 @@
-//! Documents whose entries expire: the overrides and the blocklist. Expiry is measured by a [`WriterClock`], which
-//! follows the clock of the leader that wrote the revision, so that clock skew does not affect it.
+//! Documents whose entries expire: the overrides and the blocklist. Entries expire by a [`WriterClock`], which follows
+//! the clock of the leader that wrote the revision. Clock skew between nodes therefore does not affect expiry.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ impl<T: Expiring> Content for Timed<T> {
 }
 
 impl<T: Expiring> Replicated<Timed<T>> {
-    /// Creates the cache with the clock that was saved in `data_dir`.
+    /// Creates the cache, and restores the expiry clock that the agent's previous run saved in `data_dir`.
     pub(crate) fn open(cluster: Cluster, data_dir: &Path) -> Self {
         let checkpoint = read_checkpoint(&clock_file(data_dir, T::KIND));
         Self::new(
@@ -88,7 +88,7 @@ impl<T: Expiring> Replicated<Timed<T>> {
         self.newest().unexpired()
     }
 
-    /// Synchronizes the newest revision's clock with the leader's time, to account for the revision's age on arrival.
+    /// Advances the expiry clock to the leader's time, because the revision may have reached this node late.
     pub fn sync_clock(&self, leader_ms: i64) {
         self.cached().clock.sync_with_leader(leader_ms);
     }
@@ -111,7 +111,7 @@ fn clock_file(data_dir: &Path, kind: DocumentKind) -> PathBuf {
     data_dir.join(format!("{}-clock.json", kind.as_str()))
 }
 
-/// Reads the previous run's checkpoint. Without one, only the leader's clock determines the document's age.
+/// Reads the clock checkpoint that the agent's previous run saved.
 fn read_checkpoint(path: &Path) -> Option<ClockCheckpoint> {
     let result = std::fs::read(path).and_then(|bytes| Ok(ClockCheckpoint::from_json(&bytes)?));
     match result {

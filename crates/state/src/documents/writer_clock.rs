@@ -1,11 +1,11 @@
-//! The clock against which overrides and blocks expire. Each node extrapolates it from the clock of the *writer*, the
-//! leader that wrote the document.
+//! The clock against which overrides and blocks expire. It estimates the current time on the clock of the *writer*,
+//! the leader that wrote the document.
 //!
-//! A node measures an entry's remaining time on its monotonic clock, from the moment it stores the document. Expiry is
-//! therefore unaffected by skew between the node and the leader, and by later jumps of either wall clock.
+//! When a node stores the document, the clock starts at the document's write time. It then advances with the node's
+//! monotonic clock. Skew between the node and the leader thus cannot affect expiry, nor can later wall-clock jumps.
 //!
-//! A document's age on arrival is unknown at first, because a node that was offline receives it late. The document is
-//! assumed to be new until the leader's time is known, so entries may briefly outlive their expiry time.
+//! A node that was offline receives the document late, but does not know how late until it has queried the leader's
+//! time. Until then, the node assumes that the document is new, so entries may briefly outlive their expiry time.
 
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ use tokio::time::Instant;
 
 const CHECKPOINT_VERSION: u32 = 1;
 
-/// This node's extrapolation of the clock of a document's writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriterClock {
     /// The document's revision ID, or `None` before the first revision.
@@ -23,7 +22,7 @@ pub struct WriterClock {
     /// The clock's Unix time in milliseconds at `base_instant`.
     base_ms: i64,
     base_instant: Instant,
-    /// The agent's downtime since its last checkpoint, by the local wall clock, or `None` without a checkpoint.
+    /// How long the agent was down, according to the local wall clock. `None` unless resumed from a checkpoint.
     downtime_ms: Option<i64>,
     is_synced: bool,
 }
@@ -35,8 +34,8 @@ impl Default for WriterClock {
 }
 
 impl WriterClock {
-    /// Creates the clock for `document`, resuming from `checkpoint` if it belongs to the same revision. `now_ms` is the
-    /// local wall-clock time.
+    /// Creates the clock for `document`. If `checkpoint` was saved for the same revision, the clock resumes from it.
+    /// `now_ms` is the local wall-clock time.
     pub(crate) fn for_document(
         document: &Document,
         checkpoint: Option<&ClockCheckpoint>,
@@ -75,11 +74,11 @@ impl WriterClock {
             .checked_add(Duration::from_millis(offset_ms))
     }
 
-    /// Advances the clock to the leader's time `leader_ms`, to account for time that this node did not measure. Only
-    /// the first call has an effect.
+    /// Advances the clock to the leader's time `leader_ms`. This adds the time that passed before the document arrived,
+    /// or while the agent was down. Only the first call has an effect.
     ///
-    /// After a restart, the adjustment is capped at the locally measured downtime, because either wall clock may have
-    /// been stepped forward.
+    /// After a restart, the clock advances by at most `downtime_ms`. The local wall clock or the leader's may have
+    /// jumped forward, so the smaller of their two estimates is used.
     pub(crate) fn sync_with_leader(&mut self, leader_ms: i64) {
         if self.is_synced {
             return;
@@ -103,11 +102,10 @@ impl WriterClock {
     }
 }
 
-/// A saved reading of a [`WriterClock`], which preserves elapsed time across restarts regardless of the wall clock.
+/// A saved reading of a [`WriterClock`]. After a restart, the clock resumes from here, regardless of the wall clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockCheckpoint {
     version: u32,
-    /// The document's revision ID.
     #[serde(rename = "stamp")]
     revision_id: RevisionId,
     /// The reading of the writer's clock, as Unix time in milliseconds.

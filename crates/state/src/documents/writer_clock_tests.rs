@@ -1,5 +1,5 @@
-//! Tests of [`WriterClock`] under clock skew, late delivery and restarts. Overrides expire by this clock, which follows
-//! the leader that wrote them. A *checkpoint* saves its reading for a restart. Times are in ms.
+//! Tests of [`WriterClock`] under clock skew, late delivery and restarts. The clock estimates the time on the leader
+//! that wrote a document. A *checkpoint* is a reading that is saved across a restart. Times are in milliseconds.
 
 use hafleet_model::{Digest, DocumentKind, Header, Revision, Term};
 
@@ -40,7 +40,7 @@ async fn clock_ignores_local_skew_and_syncs_only_once() {
     advance_minutes(10).await;
     clock.sync_with_leader(WRITTEN_AT + 10 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
-    // The leader's clock is stepped, or the leader changes.
+    // A second sync is ignored, so a jump of the leader's clock or a new leader cannot move the expiry.
     clock.sync_with_leader(WRITTEN_AT + 500 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
     let expiry = clock.instant_at(WRITTEN_AT + 60 * MINUTE).unwrap();
@@ -64,7 +64,7 @@ async fn elapsed_time_survives_restarts() {
     let document = document();
     let mut local_ms = 77 * MINUTE;
     let mut clock = WriterClock::for_document(&document, None, local_ms);
-    // The wall clock resets at each restart, and there is no leader.
+    // The local wall clock resets to 0 at each restart, and the clock is never synced with a leader.
     for restart in 1..=10 {
         advance_minutes(5).await;
         let checkpoint = clock.checkpoint(local_ms + 5 * MINUTE).unwrap();
@@ -78,7 +78,7 @@ async fn elapsed_time_survives_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn downtime_is_the_minimum_of_local_and_leader_clocks() {
+async fn downtime_is_the_smaller_of_the_local_and_leader_estimates() {
     let document = document();
     let checkpoint = WriterClock::for_document(&document, None, 0)
         .checkpoint(0)
@@ -95,7 +95,7 @@ async fn downtime_is_the_minimum_of_local_and_leader_clocks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn checkpoint_of_another_revision_or_version_is_ignored() {
+async fn checkpoint_with_another_revision_or_format_version_is_ignored() {
     let document = document();
     let mut checkpoint = WriterClock::for_document(&document, None, 0)
         .checkpoint(0)

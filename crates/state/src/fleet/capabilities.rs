@@ -21,7 +21,6 @@ impl Fleet {
             .collect()
     }
 
-    /// Fails unless all agents have `capability`.
     pub fn require(&self, capability: Capability) -> Result<(), Failure> {
         match self.nodes_without(capability).as_slice() {
             [] => Ok(()),
@@ -29,9 +28,10 @@ impl Fleet {
         }
     }
 
-    /// Fails unless all agents can parse the valid spec `text`. Parses `text` only if some agent lacks a capability.
+    /// Fails if the spec `text` uses a feature that some agent does not support. `text` must be a valid spec.
     pub fn require_for_spec(&self, text: &str) -> Result<(), Failure> {
-        // Check the newest capability first. Every outdated node lacks it, so the error names all nodes to upgrade.
+        // Check the newest capability first. A node that lacks any capability also lacks all newer ones, so the error
+        // then names every node that needs an upgrade.
         for &(capability, _) in Capability::SPEC_FIELDS.iter().rev() {
             if let Err(outdated) = self.require(capability) {
                 let raw_spec = block_in_place(|| spec::parse_yaml(text, MAX_SPEC_VALUES));
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn capabilities_of_released_agents_follow_from_their_flags() {
+    fn capabilities_of_older_agents_are_derived_from_their_flags() {
         let mut report = blank_report("n1".parse().unwrap(), 1, ([10, 0, 0, 1], 7440).into());
         let capabilities = [
             Capability::Spec02,

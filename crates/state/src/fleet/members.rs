@@ -19,7 +19,6 @@ const RELAY_AFTER: Duration = Duration::from_secs(3);
 const MAX_RELAYS: usize = 3;
 
 impl Fleet {
-    /// Returns the current members and leadership.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.cluster.view().borrow())
     }
@@ -38,7 +37,6 @@ impl Fleet {
         self.view().member(node).is_some()
     }
 
-    /// Returns the IDs of all other live nodes.
     pub fn live_peers(&self) -> Vec<NodeId> {
         let view = self.view();
         view.live_peers()
@@ -46,8 +44,7 @@ impl Fleet {
             .collect()
     }
 
-    /// Runs `query` concurrently for all live peers and appends their items to `results`. Returns the failed peers'
-    /// errors.
+    /// Runs `query` concurrently for all live peers. Appends the returned items to `results`, and returns the errors.
     pub async fn query_peers<T, A: Future<Output = Result<Vec<T>, String>>>(
         &self,
         query: impl Fn(NodeId) -> A,
@@ -63,7 +60,7 @@ impl Fleet {
         errors
     }
 
-    /// Returns the IDs of the live peers that run HAProxy, which excludes witnesses.
+    /// Excludes *witnesses*, the nodes that count toward the quorum but run no HAProxy.
     pub fn live_peers_with_haproxy(&self) -> Vec<NodeId> {
         let view = self.view();
         let peers = view.live_peers();
@@ -77,7 +74,7 @@ impl Fleet {
             return Ok(CallDestination::Local);
         }
         let view = self.view();
-        // A node that has just crashed also looks partitioned for a moment, so wait before relaying.
+        // A node that has just crashed still looks live, with a broken link. Relaying cannot reach it, so wait first.
         let needs_relay = |member: &Member| {
             member
                 .unreachable_for()

@@ -57,14 +57,13 @@ impl Fleet {
 
     /// Returns whether the fleet was restored from a backup and its hold has not been lifted yet.
     ///
-    /// Callers must read the spec before they call this. A restore stores the hold before the spec, so a caller that
-    /// sees the restored spec then sees the hold too. Other nodes may receive the spec before the hold, which
-    /// [`Self::is_behind`] detects.
+    /// Read the spec first, and call this afterwards. A restore stores the hold before the spec, so on the restoring
+    /// node, a caller that sees the restored spec also sees the hold. Replication may deliver the spec to other nodes
+    /// first. Use [`Self::is_behind`] to detect that this node still lacks the newest overrides.
     pub fn is_on_hold(&self) -> bool {
         self.overrides.newest().value.hold.is_some()
     }
 
-    /// Fails if the fleet is on hold.
     pub fn require_no_hold(&self) -> Result<(), Failure> {
         match self.is_on_hold() {
             true => Err(Failure::OnHold),
@@ -98,7 +97,7 @@ impl Fleet {
         Some((Arc::clone(rollout), text))
     }
 
-    /// Returns the rollout whose candidate was promoted to the current spec, while that spec is still being monitored.
+    /// Returns the rollout that produced the current spec. Returns `None` once monitoring of that spec has ended.
     pub fn promoted_rollout(&self) -> Option<Rollout> {
         let spec_id = self.specs.document()?.revision_id();
         let stored = self.overrides.unexpired().rollout?;
@@ -113,7 +112,7 @@ impl Fleet {
         Some(rollout)
     }
 
-    /// Returns a spec revision from the history, or one that lost a conflict. Defaults to the newest revision.
+    /// Looks up a spec revision in the history and then in the conflicts. If `revision` is `None`, returns the newest.
     pub fn revision(&self, revision: Option<Revision>) -> Result<Arc<Document>, Failure> {
         let Some(revision) = revision else {
             return self.specs.document().ok_or(Failure::NoSpec);
@@ -134,7 +133,7 @@ impl Fleet {
         document.map(Arc::new).ok_or_else(unknown)
     }
 
-    /// Returns the revisions of `kind` that lost a conflict and have not been dismissed, newest first.
+    /// Returns the conflicts of `kind` that no user has dismissed, newest first.
     pub fn open_conflicts(&self, kind: DocumentKind) -> Vec<Header> {
         let overrides = self.overrides.newest().value;
         let conflicts = self.cluster.conflicts(kind);

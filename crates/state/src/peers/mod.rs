@@ -18,16 +18,16 @@ use tonic::{Request, Response, Status};
 
 /// The timeout for publishing discovery results, and for fetching a peer's DNS or blocklist status.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for exchanging rate limit counters with the leader.
+/// The timeout for [`Peer::share_counts`].
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for a request that a peer handles locally.
+/// The timeout for all other requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A failed call to a peer, classified by whether it can be retried.
 pub enum PeerCallError {
     /// The call had no effect or is safe to repeat, so it can be retried on any node.
     Retryable(String),
-    /// The peer rejected the call or may have executed it.
+    /// The call must not be retried, because the peer rejected it or may already have executed it.
     Final(Failure),
 }
 
@@ -45,12 +45,12 @@ pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failu
     })
 }
 
-/// The reason why a node did not return its *part*, the data that it contributes to a fleet-wide query. Unrelated to a
-/// team's part.
+/// The reason why a node did not return its partial result of a fleet-wide query. In this file, a [`Part`] is such a
+/// partial result, not a team's part of the spec.
 #[derive(Debug)]
 pub struct PartError {
     pub message: String,
-    /// Whether the node's agent reported the error itself, as opposed to being unreachable.
+    /// `true` if the node responded with an error, and `false` if the node was unreachable.
     pub is_reported: bool,
 }
 
@@ -81,8 +81,8 @@ impl Peer {
         })
     }
 
-    /// Asks `node` how it would apply `spec`, and sends the attachments `files` in case the node lacks them. A failure
-    /// is returned in the plan's `error` field.
+    /// Fetches the plan by which `node` would apply `spec`. Sends the spec's `files` too, in case the node lacks them.
+    /// A failure is returned in the plan's `error` field.
     pub async fn plan(
         cluster: &Cluster,
         node: NodeId,
@@ -142,8 +142,8 @@ impl Peer {
         }
     }
 
-    /// Sends the discovery results of this node's container engine to the peer, which must be the leader. `Said` is the
-    /// released protobuf name for such a report.
+    /// Sends the servers that this node discovered in its local container engine to the peer, which must be the leader.
+    /// `Said` is the protobuf type of that report; compatibility prevents renaming it.
     pub async fn publish(
         mut self,
         report: v1::publish_found_request::Said,
@@ -171,7 +171,7 @@ impl Peer {
         Ok(peer.unpack(response)?.limits)
     }
 
-    /// Fetches the records of the work that `node` did on `revision`, which are its share of that revision's trace.
+    /// Fetches the timing records of the steps that `node` performed for `revision`.
     pub async fn trace(
         cluster: &Cluster,
         node: NodeId,
@@ -207,7 +207,7 @@ impl Peer {
         Ok(self.admin.list_dns(request).await?.into_inner())
     }
 
-    /// Fetches the blocklist status of `node`, which responds once its HAProxy has applied the blocks of `revision`.
+    /// Fetches the blocklist status of `node`. The node responds once its HAProxy has applied the blocklist `revision`.
     pub async fn blocks(
         cluster: &Cluster,
         node: &NodeId,
@@ -242,7 +242,7 @@ impl Peer {
         response.map_err(|status| format!("{}: {}", self.node, status_message(&status)))
     }
 
-    /// Fetches the peer's part of a fleet-wide query.
+    /// Fetches the peer's partial result of a fleet-wide query.
     pub async fn part(
         self,
         part_request: &PartRequest,
@@ -262,7 +262,7 @@ impl Peer {
     }
 }
 
-/// Builds a request with a timeout, on behalf of the current caller.
+/// Builds a request with a timeout. If this task is handling a user's RPC, the request carries that user's identity.
 fn request_with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
@@ -270,12 +270,11 @@ fn request_with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     request
 }
 
-/// Builds a request with [`REQUEST_TIMEOUT`], on behalf of the current caller.
 fn default_request<T>(message: T) -> Request<T> {
     request_with_timeout(message, REQUEST_TIMEOUT)
 }
 
-/// Returns whether `status` stands for a missing response, as opposed to an error that the peer's agent returned.
+/// Returns whether the peer did not respond at all, as opposed to responding with an error.
 fn lacks_response(status: &Status) -> bool {
     is_transport_failure(status) || ConnectError::find_in(status).is_some()
 }
@@ -283,7 +282,7 @@ fn lacks_response(status: &Status) -> bool {
 /// Returns whether the connection failed or the call timed out, which leaves its outcome unknown.
 fn is_transport_failure(status: &Status) -> bool {
     use tonic::Code;
-    // An error that the peer's agent returned deliberately always has details, unlike an error from the transport.
+    // Errors from the peer's handlers always have details. Transport errors have none.
     let has_details = !status.details().is_empty();
     matches!(
         status.code(),
@@ -291,7 +290,7 @@ fn is_transport_failure(status: &Status) -> bool {
     ) && !has_details
 }
 
-/// Describes `status` by its diagnostics, or else by its connection error, or else by its own message.
+/// Returns the most specific description that `status` contains.
 fn status_message(status: &Status) -> String {
     let diagnostics = failure::diagnostics(status);
     if diagnostics.is_empty() {

@@ -15,7 +15,7 @@ impl Peer {
         let message = v1::GetRevocationsRequest { authority };
         let response = self.admin.get_revocations(default_request(message)).await;
         match response.map(tonic::Response::into_inner) {
-            // `list` is the latest CRL. `others` are earlier CRLs that revoke certificates missing from it.
+            // `list` is the latest CRL. `others` are earlier CRLs with revocations that the latest CRL lacks.
             Ok(response) => Ok([vec![response.list], response.others].concat()),
             Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
             Err(status) => Err(status_message(&status)),
@@ -69,7 +69,7 @@ impl Peer {
         }
     }
 
-    /// Stores the fleet's intermediate CA through the peer, which must be the leader.
+    /// Asks the peer to store the fleet's intermediate CA (the *issuer*). The peer must be the leader.
     pub async fn put_issuer(mut self, intermediate_ca: &IntermediateCa) -> Result<(), String> {
         let intermediate_ca = intermediate_ca.to_pem();
         let request = v1::PutIssuerRequest {
