@@ -8,7 +8,6 @@ pub struct Column {
     pub description: &'static str,
 }
 
-/// Returns the column called `name`, or `None` if no known HAProxy version has it.
 pub fn find(name: &str) -> Option<&'static Column> {
     COLUMNS.iter().find(|column| column.name == name)
 }
@@ -27,7 +26,7 @@ pub fn alias(name: &str) -> Option<&'static str> {
     find_alias(RENAMED, name)
 }
 
-/// Returns the other name of the pair that contains `name`.
+/// Looks up `name` on both sides of `pairs`, and returns the name that it is paired with.
 pub(crate) fn find_alias(
     pairs: &[(&'static str, &'static str)],
     name: &str,

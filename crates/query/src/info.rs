@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::columns;
 use crate::statistics::Columns;
 
-/// The `show info` fields by name. Empty if the source does not provide them, as with a stats page.
+/// The `show info` fields by name. Empty if the data comes from an HTTP stats page, which does not provide them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProcessInfo(BTreeMap<String, String>);
 

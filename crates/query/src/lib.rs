@@ -45,7 +45,7 @@ pub use server::ServerState;
 pub use tally::Tally;
 pub use wire::InvalidResponseError;
 
-/// Types generated from `proto/hafleet/v1/query.proto`. The crate uses them directly, as well as on the wire.
+/// Types generated from `proto/hafleet/v1/query.proto`. They serve both as wire messages and as internal types.
 #[allow(unreachable_pub, clippy::all, clippy::pedantic, rust_2018_idioms)]
 pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/hafleet.v1.rs"));

@@ -1,4 +1,4 @@
-//! Detection of backends that would have no serving server left if some servers were removed or drained.
+//! Detects backends that would have no available server left if some servers were removed or drained.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::Expression;
 
-/// Builds a query for the serving servers of each affected backend, per load balancer. `None` if `removed` is empty.
+/// Builds a query that lists, per load balancer, the available servers of the backends that contain `removed`. Returns
+/// `None` if `removed` is empty.
 pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     if removed.is_empty() {
         return None;
@@ -21,8 +22,8 @@ pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     Expression::compile(&text).ok()
 }
 
-/// Returns a phrase such as "the last available server of app" for each backend that would lose its last serving
-/// server. `answer` is the result of [`serving_servers_query`]. Callers put "clients lose" before the phrase.
+/// Returns one phrase per backend that would have no available server, such as "the last available server of app".
+/// Callers put "clients lose" before the phrase. `answer` is the result of [`serving_servers_query`].
 pub fn last_servers(removed: &[ServerPath], answer: Value) -> Vec<String> {
     let serving: Vec<_> = serde_json::from_value(answer).unwrap_or_default();
     let emptied = emptied_backends(removed, &serving).into_iter();
@@ -31,7 +32,7 @@ pub fn last_servers(removed: &[ServerPath], answer: Value) -> Vec<String> {
         .collect()
 }
 
-/// Returns the backends in which `removed` includes every serving server, on at least one load balancer.
+/// Returns the backends that would lose all of their available servers on at least one load balancer.
 fn emptied_backends<'s>(
     removed: &[ServerPath],
     serving_per_lb: &'s [Vec<ServerPath>],
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn backend_is_emptied_if_any_node_has_no_other_server() {
+    fn backend_is_reported_if_it_loses_its_last_server_on_any_node() {
         // `serving` has one list of servers per load balancer.
         let emptied_with = |serving: &[&[&str]]| {
             let serving: Vec<_> = serving.iter().map(|names| servers(names)).collect();

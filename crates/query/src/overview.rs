@@ -28,9 +28,9 @@ pub struct NodeView {
     /// The spec revision that HAProxy runs.
     pub applied_revision: String,
     pub version: String,
-    /// The reason why the node cannot apply the latest spec. Empty if there is none.
+    /// The error that prevents the node from applying the latest spec, or an empty string.
     pub problem: String,
-    /// The ID and uptime of the active HAProxy process, whose counters the backends and servers show.
+    /// The PID of the current HAProxy process. `uptime_seconds` and all backend and server counters belong to it.
     #[serde(skip)]
     pub process_id: Option<u64>,
     #[serde(skip)]
@@ -43,18 +43,17 @@ pub struct NodeView {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct BackendView {
     pub name: String,
-    /// HAProxy's `status` column.
     pub status: String,
     pub traffic: Traffic,
     #[serde(skip)]
     pub counters: Counters,
-    /// Unknown until a [`PerformanceTracker`](crate::PerformanceTracker) has measured the overview.
+    /// The recent rates and response time. Unknown until a [`PerformanceTracker`](crate::PerformanceTracker) sets them.
     #[serde(skip)]
     pub performance: Performance,
 }
 
 impl BackendView {
-    /// Returns whether hafleet generated the backend only to hold a stick table, such as `web:limit:0`.
+    /// Returns whether hafleet generated this backend only to hold a stick table. Such names look like `web:limit:0`.
     pub fn is_stick_table(&self, has_servers: bool) -> bool {
         self.name.contains(':') && !has_servers
     }
@@ -80,7 +79,6 @@ pub struct ServerView {
     pub traffic: Traffic,
     #[serde(skip)]
     pub counters: Counters,
-    /// See [`BackendView::performance`].
     #[serde(skip)]
     pub performance: Performance,
 }
@@ -130,15 +128,14 @@ impl Traffic {
 const COLUMNS: [&str; 8] = [
     "scur", "qcur", "rate", "req_rate", "hrsp_5xx", "econ", "eresp", "stot",
 ];
-/// The further numeric columns of a server row, which follow its [`COLUMNS`].
+/// Additional numeric columns that only server rows have. They follow [`COLUMNS`] in the row.
 const TIMING_COLUMNS: [&str; 5] = ["req_tot", "qtime", "ctime", "rtime", "lastsess"];
 
-/// Parses the cumulative counters in the cells of a backend or server.
 fn parse_counters(kind: RowKind, cells: &[String]) -> Option<Counters> {
     let number = column_lookup(cells)?;
     let value = |column| number(column).unwrap_or_default();
     // Only HTTP rows have a value for `hrsp_5xx`, so `responses` is `None` in TCP mode.
-    // For an HTTP server, `req_tot` counts responses, whereas `stot` also counts each retry.
+    // For an HTTP server, `req_tot` counts responses. `stot` is only the fallback, because it also counts each retry.
     let responses = number("hrsp_5xx").and(number("req_tot"));
     let failures = value("econ").saturating_add(value("eresp"));
     Some(Counters {
@@ -150,7 +147,7 @@ fn parse_counters(kind: RowKind, cells: &[String]) -> Option<Counters> {
     })
 }
 
-// The number of cells in a row between its kind and its `COLUMNS`, such as the name and status.
+// A row consists of its kind, then this many leading cells (such as the name and status), and then `COLUMNS`.
 const BACKEND_LEADING_CELLS: usize = 2;
 const SERVER_LEADING_CELLS: usize = 10;
 
@@ -164,9 +161,8 @@ fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
 }
 
 impl Overview {
-    /// Returns the query whose result [`Overview::from_evaluation`] parses. The query works with agents of all
-    /// versions, because it does not request each node's traffic totals. The parser computes those totals from the rows
-    /// of the current HAProxy process instead.
+    /// Returns a query that agents of all versions accept. It omits each node's traffic totals, which older agents
+    /// lack. [`Overview::from_evaluation`] instead computes the totals from the rows of the current HAProxy process.
     ///
     /// # Errors
     /// Fails only if a column has been renamed, which would be a bug.
@@ -186,8 +182,8 @@ impl Overview {
         Self::query_with(&counters.join(", "))
     }
 
-    /// Builds a query that yields rows of strings per node. A row starts with its kind, such as `server`; `''` means
-    /// absent or false. `counters` holds three expressions: the node's connections, request rate and errors.
+    /// Builds a query that yields rows of strings for each node. The first cell is the row's kind, such as `server`. An
+    /// empty cell means absent or false. `counters` is CEL source for the node's connections, request rate and errors.
     fn query_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str, columns: &[&str]| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
@@ -372,10 +368,10 @@ mod tests {
         })
     }
 
-    /// Returns a query result for one load balancer with the given node totals.
+    /// Returns a query result for one load balancer.
     fn lb_result(counters: [&str; 3]) -> Value {
         let [connections, rate, errors] = counters;
-        // The cells are in the order of `query_with`. All rows but the first end with `COLUMNS`.
+        // `query_with` defines the order of the cells.
         json!([[
             [
                 "node",
@@ -444,7 +440,7 @@ mod tests {
         assert_eq!(totals(node.servers[0].traffic), (2, 20, 2));
         assert_eq!(node.servers[0].detail, "fine: 200");
         assert_eq!(node.servers[0].weight, 100);
-        // Four responses and two failures. The other three sessions are retries.
+        // The 6 requests are 4 responses and 2 failures. `stot` is 9 because it also counts 3 retries.
         let counters = node.servers[0].counters;
         assert_eq!((counters.requests, counters.timers_ms), (6, [0, 1, 20]));
     }

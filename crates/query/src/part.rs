@@ -1,5 +1,5 @@
-//! The map step of a query: the *part* (the data that one load balancer contributes), and the collection of all parts.
-//! These parts are unrelated to the parts of a spec that teams apply.
+//! The map step of a query. Each load balancer contributes a *part*, which is the data that the query needs from that
+//! node. These parts are unrelated to the parts of a spec that teams apply.
 
 use std::time::Duration;
 
@@ -13,17 +13,16 @@ use crate::tally::Tally;
 use crate::v1::{CertificateEnd, NodePart};
 use crate::wire::parse_timestamp;
 
-/// The maximum number of backend names that a node returns as suggestions for an unknown backend.
 const MAX_SUGGESTED_BACKENDS: usize = 20;
 const MAX_LISTED_MISSING_NODES: usize = 5;
 
 /// The data that a query needs from each load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PartRequest {
-    /// A backend to *tally*, which means counting its servers by state. If a node has no such backend, it returns
-    /// the names of its backends as suggestions.
+    /// A backend whose servers the node counts by state. These counts are a *tally*. If the node has no such backend,
+    /// it returns the names of its backends as suggestions.
     pub backend: Option<String>,
-    /// Servers, as `SERVER` or `BACKEND/SERVER`. Their backends are tallied both with and without these servers.
+    /// Servers, as `SERVER` or `BACKEND/SERVER`. The node tallies their backends both with and without these servers.
     pub servers: Vec<String>,
     /// Whether to include the connection count, the request rate and the error count.
     pub counters: bool,
@@ -31,8 +30,8 @@ pub struct PartRequest {
     pub certificates_until: Option<Timestamp>,
     /// Whether to include the node's security problems.
     pub problems: bool,
-    /// Whether to include a summary of the node's recent traffic, for comparison after a change. [`Self::extract`]
-    /// does not add this summary.
+    /// Whether to include a summary of the node's recent traffic, as a baseline for the traffic after a spec change.
+    /// [`Self::extract`] ignores this flag, so the caller must add the summary.
     pub baseline: bool,
     /// The statistics rows and columns to include.
     pub table: Option<Selection>,
@@ -111,7 +110,7 @@ impl PartRequest {
                 None
             },
             table: self.table.as_ref().map(|selection| stats.select(selection)),
-            // Formatting and parsing again keeps only the requested fields.
+            // The round trip through text drops the fields that were not requested.
             info: ProcessInfo::parse(&reading.info.to_text(&self.info)),
         }
     }
@@ -155,7 +154,7 @@ pub struct NodeReading {
     /// The node's ID and state. A standalone HAProxy has only an ID.
     pub node: NodePart,
     pub statistics: Statistics,
-    /// The client counters across all HAProxy processes, or `None` if only the statistics are available.
+    /// The client traffic totals of all HAProxy processes. If `None`, the totals are computed from `statistics`.
     pub counters: Option<TrafficTotals>,
     pub info: ProcessInfo,
     pub certificates: Vec<CertificateEnd>,
@@ -168,10 +167,10 @@ pub struct NodeReading {
 /// One load balancer's contribution to a query.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Part {
-    /// The protobuf message, without its `age`, `problems`, `table` and `info`. The fields below hold those values.
+    /// The protobuf message. Its `age`, `problems`, `table` and `info` are unset, because the fields below hold them.
     pub message: NodePart,
     pub age: Duration,
-    /// The node's problems, or `None` if it did not report any list, as with older agents.
+    /// The node's problems. `None` if the node sent no list of problems, for example because its agent is too old.
     pub problems: Option<Vec<Problem>>,
     pub table: Option<Statistics>,
     pub info: ProcessInfo,
@@ -184,7 +183,6 @@ impl Part {
         Some(current_process_connections.saturating_add(self.message.old_connections))
     }
 
-    /// Builds this node's check result from a Nagios status, such as OK, and a message.
     pub(crate) fn verdict(&self, (standing, message): (CheckStatus, String)) -> Verdict {
         Verdict {
             node_id: self.message.node_id.clone(),

@@ -8,12 +8,13 @@ use serde::Serialize;
 
 use crate::overview::{NodeView, Overview};
 
-/// The interval between stored samples. Rates are measured from the second-newest sample, so they cover one to two
-/// intervals, or less at first.
+/// The interval between stored samples. Rates are measured since the second-newest sample, so they cover one to two
+/// intervals. Until there are two samples, rates cover less than one interval.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Counters and response times that are older than this no longer describe the present.
+/// The age at which samples and response times are discarded as stale.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// HAProxy's timers are plain means of this many responses, and exponential moving averages afterwards.
+/// HAProxy's timers, such as `rtime`, are arithmetic means until this many responses have been counted. After that,
+/// they are exponential moving averages.
 const AVERAGED_RESPONSES: f64 = 512.0;
 /// A server is slow if it exceeds the median response time of its backend by both this factor and this margin.
 const SLOW_FACTOR: f64 = 3.0;
@@ -29,7 +30,7 @@ pub struct Performance {
     pub error_percent: Option<f64>,
     /// The mean time to the response headers, including queue and connect time. `None` if idle or in TCP mode.
     pub response_ms: Option<f64>,
-    /// The number of responses behind `response_ms`, which is its weight in a sum.
+    /// The number of responses that `response_ms` averages. [`Self::add`] uses it as a weight.
     #[serde(skip)]
     responses: f64,
 }
@@ -73,7 +74,7 @@ impl Performance {
         self.errors_per_second.is_some_and(|rate| rate > 0.0)
     }
 
-    /// Returns the response time above which one of a backend's `servers` is much slower than the others.
+    /// Returns the response time above which a server counts as slow. `servers` are the servers of one backend.
     pub fn slow_threshold_ms(servers: impl IntoIterator<Item = Self>) -> f64 {
         let times = servers.into_iter().filter_map(|server| server.response_ms);
         let mut times: Vec<_> = times.collect();
@@ -93,7 +94,6 @@ impl Sum for Performance {
     }
 }
 
-/// Formats a response time: `12 ms` or `2.1 s`.
 pub fn format_millis(ms: f64) -> String {
     match ms {
         ..=0.5 => "<1 ms".to_owned(),
@@ -102,7 +102,7 @@ pub fn format_millis(ms: f64) -> String {
     }
 }
 
-/// Formats a percentage without rounding it to 0% or 100%: `<0.1%`, `2.5%` or `31%`.
+/// Formats a percentage, such as `<0.1%`, `2.5%` or `31%`. A small value is not shown as 0%, nor 99.9% as 100%.
 pub fn format_percent(percent: f64) -> String {
     match percent {
         ..=0.0 => "0%".to_owned(),
@@ -118,7 +118,7 @@ pub fn format_percent(percent: f64) -> String {
 pub struct Counters {
     pub(crate) requests: u64,
     pub(crate) errors: u64,
-    /// The responses of an HTTP server, which `timers_ms` average. Zero for other rows.
+    /// The number of responses from an HTTP server. Zero for backends and TCP servers.
     pub(crate) responses: u64,
     /// HAProxy's average queue, connect and response time.
     pub(crate) timers_ms: [u64; 3],
@@ -127,10 +127,10 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Returns the performance in the `seconds` since `earlier`. Without `earlier`, the counters are taken to have
-    /// started at zero. Without `seconds`, the rates are unknown.
+    /// Returns the performance between `earlier` and `self`, which are `seconds` apart. If `earlier` is `None`, the
+    /// counters are assumed to have started at zero. If `seconds` is `None`, the rates are unknown.
     fn since(self, earlier: Option<&Self>, seconds: Option<f64>) -> Performance {
-        // Ignore `earlier` if the counters have restarted, because they were cleared or the server was added again.
+        // Ignore `earlier` if the counters were reset, which happens when they are cleared or the server is re-added.
         let is_continued = |earlier: &&Self| {
             earlier.requests <= self.requests
                 && earlier.errors <= self.errors
@@ -156,15 +156,14 @@ impl Counters {
             let means =
                 timers.map(|(now, before)| recent_mean(now as f64, before as f64, earlier_weight));
             performance.response_ms = Some(means.sum());
-            // Without new responses, the time still needs a non-zero weight.
+            // `Performance::add` divides by this weight, so it must not be zero even if there are no new responses.
             performance.responses = new_responses.max(1) as f64;
         }
         performance
     }
 }
 
-/// Returns the weight, from 0 to 1, that the first `old_count` of `total_count` responses still have in HAProxy's
-/// average.
+/// Returns the weight (0 to 1) of the first `old_count` responses in HAProxy's average of `total_count` responses.
 fn history_weight(old_count: u64, total_count: u64) -> f64 {
     let (old, total, limit) = (old_count as f64, total_count as f64, AVERAGED_RESPONSES);
     // Up to the limit, all responses weigh the same. Each response beyond it shrinks the weight of all earlier ones.
@@ -174,8 +173,8 @@ fn history_weight(old_count: u64, total_count: u64) -> f64 {
 
 /// Returns the mean of the responses that moved HAProxy's average from `before` to `now`.
 ///
-/// The average itself lags by hundreds of responses, which hides a server that has just become slow. It is rounded to
-/// milliseconds, so a range of means is possible; this returns the one that is closest to the average.
+/// HAProxy's average lags by hundreds of responses, so it hides a server that has just become slow. HAProxy also rounds
+/// the average to milliseconds, so a range of means fits the data. The result is the mean that is closest to `now`.
 fn recent_mean(now: f64, before: f64, history_weight: f64) -> f64 {
     if history_weight >= 1.0 {
         return now;
@@ -217,13 +216,13 @@ impl Sample {
     }
 }
 
-/// The recent counters of each node, oldest first.
+/// The recent samples by node ID, oldest first.
 #[derive(Debug, Default)]
 pub struct PerformanceTracker(BTreeMap<String, Vec<Sample>>);
 
 impl PerformanceTracker {
-    /// Sets the `performance` of all backends and servers in `overview`, which was requested at `now`. Rates are unknown
-    /// in a node's first overview.
+    /// Sets the `performance` of all backends and servers in `overview`, which was requested at `now`. Rates are
+    /// unknown in a node's first overview.
     pub fn measure(&mut self, overview: &mut Overview, now: Instant) {
         self.0.retain(|_, samples| {
             samples.retain(|sample| now - sample.at <= MAX_AGE);
@@ -246,7 +245,7 @@ fn measure_node(node: &mut NodeView, baseline: Option<&Sample>, now: Instant) {
     let same_process = baseline.filter(|sample| sample.process_id == node.process_id);
     let seconds = match (same_process, baseline) {
         (Some(sample), _) => Some((now - sample.at).as_secs_f64()),
-        // After a reload, the counters cover the new process's uptime, which HAProxy rounds down.
+        // After a reload, the counters cover the new process's uptime. HAProxy rounds the uptime down, so add 0.5 s.
         (None, Some(_)) => node.uptime_seconds.map(|uptime| uptime as f64 + 0.5),
         (None, None) => None,
     };
@@ -278,8 +277,10 @@ mod tests {
     use super::*;
     use crate::overview::ServerView;
 
-    /// Returns the performance of one server after the last of `polls`. Each poll is (time in seconds, process ID,
-    /// responses, errors, HAProxy's average in ms). The server is idle since time 0, and the uptime is 2 s.
+    /// Returns the performance of one server after the last of `polls`. The server reports that it has been idle since
+    /// time 0, and HAProxy reports an uptime of 2 s.
+    ///
+    /// Each poll is (time in seconds, process ID, responses, errors, HAProxy's average response time in ms).
     fn measure(polls: &[(u64, u64, u64, u64, u64)]) -> Performance {
         let (mut tracker, start) = (PerformanceTracker::default(), Instant::now());
         let results = polls.iter().map(|&(at, pid, responses, errors, ms)| {
@@ -319,20 +320,20 @@ mod tests {
         assert_eq!(rates(&[first, failing]), (Some(10.0), Some(25.0)));
         let recovered = [first, failing, (20, 7, 1300, 525, 5)];
         assert_eq!(rates(&recovered), (Some(20.0), Some(0.0)));
-        // After a reload, the rate covers the new process's 2.5 s, even though its counters exceed the old ones.
+        // The new PID reveals a reload, although the counters grew. The rate covers the new process's uptime of 2.5 s.
         let reloaded = [first, (5, 8, 5000, 2500, 5)];
         assert_eq!(rates(&reloaded), (Some(2000.0), Some(50.0)));
-        // A sample older than `MAX_AGE` is no baseline.
+        // A sample older than `MAX_AGE` is not used as a baseline.
         assert_eq!(rates(&[first, (61, 7, 1100, 525, 5)]), (None, None));
     }
 
     #[test]
-    fn response_time_follows_a_change_before_the_average_does() {
+    fn response_time_reacts_faster_than_the_haproxy_average() {
         let response_ms = |before, now| measure(&[before, now]).response_ms;
         // Ten responses of 2 s move an average of 5 ms to 44 ms.
         let slow = response_ms((0, 7, 9000, 0, 5), (5, 7, 9010, 0, 44)).unwrap();
         assert!((1900.0..2100.0).contains(&slow), "{slow}");
-        // The same holds while the average is still a plain mean.
+        // The 2 s are also detected below `AVERAGED_RESPONSES`, where HAProxy's average is an arithmetic mean.
         let early = response_ms((0, 7, 90, 0, 10), (5, 7, 100, 0, 209)).unwrap();
         assert!((1900.0..2100.0).contains(&early), "{early}");
         // A change of 1 ms may be due to rounding.
@@ -349,7 +350,7 @@ mod tests {
         let total: Performance = [busy, slow, Performance::default()].into_iter().sum();
         assert_eq!(total.error_percent, Some(5.0));
         assert_eq!(total.response_ms, Some(110.0));
-        // The threshold is the lower median (10 ms) plus `SLOW_MARGIN_MS`.
+        // With two servers, the lower time (10 ms) is the median. The threshold adds `SLOW_MARGIN_MS`.
         assert_eq!(Performance::slow_threshold_ms([busy, slow]), 110.0);
     }
 }

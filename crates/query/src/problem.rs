@@ -10,7 +10,6 @@ use crate::v1;
 use crate::v1::problem::Level as WireLevel;
 use crate::wire::timestamp;
 
-/// The maximum number of node IDs listed for one problem.
 const MAX_LISTED_NODES: usize = 4;
 
 /// The severity of a problem, in ascending order.
@@ -56,11 +55,10 @@ pub struct Problem {
     /// The stable ID that alerts and runbooks use, such as `haproxy-as-root`.
     pub id: String,
     pub level: Level,
-    /// The affected object, such as a backend, `BACKEND/SERVER`, a certificate or a DNS name. May be empty. Affected
-    /// nodes are listed in `nodes` instead.
+    /// The affected object, such as a backend, `BACKEND/SERVER`, a certificate or a DNS name. May be empty. The subject
+    /// is never a node, because `nodes` lists those.
     pub subject: String,
     pub nodes: Vec<String>,
-    /// The time at which the problem started, if known.
     pub since: Option<Timestamp>,
     /// A description of the symptom that does not name the nodes.
     #[serde(rename = "sentence")]
@@ -73,11 +71,11 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// The ID of the only problem that is specific to the caller: their own certificate expires soon.
+    /// The ID of the problem that the caller's certificate expires soon. No other problem depends on the caller.
     pub const CALLER_CERTIFICATE_ID: &str = "your-certificate-ends";
 
-    /// Merges problems that differ only in their nodes and start time, keeping the earliest start. The most severe
-    /// problems come first, and among those, the ones that affect the most nodes.
+    /// Merges problems that differ only in their nodes and start time, keeping the earliest start. The result is sorted
+    /// by severity and then by the number of affected nodes, both descending.
     pub fn merge(problems: impl IntoIterator<Item = Self>) -> Vec<Self> {
         let mut merged: Vec<Self> = Vec::new();
         for problem in problems {
@@ -116,7 +114,7 @@ impl Problem {
     }
 }
 
-/// Serialises the problems of a check result in the released JSON format.
+/// Serialises the problems of a check result as [`Problem`]s, so that the JSON keys match those of earlier releases.
 pub(crate) fn serialize_problems<S: Serializer>(
     problems: &[v1::Problem],
     serializer: S,

@@ -16,14 +16,14 @@ pub enum ServerState {
     GoingUp,
     /// Any form of `DRAIN`, or a weight of 0: finishes its connections, but receives no load-balanced traffic.
     Draining,
-    /// `NOLB`: its health check response asked to be excluded from load balancing (`http-check disable-on-404`).
+    /// `NOLB`: excluded from load balancing because of its health check response (`http-check disable-on-404`).
     Stopping,
     /// Any form of `MAINT`: receives no traffic and no health checks.
     Maintenance,
     /// `no check`: receives traffic, but its health is unknown.
     Unchecked,
-    /// `UP` or `DOWN` before the first health check completes, so its health is still unknown. It receives traffic only
-    /// if no other server was serving when it was added.
+    /// `UP` or `DOWN`, but the first health check has not completed yet. Such a server receives traffic only if it was
+    /// added while no other server was serving.
     Untested,
     /// A status that HAProxy 2.4 to 3.2 do not use.
     Unknown,
@@ -113,7 +113,7 @@ impl ServerState {
         }
     }
 
-    /// Returns whether the state was requested, rather than caused by a failed check.
+    /// Returns whether the server was deliberately taken out of service, rather than by a failed health check.
     pub fn is_deliberate(self) -> bool {
         matches!(self, Self::Draining | Self::Stopping | Self::Maintenance)
     }

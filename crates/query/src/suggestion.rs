@@ -3,8 +3,8 @@
 const MAX_LENGTH_DIFFERENCE: usize = 8;
 const MAX_LISTED_CANDIDATES: usize = 20;
 
-/// Suggests the candidate closest to `input`. If none is close, lists the candidates, or returns `fallback` if there
-/// are too many.
+/// Suggests the candidate that is closest to `input`. If no candidate is close, the hint lists all candidates.
+/// `fallback` replaces that list if it would be too long.
 pub(crate) fn suggestion(input: &str, candidates: &[&str], fallback: &str) -> String {
     let distance =
         |name: &&&str| strsim::damerau_levenshtein(&input.to_lowercase(), &name.to_lowercase());

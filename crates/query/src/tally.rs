@@ -7,7 +7,7 @@ use crate::statistics::{RowKind, Statistics};
 pub use crate::v1::BackendTally as Tally;
 use crate::v1::ServerStatus;
 
-/// The maximum number of servers that a tally lists as not up.
+/// The maximum length of a tally's `not_up` list.
 const MAX_LISTED_SERVERS: usize = 5;
 
 /// Returns the number of servers in `state`. `servers` maps each [`ServerState::key`] to a count.
@@ -20,8 +20,8 @@ pub fn total(servers: &HashMap<String, u32>) -> u32 {
 }
 
 impl Tally {
-    /// Counts the servers of `backend`, or returns `None` if it does not exist. `active` and `backup` count all
-    /// servers. The `remaining_*` counts show what would be left without the servers that match `is_excluded`.
+    /// Counts the servers of `backend`, or returns `None` if it does not exist. `is_excluded` receives a server's name,
+    /// and affects only the `remaining_*` counts. The `active` and `backup` counts include all servers.
     pub fn from_statistics(
         stats: &Statistics,
         backend: &str,
@@ -74,7 +74,7 @@ impl Tally {
         total(&self.active)
     }
 
-    /// Lists the servers that are not up, as a message suffix that starts with "; ", or is empty if all are up.
+    /// Returns a message suffix that lists the servers that are not up, such as "; s1 DOWN". Empty if all are up.
     pub fn not_up_suffix(&self) -> String {
         let not_up_count =
             self.total() + total(&self.backup) - self.up() - count(&self.backup, ServerState::Up);

@@ -6,7 +6,6 @@ use crate::part::{Part, PartRequest};
 use crate::statistics::{Columns, RowKind, Selection};
 use crate::{Evaluation, ProcessInfo, v1};
 
-/// A response from another agent with a malformed field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the other agent's response has an invalid {field} field")]
 pub struct InvalidResponseError {

@@ -1,9 +1,10 @@
 //! Analyses one change on one node, and combines several nodes' analyses into a verdict.
 //!
-//! A proxy (a frontend or backend) is compared with its *references*: its own earlier counts, and its counts on
-//! *peers*, the nodes that still run the old spec. A *gainer* is a proxy that is new or gained a route, and a *donor*
-//! was removed or lost one. Each interval yields *evidence* per metric, which is positive if the metric looks worse. A
-//! *score* sums that evidence (see [`crate::metric`]). A score that is high enough to fail the change is an *alarm*.
+//! - A *proxy* is an HAProxy frontend or backend. A *peer* is a node that still runs the old spec.
+//! - A proxy is compared with its *references*: its own counts before the change, and its counts on peers.
+//! - A *gainer* is a proxy that is new or has a new route. A *donor* is a proxy that was removed or lost a route.
+//! - Each interval yields *evidence* for each metric. The evidence is positive if the metric looks worse.
+//! - A *score* sums the evidence (see [`crate::metric`]). A score that is high enough to fail the change is an *alarm*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,29 +18,30 @@ use crate::counters::{Counts, Interval, ProxyId, Ratio};
 use crate::metric::{DEFAULT_FACTOR, Metric, Score, poisson_evidence};
 use crate::scope::Scope;
 
-/// The successful requests that each changed proxy needs for a pass.
+/// The number of successful requests that each changed proxy must serve before the change can pass.
 const REQUIRED_SUCCESSES: u64 = 100;
-/// A reference with fewer requests than this is too small to describe a proxy.
+/// A reference with fewer requests than this is too small to be representative.
 const MIN_REFERENCE_REQUESTS: u64 = 10;
 /// A score of at least this value prevents a pass.
 const SUSPICIOUS_SCORE: f64 = 3.0;
 /// The verdict waits until a suspicious score has stopped rising for this long. The wait can exceed `timeout`.
 const SUSPICION_SECONDS: f64 = 20.0;
-/// A metric whose reference already fails at least this often cannot get noticeably worse.
+/// If a reference already has this failure fraction, the metric is ignored because it cannot get noticeably worse.
 const ALWAYS_FAILING_FRACTION: f64 = 0.9;
-/// The lowest traffic score at which a backend without requests is named as the likely cause of another regression.
+/// A backend that has lost all its traffic is named as the likely cause of other regressions once its
+/// [`Metric::Traffic`] score reaches this value.
 const LIKELY_CAUSE_SCORE: f64 = 1.0;
 /// Frontend traffic is not scored for this long after a reload, because open connections stay with the old process.
 const RELOAD_SECONDS: f64 = 3.0;
-/// A metric's *slack* is added to its tolerated failure odds. Unchanged proxies get this multiple of the slack, because
-/// they are many and easily disturbed by one client.
+/// Multiplies [`Metric::slack`], the extra tolerance for failures, at proxies that the change did not modify. There are
+/// many such proxies, and a single client could easily cause a false alarm at one of them.
 const UNCHANGED_SLACK_FACTOR: f64 = 4.0;
 /// The tolerated response time is this multiple of the usual time, plus [`TOLERATED_EXTRA_SECONDS`].
 const TOLERATED_LATENCY_FACTOR: f64 = 3.0;
 const TOLERATED_EXTRA_SECONDS: f64 = 0.25;
-/// Requests in progress that are always tolerated, so that a few slow ones at a quiet proxy raise no alarm.
+/// This many requests in progress are always tolerated, so that a few slow requests at a quiet proxy raise no alarm.
 const TOLERATED_EXTRA_REQUESTS: f64 = 3.0;
-/// Successive samples count the same slow requests, so latency weighs less than other evidence.
+/// Latency has a lower cap than other metrics, because successive samples count the same slow requests again.
 const MAX_LATENCY_EVIDENCE_PER_SECOND: f64 = 1.5;
 
 const FRONTEND_METRICS: [Metric; 6] = [
@@ -62,18 +64,18 @@ const BACKEND_METRICS: [Metric; 7] = [
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct AnalysisRules {
-    /// The minimum time before any verdict other than failed.
+    /// The minimum time before a change can pass or be inconclusive. A change can fail sooner.
     pub min_duration: Duration,
     /// The maximum time to wait for enough requests.
     pub timeout: Duration,
     /// The tolerated multiples of the baseline's error and rejection rates.
     pub stop_at: StopAt,
-    /// Names of proxies that are not analysed. A frontend's name also excuses lost traffic at its backends.
+    /// The names of proxies that are not analysed. If a frontend is listed, its backends may also lose their traffic.
     pub accepted: BTreeSet<String>,
 }
 
 impl AnalysisRules {
-    /// Returns the longest wait for a verdict while a score is suspicious, in seconds.
+    /// Returns how long the verdict can be postponed while a score is suspicious.
     pub(crate) fn deadline_seconds(&self) -> f64 {
         let minimum = self.min_duration.as_secs_f64() + SUSPICION_SECONDS;
         self.timeout.as_secs_f64().max(minimum)
@@ -82,12 +84,12 @@ impl AnalysisRules {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Assessment {
-    /// There is no verdict yet. The text describes the missing evidence, and is empty if only time has to pass.
+    /// There is no verdict yet. The text describes the missing data, and is empty if the analysis only needs more time.
     Pending(String),
     Done(Conclusion),
 }
 
-/// The sequential test of one metric of one proxy. It exists only while its score is above zero.
+/// The running score of one metric of one proxy. The test is dropped when its score returns to zero.
 #[derive(Debug, Clone, Copy, Default)]
 struct MetricTest {
     score: Score,
@@ -95,7 +97,7 @@ struct MetricTest {
     counts: Counts,
     /// When the score left zero, in seconds since the analysis began.
     onset: f64,
-    /// When the score last rose, on the same scale.
+    /// When the score last rose, in seconds since the analysis began.
     rose_at: f64,
 }
 
@@ -107,7 +109,7 @@ pub(crate) struct Suspect {
     pub(crate) is_alarm: bool,
     /// When the score left zero, in seconds since the analysis began.
     pub(crate) onset: f64,
-    /// The failures and trials since `onset`. Both are zero if the metric is not a ratio.
+    /// The failed and total events since `onset`. Both are zero if the metric is not a ratio.
     pub(crate) ratio: Ratio,
     pub(crate) description: String,
 }
@@ -144,7 +146,8 @@ impl Analysis {
         let start = self.totals.seconds;
         let seconds = interval.seconds;
 
-        // `replaced` proxies were removed but may only have been renamed, so their traffic must reappear elsewhere.
+        // Also score the `replaced` proxies. They were removed but may only have been renamed, so their traffic must
+        // reappear at another proxy.
         for proxy in covered.chain(&scope.replaced) {
             if self.rules.accepted.contains(&*proxy.name) {
                 continue;
@@ -158,7 +161,7 @@ impl Analysis {
             for &metric in metrics {
                 // Negative infinity resets the score, and positive infinity raises it as fast as allowed.
                 let evidence = match metric {
-                    // A partial interval follows a reload and covers only the new process, so it has no rates.
+                    // After a reload, the counts cover only part of the interval, so rates would be wrong.
                     Metric::Traffic | Metric::Latency if interval.is_partial => 0.0,
                     Metric::Traffic => {
                         let taken_over = match proxy.is_frontend {
@@ -175,7 +178,7 @@ impl Analysis {
                     }
                     Metric::Latency => self.latency_evidence(proxy, &counts, &references, seconds),
                     Metric::Saturation => saturation_evidence(&counts, &references),
-                    // Clients received data, so the proxy's connections do not all close empty.
+                    // `Empty` detects a proxy that closes connections without responding. Any sent byte rules that out.
                     Metric::Empty if counts.bytes_out > 0 => f64::NEG_INFINITY,
                     _ => self.ratio_evidence(proxy, metric, &counts, &references),
                 };
@@ -185,7 +188,7 @@ impl Analysis {
         self.totals.add(interval);
     }
 
-    /// Updates the test `key` with an interval that lasted `seconds` from `start`. Drops the test if its score is zero.
+    /// Adds the `evidence` and `counts` of one interval to the test `key`. The interval begins at `start`.
     fn add_evidence(
         &mut self,
         key: (Metric, ProxyId),
@@ -208,7 +211,7 @@ impl Analysis {
         }
     }
 
-    /// Returns all counts that `proxy` may be compared with. The most lenient reference applies.
+    /// Returns all counts that `proxy` may be compared with. Callers use the reference with the worst values.
     fn references(&self, proxy: &ProxyId, peers: &[&Interval]) -> Vec<Counts> {
         // A proxy has one reference for its long-term history, one for the recent period, and one per peer.
         let references_for = |proxy: &ProxyId| {
@@ -217,7 +220,7 @@ impl Analysis {
             Vec::from_iter([baseline.history, baseline.recent].into_iter().chain(peers))
         };
         let own_references = references_for(proxy);
-        // A gainer also gets the sum of each reference over all donors, because it may have taken over their traffic.
+        // A gainer may have taken over the donors' traffic, so it is also compared with the donors' combined counts.
         let mut donor_sums = vec![Counts::default(); own_references.len()];
         if self.scope.gainers.contains(proxy) {
             let donors = self.scope.donors.iter();
@@ -234,7 +237,8 @@ impl Analysis {
         self.references(proxy, &[])
     }
 
-    /// Returns the evidence that the failure odds of `metric` exceed the tolerated multiple of the worst reference.
+    /// Returns the evidence that `metric` is worse than tolerated. The comparison uses *odds* (failures per success).
+    /// The tolerated odds are a multiple of the worst reference's odds, plus a fixed slack.
     fn ratio_evidence(
         &self,
         proxy: &ProxyId,
@@ -263,7 +267,6 @@ impl Analysis {
             highest_odds = highest_odds.max(metric.prior());
         }
 
-        // The tolerated odds are a multiple of the highest odds, plus the slack.
         let factor = match metric {
             Metric::Errors | Metric::Connects => f64::from(self.rules.stop_at.errors.0),
             Metric::Rejections => f64::from(self.rules.stop_at.refused.0),
@@ -276,7 +279,7 @@ impl Analysis {
         ratio.evidence(factor * highest_odds + slack)
     }
 
-    /// Returns how many requests the proxies that `is_included` selects may have taken over from other proxies.
+    /// Returns how many requests may have moved from one proxy to another. `is_included` selects the receiving proxies.
     fn taken_over_requests(&self, interval: &Interval, is_included: fn(&ProxyId) -> bool) -> f64 {
         let proxies = interval.proxies.iter();
         let proxies = proxies.filter(|(proxy, _)| is_included(proxy));
@@ -285,7 +288,8 @@ impl Analysis {
             if self.scope.gainers.contains(proxy) {
                 served
             } else if self.scope.is_global {
-                // A map or template may send traffic anywhere, so count requests above twice the usual rate plus noise.
+                // A changed map or template can send traffic to any proxy. Count the requests that exceed twice the
+                // usual rate, allowing for Poisson noise (the square root).
                 let usual = self.baseline.get(proxy).rate;
                 (served - 2.0 * (usual + usual.sqrt()) * interval.seconds).max(0.0)
             } else {
@@ -295,8 +299,8 @@ impl Analysis {
         gains.sum()
     }
 
-    /// Returns the evidence that `proxy` has lost its traffic. The test compares two hypotheses: the proxy serves half
-    /// of the usual amount, which is tolerated, or only 1/16 of it.
+    /// Returns the evidence that `proxy` has lost its traffic. The tolerated hypothesis is that the proxy serves half
+    /// of its usual requests. The suspected hypothesis is that it serves only 1/16 of them.
     ///
     /// The `taken_over` requests count as served, because they may have moved from `proxy` to another proxy. If `proxy`
     /// is a gainer, `taken_over` already includes its own requests.
@@ -322,11 +326,11 @@ impl Analysis {
     fn expected_requests(&self, proxy: &ProxyId, frontend_requests: u64, seconds: f64) -> f64 {
         let baseline = self.baseline.get(proxy);
         if !proxy.is_frontend {
-            // Use the lower of two estimates. The backend's share of the requests stays valid if all traffic drops, and
-            // its rate stays valid if other backends get a burst.
+            // Estimate from the backend's usual share of all requests and from its usual rate, and use the lower value.
+            // The share is too high if other backends get a burst. The rate is too high if all traffic drops.
             return (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds);
         }
-        // A frontend can lose clients only if its `bind` lines changed, which `rebound` records.
+        // A change can cost a frontend its clients only by changing its `bind` lines. `rebound` lists such frontends.
         if self.totals.seconds < RELOAD_SECONDS || !self.scope.rebound.contains(proxy) {
             return 0.0;
         }
@@ -335,8 +339,9 @@ impl Analysis {
 
     /// Returns the evidence that responses take longer than three times their usual time plus 250 ms.
     ///
-    /// HAProxy's own averages lag by hundreds of requests and miss those that never complete. By Little's law, the
-    /// number of requests in progress is the arrival rate times the response time, and it reacts immediately.
+    /// HAProxy's own averages lag by hundreds of requests, and miss requests that never complete. This test therefore
+    /// uses the number of requests in progress, which reacts immediately. By Little's law, that number is the arrival
+    /// rate times the response time.
     fn latency_evidence(
         &self,
         proxy: &ProxyId,
@@ -351,7 +356,7 @@ impl Analysis {
             Some(usual) if seconds > 0.0 => usual,
             _ => return 0.0,
         };
-        // The baseline's rate is a lower bound, so that a drop in traffic does not shrink the tolerance.
+        // Use at least the baseline's rate, so that a drop in traffic does not shrink the tolerance.
         let rate = (counts.requests as f64 / seconds).max(self.baseline.get(proxy).rate);
         let tolerated_seconds = TOLERATED_LATENCY_FACTOR * usual + TOLERATED_EXTRA_SECONDS;
         let tolerated_in_progress = TOLERATED_EXTRA_REQUESTS + rate * tolerated_seconds;
@@ -386,8 +391,8 @@ impl Analysis {
                 true => self.scope.changed.len(),
                 false => covered_count.max(1),
             };
-            // A score reaches `ln(n)` by chance about once in `n` times. The target is 1 false alarm in 1,000 in total,
-            // so multiply 1,000 by the number of tests: nodes, proxies and the 4 metrics that usually have data.
+            // A score reaches `ln(n)` by chance with a probability of about `1/n`. To limit false alarms to 1 in 1,000
+            // overall, `n` is 1,000 times the number of tests. Each proxy on each node has about 4 tests with data.
             let threshold = (4_000.0 * (proxy_count * node_count) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),
@@ -401,7 +406,7 @@ impl Analysis {
         suspects.collect()
     }
 
-    /// Returns whether any score is above the noise, so that the traffic should not become part of a baseline.
+    /// Returns whether any score is above the noise level. Such traffic must not become part of a baseline.
     pub(crate) fn is_suspicious(&self) -> bool {
         self.tests
             .values()
@@ -415,7 +420,8 @@ impl Analysis {
         })
     }
 
-    /// Describes `test`. Also names a backend that lost all its traffic, because its route is the likely cause.
+    /// Describes `test`. If another backend lost all its traffic, names that backend too: a broken route to it is the
+    /// likely cause.
     fn describe_with_cause(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
         let description = self.describe(proxy, metric, test);
         if metric == Metric::Traffic {
@@ -458,7 +464,7 @@ impl Analysis {
             Metric::Empty => "connections closed without a response",
             Metric::Rejections => "requests were rejected",
             Metric::Aborts => "transfers were aborted",
-            // `Servers` never has a test here; `canary` raises and describes that alarm.
+            // `Servers` cannot occur here, because the `canary` module raises and describes that alarm.
             Metric::Saturation | Metric::Servers => return format!("{proxy} has reached maxconn"),
             Metric::Traffic => {
                 let served = test.counts.served();
@@ -483,7 +489,7 @@ impl Analysis {
         format!("{failed} of {all} {failure} at {proxy}{before}")
     }
 
-    /// Returns the changed proxies that have too few successful requests in `totals` for a pass, with those counts.
+    /// Returns each changed proxy with fewer than [`REQUIRED_SUCCESSES`] in `totals`, and its number of successes.
     fn undersampled_proxies(&self, totals: &Interval) -> Vec<(&ProxyId, u64)> {
         self.scope
             .changed
@@ -510,8 +516,8 @@ impl Analysis {
     }
 }
 
-/// Returns maximal evidence if a frontend has reached `maxconn` although none of its references did, and otherwise
-/// resets the score.
+/// Returns infinite evidence if a frontend has reached `maxconn` and none of its references did. Otherwise returns
+/// negative infinity, which resets the score.
 fn saturation_evidence(counts: &Counts, references: &[Counts]) -> f64 {
     let is_usual = references.iter().any(|reference| reference.saturated > 0);
     match counts.saturated > 0 && !is_usual {
@@ -520,7 +526,6 @@ fn saturation_evidence(counts: &Counts, references: &[Counts]) -> f64 {
     }
 }
 
-/// Returns the mean response time.
 fn response_seconds(counts: &Counts) -> f64 {
     counts.busy_ms as f64 / 1000.0 / counts.requests.max(1) as f64
 }
@@ -548,7 +553,8 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         }
     }
 
-    // A pass needs enough successes, in total and at each changed proxy. Wait only if the current rate will suffice.
+    // A pass needs enough successes, both in total and at each changed proxy. Keep waiting only if the current rate
+    // will produce enough of them before the timeout.
     let timeout = rules.timeout.as_secs_f64();
     let may_suffice_by_timeout = |successes: u64| {
         seconds < timeout && successes as f64 / seconds * timeout >= REQUIRED_SUCCESSES as f64
@@ -564,7 +570,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         return pending_or_inconclusive(reason, may_suffice_by_timeout(successes));
     }
 
-    // All nodes share one scope, so the first analysis stands for all of them.
+    // Any analysis can list the changed proxies, because all nodes run the same change.
     let undersampled = first.undersampled_proxies(&totals);
     if let Some((proxy, successes)) = undersampled.first() {
         let others = match undersampled.len() - 1 {
@@ -580,7 +586,6 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         return pending_or_inconclusive(reason, can_wait);
     }
 
-    // A pass also needs a baseline to compare with.
     if analyses
         .iter()
         .all(|analysis| analysis.baseline.seconds == 0.0)

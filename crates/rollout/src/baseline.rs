@@ -1,4 +1,5 @@
-//! Records each proxy's (frontend's or backend's) traffic on a node, and summarises it as the baseline for a change.
+//! Records the traffic of each proxy (frontend or backend) on a node. The *baseline* summarises that traffic, so that
+//! the traffic after a change can be compared with it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,15 +10,15 @@ use crate::counters::{Counts, Interval, ProxyId};
 const BUCKET_SECONDS: f64 = 20.0;
 /// Ten minutes of history.
 const BUCKETS: usize = 30;
-/// The number of newest buckets from which the lowest request rate is taken. Older rates may be obsolete, for example
+/// Only this many of the newest buckets count towards the lowest request rate. Older rates may be obsolete, for example
 /// after a virtual IP has moved.
 const RATE_BUCKETS: usize = 4;
-/// The length of the recent period; see [`ProxyBaseline::recent`].
+/// The length of the *recent period*, which is the traffic just before a change.
 const RECENT_SECONDS: f64 = 10.0;
 /// A bucket with fewer requests is too small to show how requests are distributed among backends.
 const MIN_BUCKET_REQUESTS: u64 = 20;
 
-/// The latest intervals that together cover a given length of time.
+/// A sliding window of the latest intervals.
 #[derive(Debug, Default)]
 pub(crate) struct Window(VecDeque<Interval>);
 
@@ -40,7 +41,7 @@ impl Window {
     }
 }
 
-/// The traffic of the last ten minutes in which a node ran the fleet's spec rather than a candidate.
+/// Up to ten minutes of a node's traffic. Periods in which the node ran a candidate are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     buckets: VecDeque<Interval>,
@@ -69,7 +70,6 @@ impl History {
             entry.or_insert_with(ProxyBaseline::unbounded).history += *counts;
         }
 
-        // Take the minimums only from full buckets.
         for (age_in_buckets, bucket) in self.buckets.iter().rev().enumerate() {
             if bucket.seconds >= BUCKET_SECONDS {
                 let update_min_rate = age_in_buckets < RATE_BUCKETS;
@@ -86,7 +86,7 @@ impl History {
 pub(crate) struct ProxyBaseline {
     /// The total counts of all buckets.
     pub(crate) history: Counts,
-    /// The counts of the *recent period*: the last seconds before the change.
+    /// The counts of the recent period.
     pub(crate) recent: Counts,
     /// Requests served per second in the recent period.
     pub(crate) rate: f64,
@@ -97,7 +97,7 @@ pub(crate) struct ProxyBaseline {
 }
 
 impl ProxyBaseline {
-    /// Returns a baseline whose minimums start at their highest values.
+    /// Returns a baseline whose `min_*` fields have their highest values, so that the first real value replaces them.
     fn unbounded() -> Self {
         Self {
             min_rate: f64::MAX,
@@ -132,7 +132,7 @@ impl Baseline {
         self.proxies.get(proxy).copied().unwrap_or_default()
     }
 
-    /// Makes `period` the recent period. Rates are computed over at least one second, to avoid dividing by zero.
+    /// Sets the recent period to `period`. Rates use a length of at least one second, to avoid dividing by zero.
     pub(crate) fn set_recent(&mut self, period: &Interval) {
         for proxy in period.proxies.keys() {
             self.proxies.entry(proxy.clone()).or_default();

@@ -1,9 +1,10 @@
-//! The analysis of one wave of a rollout. *Canaries* are the nodes of the wave, and *peers* are the nodes that still run
-//! the old spec. A canary raises an *alarm* if a metric is clearly worse than in its *baseline*, its earlier traffic.
+//! The analysis of one wave of a rollout. *Canaries* are the nodes of the wave, and *peers* are the nodes that still
+//! run the old spec. A canary's *baseline* is its traffic before the change. A canary raises an *alarm* if a metric is
+//! clearly worse than in the baseline.
 //!
 //! A before-and-after comparison cannot tell a bad spec from a coincidence, such as a scanner or an application outage.
-//! An alarm therefore first suspends the wave: the nodes return to the old spec, which gives a fresh baseline, and then
-//! get the new spec again. Each run of the new spec is an *attempt*. The wave fails if the alarm returns.
+//! An alarm therefore only *suspends* the wave. The canaries return to the old spec and record a fresh baseline. Then
+//! they retry the new spec. Each run of the new spec is an *attempt*. The wave fails if the alarm returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,31 +21,32 @@ use crate::metric::Metric;
 use crate::process::{Observation, ProcessCheck};
 use crate::scope::Scope;
 
-/// A suspension lasts as long as the alarm took to appear, but within this minimum and the maximum below.
+/// A suspension lasts as long as the alarm took to appear, clamped to these two limits.
 const MIN_SUSPENSION_SECONDS: f64 = 10.0;
 const MAX_SUSPENSION_SECONDS: f64 = 60.0;
-/// The time allowed for the return to the old spec. Traffic in this first part of a suspension is not a baseline.
+/// The time that nodes get to return to the old spec. Traffic during this time is left out of the fresh baseline.
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// The minimum *confirmation window*: the time after a retry in which a new alarm confirms an earlier alarm.
+/// The *confirmation window* is the time after a retry in which a new alarm confirms an earlier alarm. This is its
+/// minimum length.
 const MIN_CONFIRMATION_SECONDS: f64 = 30.0;
-/// The confirmation window as a multiple of the time that the earlier alarm took to appear. The product is capped at
-/// the analysis deadline.
+/// The confirmation window is this multiple of the time that the earlier alarm took to appear, but no longer than the
+/// analysis deadline.
 const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
 /// The wave fails at this many alarms, even if none confirms another.
 const MAX_ALARMS: usize = 4;
-/// How long servers must be down before an alarm, since nodes notice the same failure at different times.
+/// How long servers must be down on a canary before it raises an alarm. Peers may notice the same failure later.
 const SERVERS_DOWN_TIME: Duration = Duration::from_secs(5);
-/// The duration of the recent peer traffic that is kept, to reveal incidents that are unrelated to the change.
+/// How much recent peer traffic is kept. If the peers show the same failures, the change did not cause them.
 const RECENT_PEER_TRAFFIC_SECONDS: f64 = 5.0;
 
 /// The action that the leader must take for a wave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CanaryAction {
-    /// Roll back permanently, for this reason.
+    /// Roll back permanently. The text is the reason.
     Fail(String),
-    /// Return the nodes to the old spec until [`Self::Retry`], for this reason.
+    /// Return the nodes to the old spec until [`Self::Retry`]. The text is the reason.
     Suspend(String),
     /// Apply the new spec to the nodes again.
     Retry,
@@ -53,17 +55,14 @@ pub enum CanaryAction {
 /// The state of a wave, for display and for the decision to advance.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CanaryProgress {
-    /// How long the first node has run the new spec.
+    /// The time since the first canary started to run the new spec.
     pub elapsed: Duration,
-    /// The time until the earliest verdict, once all nodes run the new spec.
+    /// The time until a verdict is possible. `None` during a suspension, and until all canaries run the new spec.
     pub remaining: Option<Duration>,
-    /// The verdict, or the evidence that is still missing.
     pub assessment: Assessment,
-    /// The alarm for which the wave is suspended.
+    /// The reason for the suspension, if the wave is suspended.
     pub suspension: Option<String>,
-    /// The total traffic of the nodes on the new spec.
     pub canaries: Counts,
-    /// The total traffic of the nodes on the old spec in the same time.
     pub peers: Counts,
 }
 
@@ -78,9 +77,9 @@ struct CanaryNode {
     was_candidate: bool,
     /// When the node was first seen to run the new spec in this attempt.
     started_at: Option<Duration>,
-    /// The traffic on the old spec during a suspension. It becomes the recent part of the baseline.
+    /// The traffic on the old spec during a suspension. It replaces the most recent traffic in `baseline`.
     suspended_traffic: Interval,
-    /// A backend with most of its servers down on this node only, and the time when that began.
+    /// A backend that has most of its servers down on this node but not on the peers, and since when.
     servers_down: Option<(Duration, DegradedBackend)>,
 }
 
@@ -107,8 +106,8 @@ struct Suspension {
     required_seconds: f64,
 }
 
-/// An alarm that suspended the wave. A new alarm confirms it by blaming one of the same `proxies` (HAProxy frontends
-/// or backends) within `window_seconds` of a retry.
+/// An alarm that suspended the wave. A new alarm confirms it if both involve the same proxy (frontend or backend), and
+/// if the new alarm appears within `window_seconds` of a retry.
 #[derive(Debug)]
 struct PastAlarm {
     proxies: BTreeSet<ProxyId>,
@@ -119,9 +118,9 @@ struct PastAlarm {
 struct RaisedAlarm {
     node: NodeId,
     reason: String,
-    /// All suspicious proxies on the node, including those whose score is too low for an alarm.
+    /// All proxies on the node that look worse than their baseline, even if not clearly enough for an alarm.
     proxies: BTreeSet<ProxyId>,
-    /// How long the node has run the new spec.
+    /// How long the node ran the new spec before the alarm appeared.
     detection_seconds: f64,
 }
 
@@ -141,7 +140,7 @@ pub struct Canary {
 }
 
 impl Canary {
-    /// Starts the analysis of the nodes in `baselines`. All other nodes that are observed are peers on the old spec.
+    /// Starts the analysis of a wave. The nodes in `baselines` are its canaries, and all other nodes count as peers.
     pub fn new(
         scope: Arc<Scope>,
         rules: AnalysisRules,
@@ -176,8 +175,8 @@ impl Canary {
             (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
         self.peers.observe(now, peers);
 
-        // Unreachable canaries fail the wave only if they are at least a tenth of it, since fewer may fail by chance.
-        // If most peers are unreachable too, the leader's network is at fault instead.
+        // A few nodes can become unreachable by chance, so the wave fails only if at least 10% of its canaries do. If
+        // most peers are unreachable too, the leader's network is at fault instead.
         let unreachable = canaries
             .iter()
             .filter(|(_, observation)| *observation == Observation::Unreachable);
@@ -189,7 +188,7 @@ impl Canary {
             let node = self.nodes.get_mut(&id)?;
             let failure = node.process.observe(now, &id, &observation);
             let is_excused = observation == Observation::Unreachable && !are_canaries_at_fault;
-            // During a suspension the nodes return to the old spec, so a failure says nothing about the new one.
+            // During a suspension the nodes run the old spec, so the new spec is not to blame for a failure.
             if let Some(reason) = failure
                 && !is_excused
                 && self.suspension.is_none()
@@ -225,8 +224,8 @@ impl Canary {
         };
         let interval = node.sampler.advance(now, sample);
         let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
-        // Drop the interval in which the spec changed through the Runtime API, because its counters mix both specs.
-        // Keep a partial interval, which follows a reload and covers only the new process.
+        // Drop the interval in which the node switched specs, because its counters mix both specs. The exception is a
+        // switch by reload (`is_partial`), after which the counters cover only the new process.
         let interval =
             interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
         if let Some(suspension) = &self.suspension {
@@ -259,7 +258,7 @@ impl Canary {
             None => {}
         }
 
-        // Track for how long a backend has had most of its servers down on this node, while they work on the peers.
+        // Track how long a backend has had most of its servers down on this node while it works on the peers.
         let down = degraded.into_iter().find(|backend| {
             // `accepted` names the proxies that are exempt from the analysis.
             let is_accepted = self.rules.accepted.contains(&backend.backend);
@@ -271,8 +270,8 @@ impl Canary {
         node.servers_down = down.map(|backend| (since, backend));
     }
 
-    /// Suspends the wave at an alarm, or fails it if the alarm confirms an earlier one or reaches `MAX_ALARMS`. Without
-    /// an alarm, updates the assessment.
+    /// Suspends the wave if a canary raises an alarm. Fails the wave instead if the alarm confirms an earlier alarm, or
+    /// if the number of alarms reaches [`MAX_ALARMS`].
     fn check_alarms(&mut self, now: Duration) -> Option<CanaryAction> {
         let Some(RaisedAlarm {
             node,
@@ -308,7 +307,7 @@ impl Canary {
         Some(CanaryAction::Suspend(reason))
     }
 
-    /// Returns the alarm of the first node that has one. Servers that are down take precedence over traffic.
+    /// Returns the first node's alarm, if any node has one. An alarm about down servers takes precedence on that node.
     fn find_alarm(&self, now: Duration) -> Option<RaisedAlarm> {
         self.nodes.iter().find_map(|(id, node)| {
             let mut suspects = Vec::from_iter(node.servers_alarm(now));
@@ -328,7 +327,6 @@ impl Canary {
         })
     }
 
-    /// Assesses the traffic once all nodes are healthy and run the new spec.
     fn update_assessment(&mut self, now: Duration) {
         if self.is_traffic_analysis_done {
             return;
@@ -367,7 +365,7 @@ impl Canary {
         Some(CanaryAction::Retry)
     }
 
-    /// Ends the suspension, whose traffic becomes the recent part of each baseline.
+    /// Ends the suspension. The traffic during the suspension replaces the most recent traffic in each baseline.
     fn start_new_attempt(&mut self) {
         for node in self.nodes.values_mut() {
             let suspended_traffic = std::mem::take(&mut node.suspended_traffic);
@@ -378,7 +376,7 @@ impl Canary {
             node.started_at = None;
             node.servers_down = None;
         }
-        // The retry must last long enough for a new alarm to confirm the last one.
+        // The retry must not pass before the confirmation window of the last alarm is over.
         let window_seconds = self
             .past_alarms
             .last()
@@ -475,7 +473,6 @@ impl CanaryNode {
 }
 
 impl Peers {
-    /// Records one poll of the peers, and combines their traffic into one interval.
     fn observe(&mut self, now: Duration, observations: Vec<(NodeId, Observation)>) {
         let polled = observations.len();
         let mut responded = 0;
@@ -507,7 +504,7 @@ impl Peers {
         }
     }
 
-    /// Returns whether `backend` has working servers on the old spec.
+    /// Returns whether `backend` has available servers on some peer, and is not mostly down on any peer.
     fn has_working_servers(&self, backend: &str) -> bool {
         let proxy = ProxyId::backend(backend);
         let mut rows = self

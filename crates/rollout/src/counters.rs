@@ -1,8 +1,8 @@
 //! Parses HAProxy's statistics, and turns successive samples into counts per interval.
 //!
-//! HAProxy 2.6 to 3.4 count in the same way. A response is counted when it completes, in the rows of both its frontend
-//! and its backend. No column counts the responses that a frontend generated itself, so they are computed as the total
-//! of all frontends minus the total of all backends.
+//! HAProxy 2.6 to 3.4 count in the same way. When a response completes, both its frontend and its backend count it. No
+//! column counts the responses that a frontend generated itself. This module computes them as the total of all
+//! frontends minus the total of all backends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProxyId {
-    /// Whether the proxy is a frontend or a backend. A `listen` section has two IDs with the same name, one of each
-    /// kind.
+    /// False for a backend. A `listen` section has both a frontend ID and a backend ID, with the same name.
     pub is_frontend: bool,
     pub name: Arc<str>,
 }
@@ -59,7 +58,6 @@ impl Ratio {
         Self { all, failed }
     }
 
-    /// Returns the failed fraction, from 0 to 1.
     pub fn fraction(self) -> f64 {
         self.failed as f64 / self.all.max(1) as f64
     }
@@ -100,7 +98,7 @@ counts! {
     /// HTTP requests that finished.
     responses,
     /// In HTTP mode, responses with status 1xx to 3xx. In TCP mode, closed connections that neither failed nor were
-    /// rejected, or 0 if the proxy sent no bytes to any client in the interval.
+    /// rejected. No TCP connection counts as successful in an interval in which the proxy sent no bytes to clients.
     succeeded,
     /// Responses with status 5xx.
     errors,
@@ -118,9 +116,9 @@ counts! {
     failed_handshakes,
     /// Bytes sent to clients.
     bytes_out,
-    /// An estimate of the total time spent on HTTP requests, used to detect slow responses: the requests in progress at
-    /// the end of the interval, multiplied by its length in milliseconds. Dividing it by `requests` gives the mean
-    /// response time (Little's law).
+    /// The estimated total time spent on HTTP requests, which reveals slow responses. The estimate is the interval's
+    /// length times the number of requests in progress at its end. `busy_ms / requests` is the mean response time
+    /// (Little's law).
     busy_ms,
     /// Samples in which a frontend had reached `maxconn`.
     saturated,
@@ -163,8 +161,8 @@ pub(crate) struct ProxyRow {
     /// A frontend's counts still include those of its backends here. [`attribute_to_proxies`] separates them.
     counts: Counts,
     is_http: bool,
-    /// Requests that reached routing: not malformed, denied or served by HAProxy itself. In TCP mode only closed
-    /// connections count, because an open one may still be waiting for `inspect-delay`.
+    /// Requests that reached backend selection. This excludes requests that were malformed, denied or served by HAProxy
+    /// itself. In TCP mode, open connections do not count, because they may still be waiting for `inspect-delay`.
     routable: u64,
     /// HTTP requests that have started but not finished.
     in_progress: u64,
@@ -172,7 +170,7 @@ pub(crate) struct ProxyRow {
     is_saturated: bool,
     /// The number of servers that accept requests.
     pub(crate) servers: u64,
-    /// The mean time to a response over the last 512 requests or so, in milliseconds.
+    /// The mean response time of roughly the last 512 requests.
     pub(crate) mean_response_ms: u64,
 }
 
@@ -202,25 +200,23 @@ impl ProxyRow {
         let current_sessions = sum(&["scur"]);
         let connections = minus("conn_tot", &["dcon", "dses"]);
         let stages = match (is_http, is_frontend) {
-            // An HTTP frontend.
             (true, true) => RequestStages {
                 started: sum(&["req_tot", "dcon", "dses"]),
                 completed: responses.saturating_add(sum(&["dcon", "dses"])),
                 routable: minus("req_tot", &["ereq", "dreq", "intercepted"]),
             },
-            // An HTTP backend, which counts one session per request.
+            // An HTTP backend counts one session per request.
             (true, false) => RequestStages {
                 started: sum(&["stot"]),
                 completed: responses,
                 routable: minus("stot", &["dreq"]),
             },
-            // A TCP frontend. Subtracting `scur` leaves the closed connections.
+            // In TCP mode, subtracting `scur` leaves the closed connections.
             (false, true) => RequestStages {
                 started: sum(&["stot", "dcon", "dses"]),
                 completed: minus("conn_tot", &["scur"]),
                 routable: minus("conn_tot", &["scur", "dcon", "dses", "dreq"]),
             },
-            // A TCP backend.
             (false, false) => RequestStages {
                 started: sum(&["stot"]),
                 completed: minus("stot", &["scur"]),
@@ -308,8 +304,7 @@ impl Sample {
         Self { process_id, rows }
     }
 
-    /// Returns whether this sample continues the counters of `earlier`: it is from the same process, and no frontend's
-    /// request count has decreased.
+    /// Returns whether the counters have kept running since `earlier`, without a reload or a reset.
     fn continues(&self, earlier: &Self) -> bool {
         let was_reset = self.rows.iter().any(|(proxy, row)| {
             proxy.is_frontend
@@ -326,8 +321,8 @@ impl Sample {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Interval {
     pub(crate) seconds: f64,
-    /// Whether a new process started during the interval. The counts cover only that process, so rates cannot be
-    /// derived.
+    /// Whether the counters restarted during the interval, as they do on a reload. The counts then cover only part of
+    /// `seconds`, so rates cannot be derived.
     pub(crate) is_partial: bool,
     pub(crate) proxies: BTreeMap<ProxyId, Counts>,
 }
@@ -393,8 +388,8 @@ impl Sampler {
         let mut deltas = Vec::with_capacity(sample.rows.len());
         for (proxy, row) in &mut sample.rows {
             let before = earlier.rows.get(proxy).copied().unwrap_or_default();
-            // A handshake in progress looks like a failed one, so the cumulative count can fall. Store its maximum,
-            // so that a later rise to the same value is not counted twice.
+            // A handshake in progress counts as failed until it succeeds, so the cumulative count can fall. Keep the
+            // highest count so far. Otherwise, a later rise to the same value would be counted twice.
             let failed = &mut row.counts.failed_handshakes;
             *failed = before.counts.failed_handshakes.max(*failed);
             deltas.push((proxy, row.since(&before)));
@@ -411,11 +406,11 @@ impl Sampler {
     }
 }
 
-/// Returns each proxy's own counts, from the increase of its row in an interval of `length`.
+/// Returns the counts that each proxy caused itself. `rows` are the counter deltas over an interval of `length`.
 ///
-/// HAProxy's frontend rows include the failures of their backends. The *excess*, the total of all frontends minus the
-/// total of all backends, is what the frontends caused themselves. The statistics do not show which frontend caused
-/// it, so each frontend gets an upper bound: the smaller of its row's count and the excess.
+/// HAProxy's frontend rows include the failures of their backends. The *excess* is the total of all frontends minus the
+/// total of all backends, so it counts only what the frontends caused themselves. The statistics do not show which
+/// frontend caused the excess. Each frontend therefore gets an upper bound: its own count, capped at the excess.
 fn attribute_to_proxies(
     rows: &[(&ProxyId, ProxyRow)],
     length: Duration,
@@ -432,10 +427,10 @@ fn attribute_to_proxies(
     let excess_errors = frontend_excess(|row| row.counts.errors);
     let excess_rejections = frontend_excess(|row| row.counts.rejections);
     let excess_in_progress = frontend_excess(|row| row.in_progress);
-    // A request is *unrouted* if it reached routing at a frontend, but arrived at no backend.
+    // A request is *unrouted* if it reached backend selection, but no route matched.
     let unrouted_http = frontend_excess(|row| if row.is_http { row.routable } else { 0 });
     let unrouted_tcp = frontend_excess(|row| if row.is_http { 0 } else { row.routable });
-    // A TCP frontend may route to an HTTP backend, so cap the count at the excess over both modes.
+    // A TCP connection that is routed to an HTTP backend looks unrouted, so cap the count at the excess of both modes.
     let unrouted_tcp = unrouted_tcp.min(frontend_excess(|row| row.routable));
     let millis = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let attributed = rows.iter().map(|&(proxy, mut row)| {

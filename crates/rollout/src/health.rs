@@ -17,22 +17,21 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// The window grows up to this length if [`WINDOW`] holds fewer than [`MIN_WINDOW_REQUESTS`] requests.
 const LONG_WINDOW: Duration = Duration::from_secs(300);
 const MIN_WINDOW_REQUESTS: u64 = 50;
-/// The score that opens an incident. Reaching it takes five seconds or more, so a server restart opens none.
+/// The score that opens an incident. Reaching it takes at least five seconds, so a quick server restart is ignored.
 const INCIDENT_SCORE: f64 = 15.0;
-/// Both counts of the usual failure ratio are halved above this many requests, so that old traffic weighs less.
+/// Above this many requests, both counts in [`Detector::usual`] are halved, so that old traffic weighs less.
 const MAX_USUAL_REQUESTS: u64 = 50_000;
-/// Recovery is evaluated on a sample of the newest requests. The sample must be large enough to contain this many
-/// failures at the incident's failure rate.
+/// Recovery is evaluated on the newest requests. There must be enough requests that this many of them would fail if the
+/// incident continued.
 const RECOVERY_FAILURES: f64 = 12.0;
 
-/// Connection failures are *steady* if they occur in this many intervals, spread over at least [`STEADY_TIME`]. They
-/// must also make up 1% of all attempts. A dead server causes no steady failures, because health checks remove it
-/// sooner.
+/// Connection failures are *steady* if they occur in this many intervals, span at least [`STEADY_TIME`], and make up 1%
+/// of all attempts. A dead server causes no steady failures, because health checks remove it within that time.
 const STEADY_FAILURES: usize = 5;
 const STEADY_TIME: Duration = Duration::from_secs(25);
-/// Response times are sampled once per this many requests, so that HAProxy's moving average has been renewed.
+/// The number of requests between two response time samples. HAProxy's moving average covers about this many requests.
 const REQUESTS_PER_SAMPLE: u64 = 512;
-/// The number of recent response time samples whose range is reported. A few slow responses distort only one or two.
+/// The reported range of response times covers this many samples. A few slow responses distort only one or two samples.
 const RESPONSE_TIME_SAMPLES: usize = 4;
 
 /// The traffic of one proxy between two samples.
@@ -50,23 +49,22 @@ pub(crate) struct ProxyInterval {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Incident {
     pub(crate) since_ms: i64,
-    /// The revision that had just changed the proxy when the incident began.
+    /// The revision that changed the proxy shortly before the incident began, if any.
     pub(crate) change: Option<Revision>,
     /// The requests in the detector's window, as of the latest failure.
     pub(crate) requests: Ratio,
-    /// Whether the failures are 5xx responses from any source, rather than requests to which no server responded.
+    /// If true, the failures are 5xx responses from any source. If false, they are requests that no server answered.
     #[serde(default, rename = "counts_responses")]
     pub(crate) counts_5xx: bool,
 }
 
 impl Incident {
-    /// Returns when the incident began, in milliseconds since the Unix epoch.
     pub fn since_ms(&self) -> i64 {
         self.since_ms
     }
 }
 
-/// Detects incidents of one kind at one proxy.
+/// Detects incidents at one proxy, either from 5xx responses or from requests to which no server responded.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
     /// The failed and total requests outside incidents, against which new traffic is compared.
@@ -114,7 +112,7 @@ impl Detector {
         }
     }
 
-    /// Drops old intervals from the window. Outside an incident, they become part of the usual failure ratio.
+    /// Drops old intervals from the window. Unless an incident is open, their requests are added to `usual`.
     fn drop_old_entries(&mut self, now: Duration) {
         while let Some(&oldest) = self.window.front() {
             let age = now.saturating_sub(oldest.end);
@@ -138,15 +136,15 @@ impl Detector {
         let evidence = ratio.evidence(tolerated_odds);
         self.score.add(evidence, seconds);
 
-        // A frontend's failures are requests that match no route. Scanners send those too, so they count only after a
-        // change, and only if the usual ratio is known.
+        // At a frontend, a failure is a request that matches no route. Scanners cause such failures too. They therefore
+        // count only shortly after a change, and only if the usual failure ratio is known.
         let counts_unrouted = policy.change.is_some() && self.knows_usual_ratio();
         if policy.is_frontend && !counts_unrouted {
             self.score = Score::default();
         }
 
         let requests = self.total();
-        // The failed fraction that an incident needs. It is lowest just after a change.
+        // The minimum fraction of failed requests for an incident. Unanswered requests after a change have the lowest.
         let min_fraction = match (policy.counts_5xx, policy.change) {
             (true, _) => 0.10,
             (false, None) => 0.05,
@@ -185,7 +183,6 @@ impl Detector {
         self.usual.odds().min(prior_odds)
     }
 
-    /// Returns whether the failure rate is near the usual rate, or below a quarter of the rate of `incident`.
     fn has_recovered(&self, incident: &Incident) -> bool {
         let incident_rate = incident.requests.fraction();
         let has_dropped = self
@@ -198,7 +195,7 @@ impl Detector {
         has_dropped || is_near_usual
     }
 
-    /// Sums the newest requests until there are enough for [`RECOVERY_FAILURES`], or returns `None` if there are too few.
+    /// Sums as many of the newest intervals as [`RECOVERY_FAILURES`] requires. Returns `None` if there are too few.
     fn recovery_sample(&self, incident_rate: f64) -> Option<Ratio> {
         let mut sample = Ratio::default();
         for entry in self.window.iter().rev() {
@@ -212,8 +209,8 @@ impl Detector {
 
     /// Closes `incident` if the proxy has recovered. Otherwise updates its counts if requests are still failing.
     fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
-        // Also close the incident of an idle backend, whose state is unknown. An idle frontend keeps its incident,
-        // because its route is still missing.
+        // Close the incident if a backend becomes idle, because nothing shows that it still fails. An idle frontend
+        // keeps its incident, because its failures came from a missing route, and that route is still missing.
         let is_idle_backend = self.window.is_empty() && !policy.is_frontend;
         let is_still_failing = self
             .window

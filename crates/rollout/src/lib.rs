@@ -2,14 +2,14 @@
 //!
 //! The crate does no I/O and reads no clock. Callers pass in [`Sample`]s of HAProxy's statistics.
 //!
-//! The analysis compares each frontend and backend in the [`Scope`] of a change with the node's own [`Baseline`], and
-//! ends in a verdict: passed, failed or inconclusive. Missing data is never a pass.
+//! The [`Scope`] of a change lists the frontends and backends that it can affect. The analysis compares their traffic
+//! with the node's earlier traffic, the [`Baseline`]. The verdict is passed, failed or inconclusive. A change never
+//! passes if data is missing.
 //!
-//! - [`Canary`] runs on the leader during a rollout. It also compares with the nodes that run the old spec, and
-//!   confirms an alarm by rolling back and retrying.
-//! - [`Monitor`] runs on every node. It records the baseline, analyses each revision that reaches the node without a
-//!   canary, and finds the failing proxies that `status` reports. [`combine`] merges the nodes' reports into one
-//!   verdict.
+//! - [`Canary`] runs on the leader during a rollout. It also compares the canaries with the nodes that run the old
+//!   spec. It confirms a suspected regression by rolling back and retrying.
+//! - [`Monitor`] runs on every node. It records the baseline, analyses revisions that arrive without a canary, and
+//!   finds the failing proxies for `hafleet status`. [`combine`] merges the nodes' analyses into one verdict.
 //! - [`next_wave`] selects the nodes of each wave.
 
 mod analysis;

@@ -1,19 +1,21 @@
 //! The metrics, and the sequential test that turns them into alarms.
 //!
-//! Each test weighs two hypotheses: a proxy (frontend or backend) fails at the highest tolerated rate, or several times
-//! more often. An interval's *evidence* is the log-likelihood ratio of the two, and is positive if it favours the
-//! second. A [`Score`] sums the evidence of successive intervals and never falls below zero (CUSUM: Page, "Continuous
-//! inspection schemes", 1954). With independent requests, it reaches `x` by chance about once in `e^x` intervals,
-//! however often it is checked.
+//! Each test compares two hypotheses about a proxy (frontend or backend). In the *tolerated* hypothesis, the proxy
+//! fails at the highest acceptable rate. In the *suspected* hypothesis, it fails several times as often. An interval's
+//! *evidence* is the log-likelihood ratio of the two. Positive evidence favours the suspected hypothesis.
+//!
+//! A [`Score`] sums the evidence of successive intervals, and never falls below zero (CUSUM: Page, "Continuous
+//! inspection schemes", 1954). If requests are independent, a score reaches `x` by chance about once in `e^x`
+//! intervals. Checking the score more often does not increase that rate.
 
 use crate::counters::{Counts, Ratio};
 
-/// The ratio between the odds of the two hypotheses.
+/// The suspected failure odds as a multiple of the tolerated odds. *Odds* are failures per success.
 const ODDS_RATIO: f64 = 4.0;
-/// Limits how fast a score rises, because failures come in bursts and are not independent. One interval adds at most
-/// the evidence of two seconds.
+/// Limits how fast a score rises, because failures come in bursts and are not independent. For this limit, an interval
+/// counts as at most two seconds long.
 const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
-/// Extra successes in [`Ratio::odds`], so that a few failures in a tiny baseline do not yield high tolerated odds.
+/// [`Ratio::odds`] adds this many successes, so that a few failures in a tiny baseline do not inflate its odds.
 const SMOOTHING: u64 = 10;
 /// The tolerated multiple of the baseline's failure odds, unless the spec's `stop_at` overrides it.
 pub(crate) const DEFAULT_FACTOR: f64 = 2.0;
@@ -44,7 +46,7 @@ pub(crate) enum Metric {
 }
 
 impl Metric {
-    /// Returns the failures and trials in `counts`, for the metrics that are ratios.
+    /// Returns the failed and total events in `counts`. Both are zero if the metric is not a ratio.
     pub(crate) fn ratio(self, counts: &Counts) -> Ratio {
         let closed_tcp = counts.completed.saturating_sub(counts.responses);
         match self {
@@ -80,7 +82,6 @@ impl Metric {
 }
 
 impl Ratio {
-    /// Returns the failure *odds*: the number of failures per success.
     pub(crate) fn odds(self) -> f64 {
         let succeeded = self.all.saturating_sub(self.failed);
         self.failed as f64 / succeeded.saturating_add(SMOOTHING) as f64
@@ -88,13 +89,13 @@ impl Ratio {
 
     /// Returns the evidence that the failure odds are far above `tolerated`.
     pub(crate) fn evidence(self, tolerated: f64) -> f64 {
-        // This is the binomial log-likelihood ratio of the odds `ODDS_RATIO * tolerated` against the odds `tolerated`.
-        // A trial fails with probability `odds / (1 + odds)`.
+        // This is the binomial log-likelihood ratio of the suspected odds to the tolerated odds. Each event fails with
+        // probability `odds / (1 + odds)`.
         let per_trial = ((1.0 + ODDS_RATIO * tolerated) / (1.0 + tolerated)).ln();
         self.failed as f64 * ODDS_RATIO.ln() - self.all as f64 * per_trial
     }
 
-    /// Returns whether these failures are significantly more frequent than those of `reference`, in a single comparison.
+    /// Returns whether failures are significantly more frequent than in `reference`. This one-off test uses no score.
     pub fn is_worse_than(self, reference: Self) -> bool {
         const MIN_EVIDENCE: f64 = 12.0;
         let tolerated = DEFAULT_FACTOR * reference.odds() + Metric::Errors.slack();
@@ -111,7 +112,6 @@ pub(crate) fn poisson_evidence(count: f64, tolerated: f64, suspected: f64) -> f6
 pub(crate) struct Score(pub(crate) f64);
 
 impl Score {
-    /// Adds the `evidence` of an interval of `seconds`.
     pub(crate) fn add(&mut self, evidence: f64, seconds: f64) {
         let limit = MAX_EVIDENCE_PER_SECOND * seconds.min(2.0);
         self.0 = (self.0 + evidence.min(limit)).max(0.0);

@@ -1,6 +1,8 @@
-//! Monitors a node's own traffic. The *baseline* summarises the history of its normal traffic. After each new revision,
-//! an *analysis* compares the traffic with the baseline, and raises an *alarm* for each metric that is clearly worse.
-//! An *incident* is a period in which a proxy (frontend or backend) fails more requests than usual.
+//! Monitors a node's own traffic.
+//!
+//! - The *history* records the node's normal traffic, and the *baseline* summarises the history.
+//! - After each new revision, an *analysis* raises an *alarm* for each metric that is clearly worse than the baseline.
+//! - An *incident* is a period in which a proxy (frontend or backend) fails more requests than usual.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,31 +23,29 @@ use crate::health::{Detector, DetectorPolicy, Incident, ProxyInterval, Reachabil
 use crate::metric::Metric;
 use crate::scope::Scope;
 
-/// The minimum and maximum duration of a revision's analysis.
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Replaces [`MIN_ANALYSIS_DURATION`] on a node without traffic.
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// An alarm is attributed to the revision only if it begins within this time. Unlike a canary, the revision cannot be
-/// rerun to confirm a later alarm.
+/// An alarm is blamed on a revision only if the regression starts within this time. A later regression may be a
+/// coincidence, and only a canary can rule that out by retrying.
 const MAX_ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
-/// How long traffic is omitted from the history after a canary ends, and after an alarm (a rollback may follow).
+/// How long the history omits traffic after a canary ends, and after an alarm. An alarm may be followed by a rollback.
 const HISTORY_GAP_AFTER_CANARY: Duration = Duration::from_secs(2);
 const HISTORY_GAP_AFTER_ALARM: Duration = Duration::from_secs(60);
-/// The most entries of each kind that fit into gossip.
+/// The maximum length of each list in the node's report, so that the report fits into gossip.
 const MAX_REPORTED: usize = 8;
 /// An alarm is an *outage* if at least this fraction of the requests fails.
 const OUTAGE_FRACTION: f64 = 0.9;
 
-/// The most names that an alarm about lost traffic lists, so that it fits into gossip.
+/// The maximum number of proxy names in an alarm about lost traffic, so that the alarm fits into gossip.
 const MAX_TRAFFIC_ALARM_NAMES: usize = 4;
 
 /// An entry of `traffic.json`: a proxy, its usual failure ratio, and its incident.
 pub type SavedIncident = (ProxyId, Ratio, Incident);
 
-/// A proxy's incident detectors.
 #[derive(Debug, Default)]
 struct ProxyHealth {
     /// Counts requests that matched no route or got no response from a server.
@@ -62,10 +62,11 @@ struct ChangeAnalysis {
     rules: AnalysisRules,
     analysis: Analysis,
     report: ChangeReport,
-    /// Whether the interval in which the change took effect is over. That interval can mix both revisions.
+    /// Whether the first interval after the change is over. That interval can mix traffic from both revisions.
     is_past_first_interval: bool,
-    /// Backends that were failing just before the change and have not recovered yet. They are not analysed, because
-    /// without a reload, HAProxy keeps retrying earlier requests at their old server address.
+    /// Backends that were failing just before the change and have not recovered yet. They are not analysed. After a
+    /// change without a reload, HAProxy keeps retrying earlier requests at the old server address, and those failures
+    /// are not the change's fault.
     failing_backends: BTreeSet<ProxyId>,
 }
 
@@ -98,12 +99,13 @@ impl Monitor {
     /// Returns the open incidents, at most one per proxy.
     pub fn incidents(&self) -> Vec<SavedIncident> {
         let incidents = self.proxies.iter().filter_map(|(proxy, health)| {
-            // Unanswered requests also count as 5xx responses (`errors`), so report only one incident per proxy.
+            // An unanswered request also gets a 5xx response, so both detectors can report the same failures.
             let detectors = [&health.errors, &health.unanswered].into_iter();
             let open = detectors
                 .filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
             open.max_by_key(|(.., incident)| {
-                // Prefer unanswered requests unless 5xx responses are twice as frequent. The 1e6 makes an integer key.
+                // Prefer the `unanswered` incident unless 5xx responses are twice as frequent. Keys must be integers,
+                // so scale the fraction by 1e6.
                 let weight = if incident.counts_5xx { 1.0 } else { 2.0 };
                 (incident.requests.fraction() * weight * 1e6) as u64
             })
@@ -116,8 +118,8 @@ impl Monitor {
         self.history.baseline()
     }
 
-    /// Starts the analysis of `revision`, which HAProxy has just loaded. A `scope` of `None` skips the analysis, for a
-    /// revision that the node already ran as a canary or before the agent started.
+    /// Starts the analysis of `revision`, which HAProxy has just loaded. A `scope` of `None` skips the analysis.
+    /// Callers pass `None` if the node already ran this revision, either as a canary or before the agent started.
     pub fn begin(
         &mut self,
         now: Duration,
@@ -142,7 +144,7 @@ impl Monitor {
             accepted: BTreeSet::new(),
         };
 
-        // A node's load is its weight in `combine`. A skipped analysis has no weight.
+        // `combine` weights each node's report by its `load`. A skipped analysis gets a weight of zero.
         let mut report = ChangeReport {
             revision,
             load: request_rate.ceil() as u64,
@@ -161,7 +163,7 @@ impl Monitor {
             .cloned()
             .collect();
 
-        // A new revision ends any gap in the history.
+        // If recording of the history is paused, a new revision resumes it.
         self.record_from = self.record_from.min(now);
         self.change = Some(ChangeAnalysis {
             started_at: now,
@@ -173,8 +175,8 @@ impl Monitor {
         });
     }
 
-    /// Processes a sample taken at `now` on a monotonic clock, which is `now_ms` on the wall clock. `is_canary` means
-    /// that the node does not run the fleet's spec.
+    /// Processes a sample. `now` is its time on a monotonic clock, and `now_ms` is the same time on the wall clock.
+    /// `is_canary` means that the node runs a candidate instead of the fleet's spec.
     pub fn observe(&mut self, now: Duration, now_ms: i64, sample: Sample, is_canary: bool) {
         self.proxies
             .retain(|proxy, _| sample.rows.contains_key(proxy));
@@ -183,13 +185,13 @@ impl Monitor {
         };
         let length = Duration::from_secs_f64(interval.seconds);
 
-        // Continue the analysis of the latest revision.
         if let Some(change) = self.change.as_mut().filter(|change| change.is_running()) {
             match is_canary {
                 true => change.interrupt(),
                 false => change.observe(now, &interval),
             }
-            // Omit only suspicious traffic. Omitting every analysis would leave no history if edits are frequent.
+            // Keep only suspicious traffic out of the history. If all traffic during analyses were omitted, frequent
+            // edits would leave the history empty.
             if !change.report.alarms.is_empty() {
                 self.record_from = now + HISTORY_GAP_AFTER_ALARM;
             } else if change.analysis.is_suspicious() || !change.failing_backends.is_empty() {
@@ -197,7 +199,6 @@ impl Monitor {
             }
         }
 
-        // Add the interval to the history, unless it starts in a gap.
         if is_canary {
             self.record_from = now + HISTORY_GAP_AFTER_CANARY;
         }
@@ -205,7 +206,6 @@ impl Monitor {
             self.history.record(&interval);
         }
 
-        // Look for incidents at each proxy.
         let start_ms = now_ms.saturating_sub(i64::try_from(length.as_millis()).unwrap_or(0));
         for (proxy, counts) in &interval.proxies {
             let proxy_interval = ProxyInterval {
@@ -240,7 +240,7 @@ impl Monitor {
         };
         health.reachability.observe(&interval, row.mean_response_ms);
         if row.servers == 0 {
-            // Without servers, a 5xx is either configured (a maintenance page) or already counted as unanswered.
+            // With no servers, a 5xx is either intended (a maintenance page) or already counted as unanswered.
             interval.counts.errors = 0;
         }
         policy.counts_5xx = true;
@@ -313,8 +313,8 @@ impl ChangeAnalysis {
             let peer_intervals = &[];
             self.analysis.observe(&interval, peer_intervals);
         }
-        // Only this node is under analysis, hence the count of 1.
-        let suspects = self.analysis.suspects(1);
+        let node_count = 1;
+        let suspects = self.analysis.suspects(node_count);
         let alarms = suspects.iter().filter(|suspect| suspect.is_alarm);
         self.report.alarms = alarms.map(|alarm| self.to_traffic_alarm(alarm)).collect();
         // Attributable alarms come first, so that truncation keeps them.
@@ -327,7 +327,7 @@ impl ChangeAnalysis {
 
     /// Updates `failing_backends`, and returns `interval` without their counts.
     fn without_failing_backends(&mut self, interval: &Interval) -> Interval {
-        // After a reload, the counters cover only the new process, which has no earlier requests.
+        // A reload (`is_partial`) clears the set, because the new process has no earlier requests to retry.
         self.failing_backends.retain(|backend| {
             !interval.is_partial && has_unusual_failures(backend, interval, &self.analysis.baseline)
         });
@@ -350,8 +350,8 @@ impl ChangeAnalysis {
 
     fn to_traffic_alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
-        // These are the names with which `--accept` excuses the alarm: the proxy's name and, for lost traffic, those of
-        // its frontends.
+        // A user can excuse the alarm by passing one of `names` to `--accept`. The first name is the proxy's. The other
+        // names are its frontends, which excuse only lost traffic.
         let max_names = if alarm.metric == Metric::Traffic {
             MAX_TRAFFIC_ALARM_NAMES
         } else {
@@ -377,8 +377,8 @@ fn has_unusual_failures(backend: &ProxyId, interval: &Interval, baseline: &Basel
     interval.get(backend).attempts().is_worse_than(usual)
 }
 
-/// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and can
-/// analyse it. An alarm cannot fail the revision if `is_exempt` returns true for its names.
+/// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and
+/// supports traffic analysis. `is_exempt` receives an alarm's proxy names. An exempt alarm cannot fail the revision.
 pub fn combine(
     revision: Revision,
     reports: &[(&NodeId, Option<&ChangeReport>)],
@@ -396,7 +396,8 @@ pub fn combine(
     let mut tolerated_alarm = None;
     for (id, report) in &revision_reports {
         for alarm in &report.alarms {
-            // One node may just have a bad client. Require an outage, a node with over 3/4 of the load, or two nodes.
+            // An alarm on one node may be caused by a single bad client. The alarm is trusted only if it is an outage,
+            // if its node has over 3/4 of the load, or if two nodes raise it.
             let is_certain = alarm.is_outage
                 || report.load * 4 > total_load * 3
                 || count_agreeing_nodes(alarm, &revision_reports) >= 2;

@@ -9,13 +9,12 @@ use crate::counters::Sample;
 
 /// How long HAProxy may be unresponsive before the node fails.
 const HAPROXY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an agent may be unreachable, or HAProxy may take to respond for the first time, before the node fails.
+/// How long an agent may be unreachable before the node fails. HAProxy gets the same time for its first response.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of polling one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observation {
-    /// HAProxy responded.
     Running {
         /// Whether HAProxy runs the new spec.
         is_candidate: bool,
@@ -47,7 +46,7 @@ impl ProcessCheck {
         self.has_responded && self.failing_since.is_none()
     }
 
-    /// Records `observation`, and returns the reason if `node` has failed. `now` is on a monotonic clock.
+    /// Records `observation`. If `node` has failed, returns the reason. `now` is on a monotonic clock.
     pub fn observe(
         &mut self,
         now: Duration,

@@ -10,19 +10,17 @@ use hafleet_model::spec::{Backend, Bind, Frontend};
 
 use crate::counters::ProxyId;
 
-/// The proxies that a change from one spec to another affects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// Any proxy may be affected, for example by `global`, a template or a file.
+    /// Whether any proxy may be affected, for example because `global`, a template or a file changed.
     pub(crate) is_global: bool,
     /// Proxies whose definition or routes changed. They need successful requests for the change to pass.
     pub(crate) changed: BTreeSet<ProxyId>,
-    /// Other proxies whose regressions fail the change, such as the backends of a changed frontend.
+    /// Other affected proxies, such as the backends of a changed frontend. They need no requests, but must not regress.
     pub(crate) watched: BTreeSet<ProxyId>,
-    /// Frontends whose `bind` lines changed. Only these can lose clients before HAProxy counts their connections.
+    /// Frontends whose `bind` lines changed. Only such a change can stop clients from connecting at all.
     pub(crate) rebound: BTreeSet<ProxyId>,
-    /// Removed proxies that may only have been renamed, because the change also adds a proxy of the same kind (frontend
-    /// or backend). Their traffic must reappear at another proxy.
+    /// Removed proxies that may only have been renamed. Their traffic must reappear at another proxy.
     pub(crate) replaced: BTreeSet<ProxyId>,
     /// Proxies that are new or have a new route. They may take over the traffic of others.
     pub(crate) gainers: BTreeSet<ProxyId>,
@@ -71,7 +69,7 @@ impl Scope {
         let routed_backends: BTreeSet<&str> =
             new.routes.keys().map(|(backend, _)| *backend).collect();
         let has_dynamic_route = routed_backends.iter().any(|backend| is_dynamic(backend));
-        // A backend that no route leads to gets no requests, so it is only watched.
+        // A backend without a route gets no requests, so it could never pass as `changed`. It is only `watched`.
         let affected = added_or_modified.iter().chain(&scope.gainers);
         for proxy in affected.filter(|proxy| new.proxies.contains_key(*proxy)) {
             let can_get_requests =
@@ -82,7 +80,8 @@ impl Scope {
             };
         }
 
-        // A template can generate any text from the proxies, so any modified proxy then makes the scope global.
+        // A template can turn a proxy's settings into arbitrary text. With a template, any modified proxy therefore
+        // makes the scope global.
         scope.is_global |= old.shared_lines != new.shared_lines
             || (after.template.is_some() && !added_or_modified.is_empty())
             || before.global != after.global
@@ -95,7 +94,6 @@ impl Scope {
         scope
     }
 
-    /// Returns whether the change may affect `proxy`.
     pub(crate) fn covers(&self, proxy: &ProxyId) -> bool {
         self.is_global || self.changed.contains(proxy) || self.watched.contains(proxy)
     }
@@ -118,7 +116,7 @@ impl Scope {
     }
 }
 
-/// Returns whether a route's `backend` name is computed per request, and so may be any backend.
+/// Returns whether a route computes its `backend` name per request. Such a route may lead to any backend.
 fn is_dynamic(backend: &str) -> bool {
     backend.contains("%[")
 }
@@ -136,7 +134,7 @@ fn rebound_frontends<'a>(old: &Outline<'a>, new: &Outline<'a>) -> BTreeSet<Proxy
     rebound.map(|(proxy, _)| proxy.clone()).collect()
 }
 
-/// Returns the removed proxies for which a proxy of the same kind (frontend or backend) was added.
+/// Returns the removed frontends if any frontend was added, and the removed backends if any backend was added.
 fn possibly_renamed_proxies(old: &Outline<'_>, new: &Outline<'_>) -> BTreeSet<ProxyId> {
     let added = new
         .proxies
@@ -156,7 +154,7 @@ fn raw_lines(frontend: &Frontend) -> impl Iterator<Item = &str> {
     frontend.raw.iter().flat_map(|text| text.lines())
 }
 
-/// The part of a spec that defines one proxy.
+/// The definition of one proxy in a spec.
 #[derive(PartialEq)]
 enum Definition<'a> {
     Frontend(&'a Frontend),
@@ -233,7 +231,7 @@ impl<'a> Outline<'a> {
         proxies.cloned().chain(rerouted).collect()
     }
 
-    /// Adds the sections of `text`, which is HAProxy configuration.
+    /// Adds the sections of `text`, which is in HAProxy's configuration syntax.
     fn add_text(&mut self, text: &'a str) {
         for section in sections(text) {
             let lines = section.lines.iter().map(|(_, line)| plain_words(line));

@@ -25,7 +25,7 @@ backends: [{name: big}, {name: small}, {name: green}]
 const FRONTEND: u8 = 0;
 const BACKEND: u8 = 1;
 
-/// Returns the [`Scope`], that is, the affected proxies, of a change that replaces `from` with `to` in `SPEC`.
+/// Returns the affected proxies (the [`Scope`]) if `from` is replaced with `to` in `SPEC`.
 fn scope_of_edit(from: &str, to: &str) -> Scope {
     let load = |text: &str| spec::load(text).unwrap().spec;
     assert!(SPEC.contains(from));
@@ -54,7 +54,7 @@ impl Haproxy {
             .for_each(|column| *row.entry(column).or_default() += count);
     }
 
-    /// Counts responses in the column `class`. Without a backend, the frontend produces them.
+    /// Adds `count` responses to the column `class`. If `backend` is `None`, the frontend generated the responses.
     fn respond(&mut self, backend: Option<&'static str>, class: &'static str, count: u64) {
         self.add(
             FRONTEND,
@@ -88,7 +88,7 @@ impl Haproxy {
     }
 }
 
-/// One second of traffic.
+/// A function that adds one second of traffic to the counters.
 type Traffic = fn(&mut Haproxy);
 
 fn normal(haproxy: &mut Haproxy) {
@@ -161,9 +161,11 @@ impl Node {
         }
     }
 
-    /// Runs a canary without peers, with traffic `old` on the old spec and `new` on the candidate. Proxies named in
-    /// `accept` are not analysed. Returns the verdict, and the seconds until the first rollback, if any. After a
-    /// rollback, the canary may retry the candidate to rule out a coincidence.
+    /// Runs a rollout on this node alone. The node gets the traffic `old` while it runs the old spec, and `new` while
+    /// it runs the candidate. Proxies named in `accept` are not analysed.
+    ///
+    /// Returns the verdict, and the seconds until the first rollback, if any. A canary can still pass after a rollback,
+    /// because it retries the candidate to rule out a coincidence.
     fn run_canary(
         &mut self,
         scope: Scope,
@@ -183,7 +185,7 @@ impl Node {
                 Some(CanaryAction::Fail(reason)) => {
                     return (Conclusion::failed(reason), rollback_seconds);
                 }
-                // A rollback or a retry, either of which reloads HAProxy.
+                // The action is a rollback or a retry. Both reload HAProxy.
                 Some(action) => {
                     rollback_seconds.get_or_insert((self.now - started_at).as_secs());
                     is_candidate = action == CanaryAction::Retry;
@@ -219,7 +221,7 @@ impl Node {
         self.apply_at_runtime(scope, accept, |_| traffic)
     }
 
-    /// Like [`Node::apply`], but without a reload. `traffic` maps the seconds since the change to their traffic.
+    /// Like [`Node::apply`], but without a reload. `traffic(n)` returns the traffic of second `n` after the change.
     fn apply_at_runtime(
         &mut self,
         scope: Scope,
@@ -259,7 +261,7 @@ fn assert_verdict(conclusion: &Conclusion, verdict: Verdict, text: &str) {
 }
 
 #[test]
-fn outage_is_rolled_back_within_five_seconds_without_peers() {
+fn single_node_rolls_back_an_outage_within_five_seconds() {
     for (traffic, text) in [
         (denied as Traffic, "rejected at frontend web"),
         (failing, "5xx at backend big"),
@@ -273,7 +275,7 @@ fn outage_is_rolled_back_within_five_seconds_without_peers() {
 }
 
 #[test]
-fn small_site_that_loses_its_route_is_named() {
+fn failure_reason_names_a_small_backend_that_lost_its_route() {
     let unrouted: Traffic = |haproxy| {
         haproxy.respond(Some("big"), "hrsp_2xx", 98);
         haproxy.respond(None, "hrsp_5xx", 2);
@@ -325,7 +327,7 @@ fn blue_green_swap_passes_with_the_usual_error_rate() {
 }
 
 #[test]
-fn slow_responses_fail() {
+fn slow_responses_fail_the_canary() {
     let slow: Traffic = |haproxy| {
         normal(haproxy);
         // Slow responses show as many requests in progress (`scur`).
@@ -341,7 +343,7 @@ fn slow_responses_fail() {
 }
 
 #[test]
-fn coincidence_is_cleared_by_the_retry() {
+fn canary_passes_on_retry_if_errors_are_unrelated_to_the_change() {
     // A scanner causes errors under both specs, so they continue after the rollback.
     let scanned: Traffic = |haproxy| {
         normal(haproxy);
@@ -354,7 +356,7 @@ fn coincidence_is_cleared_by_the_retry() {
 }
 
 #[test]
-fn missing_evidence_never_passes() {
+fn canary_is_inconclusive_without_enough_data() {
     // The node has no traffic.
     let (conclusion, _) =
         Node::after_a_minute_of(idle).run_canary(frontend_change(), &[], idle, idle);
@@ -402,7 +404,7 @@ fn unreachable_node_never_passes() {
 }
 
 #[test]
-fn accepting_a_frontend_excuses_the_traffic_that_its_backends_lose() {
+fn backends_of_an_accepted_frontend_may_lose_their_traffic() {
     let (conclusion, rollback) =
         Node::after_a_minute_of(normal).run_canary(frontend_change(), &["web"], normal, denied);
     assert_eq!(
@@ -414,7 +416,7 @@ fn accepting_a_frontend_excuses_the_traffic_that_its_backends_lose() {
 }
 
 #[test]
-fn direct_change_fails_on_errors_and_lost_traffic_but_not_on_a_deny_rule() {
+fn change_without_canary_fails_on_errors_or_lost_traffic_but_not_on_4xx() {
     let apply = |traffic| Node::after_a_minute_of(normal).apply(frontend_change(), &[], traffic);
     assert_verdict(&apply(normal), Verdict::Passed, "requests succeeded");
     assert_verdict(&apply(failing), Verdict::Failed, "backend big");
@@ -428,7 +430,7 @@ fn direct_change_fails_on_errors_and_lost_traffic_but_not_on_a_deny_rule() {
 }
 
 #[test]
-fn clients_that_leave_are_blamed_only_on_a_changed_bind() {
+fn losing_all_clients_fails_a_change_only_if_a_bind_changed() {
     let apply = |scope| Node::after_a_minute_of(normal).apply(scope, &[], idle);
     assert_eq!(apply(frontend_change()).verdict, Verdict::Inconclusive);
     assert_verdict(
@@ -439,7 +441,7 @@ fn clients_that_leave_are_blamed_only_on_a_changed_bind() {
 }
 
 #[test]
-fn change_fails_on_two_partial_failures_or_one_outage() {
+fn change_fails_on_errors_at_two_nodes_or_an_outage_at_one() {
     let half_failing: Traffic = |haproxy| {
         normal(haproxy);
         haproxy.respond(Some("big"), "hrsp_5xx", 100);
@@ -454,7 +456,7 @@ fn change_fails_on_two_partial_failures_or_one_outage() {
         let reports = nodes
             .each_ref()
             .map(|node| (&node.id, node.monitor.change_report()));
-        // `apply` numbers each revision after its HAProxy process, which is the node's second.
+        // `apply` uses the HAProxy process number as the revision's sequence number. Its reload made that number 2.
         match combine(Revision::new(Term(1), 2), &reports, |_| false) {
             Assessment::Done(conclusion) => conclusion.verdict,
             pending @ Assessment::Pending(_) => panic!("{pending:?}"),
@@ -494,7 +496,7 @@ fn runtime_change_is_not_blamed_for_retries_of_earlier_requests() {
             }
         })
     };
-    // With the default timeouts, HAProxy retries for 3 s if the server rejects connections, and 20 s if it is silent.
+    // By default, HAProxy retries for 3 s if the server rejects connections, and for 20 s if it does not respond.
     assert_verdict(&verdict(retrying, 4), Verdict::Passed, "succeeded");
     assert_verdict(&verdict(retrying, 20), Verdict::Passed, "succeeded");
     assert_verdict(
@@ -508,12 +510,12 @@ fn runtime_change_is_not_blamed_for_retries_of_earlier_requests() {
 #[test]
 fn failing_backend_is_reported_until_it_recovers() {
     let mut node = Node::after_a_minute_of(steady_errors);
-    // Neither the usual errors nor a short burst open an incident.
+    // The usual errors and a short burst open no incident.
     node.run(600, steady_errors);
     node.run(3, failing);
     node.run(30, steady_errors);
     assert_eq!(node.monitor.incidents(), []);
-    // A longer outage does.
+    // A longer outage opens an incident.
     node.run(10, failing);
     assert_eq!(node.monitor.report().server_errors[0].name, "big");
     node.run(3_600, failing);
@@ -527,7 +529,7 @@ fn failing_backend_is_reported_until_it_recovers() {
 }
 
 #[test]
-fn incident_keeps_its_size_over_a_restart() {
+fn incident_keeps_its_failure_count_across_an_agent_restart() {
     let one_error_per_second: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_5xx", 1);
     let mut node = Node::after_a_minute_of(one_error_per_second);
     let saved = node.monitor.incidents();
@@ -582,7 +584,7 @@ fn steadily_failing_connections_are_gossiped() {
         haproxy.add(BACKEND, "big", &["wretr"], 5);
     };
     let mut node = Node::after_a_minute_of(normal);
-    // Ten seconds of retries are not steady yet, so only a requested backend is reported.
+    // Ten seconds of retries are too short to be reported. A backend that the caller requests is always reported.
     node.run(10, retried);
     assert_eq!(node.monitor.backend_reports(&BTreeSet::new()), []);
     assert_eq!(node.monitor.backend_reports(&["small"].into()).len(), 1);
@@ -595,19 +597,19 @@ fn steadily_failing_connections_are_gossiped() {
 }
 
 #[test]
-fn node_with_the_traffic_has_more_coverage_than_one_with_probes() {
+fn busy_node_has_more_coverage_than_a_node_with_only_health_probes() {
     let probes: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_2xx", 1);
     let baselines = [("active", normal as Traffic), ("passive", probes)].map(|(name, traffic)| {
         let baseline = Node::after_a_minute_of(traffic).monitor.baseline();
         (NodeId::new(name).unwrap(), baseline)
     });
-    // A node's coverage measures how much of the affected proxies' traffic it serves. The order is active, passive.
+    // A node's coverage measures how much of the affected proxies' traffic it serves. Index 0 is `active`.
     let coverage = Vec::from_iter(frontend_change().coverage(&baselines.into()).into_values());
     assert!(coverage[0] > 0 && coverage[1] == 0, "{coverage:?}");
 }
 
 #[test]
-fn scope_of_a_haproxy_cfg_follows_its_sections() {
+fn scope_of_a_haproxy_cfg_edit_is_derived_from_the_edited_section() {
     let spec_with = |text: &str| hafleet_model::Spec {
         haproxy_cfg: Some(text.to_owned()),
         ..Default::default()

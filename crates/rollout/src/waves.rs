@@ -17,7 +17,7 @@ pub struct EligibleNode {
     pub version: String,
     /// How much of the change the node's traffic exercises; see [`Scope::coverage`].
     pub coverage: usize,
-    /// Whether the node is chosen last among those with equal coverage, because it is the leader.
+    /// Whether to prefer other nodes with equal coverage. This is set for the leader.
     pub is_deprioritized: bool,
 }
 
@@ -31,9 +31,11 @@ impl EligibleNode {
 impl Scope {
     /// Scores each node by how much of the change its traffic exercises.
     ///
-    /// The score is the total weight of the proxies (frontends and backends) that are *busy* on the node: those where
-    /// it has over a quarter of the busiest node's traffic. Health probes alone therefore do not make a passive node a
-    /// canary. With n proxies, the weights are as follows, so that one proxy outweighs all those of a lower weight:
+    /// The score is the total weight of the proxies (frontends and backends) that are *busy* on the node. A proxy is
+    /// busy if its rate on this node is over a quarter of its highest rate on any node. A passive node that gets only
+    /// health probes therefore scores nothing.
+    ///
+    /// With n proxies in total, the following weights make one proxy outweigh all proxies of a lower weight:
     ///
     /// - n² for a proxy that changed or lost a route;
     /// - n for any other affected proxy;
@@ -47,8 +49,7 @@ impl Scope {
         let weight = |proxy| match self.changed.contains(proxy) || self.donors.contains(proxy) {
             true => max_rate_by_proxy.len() * max_rate_by_proxy.len(),
             false if self.covers(proxy) => max_rate_by_proxy.len(),
-            // Unaffected proxies break ties: a new proxy has no traffic yet, and is likely to get it on the nodes that
-            // are busy.
+            // Unaffected proxies break ties in favour of busy nodes. A new proxy is likely to get its traffic there.
             false => 1,
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
@@ -67,7 +68,7 @@ impl Scope {
 /// The step that follows a wave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NextWave {
-    /// The wave with this index, and all nodes that run the new spec in it.
+    /// The index of the next wave, and all of its canaries, including those of earlier waves.
     Wave(usize, BTreeSet<NodeId>),
     /// The new spec is promoted to the whole fleet.
     All,
@@ -82,13 +83,12 @@ pub fn next_wave(
     eligible: &[EligibleNode],
 ) -> NextWave {
     let last_index = waves.len().saturating_sub(1);
-    // Drop the canaries that are no longer eligible.
     let current: BTreeSet<_> = ids(eligible)
         .filter(|node| current.contains(node))
         .collect();
     for (index, wave) in waves.iter().enumerate().take(last_index).skip(from) {
         let mut nodes = grow_to_wave(wave, &current, eligible);
-        // If the wave would cover every node, leave its worst new canary on the old spec for comparison.
+        // If the wave would cover every node, keep the lowest-ranked added node on the old spec for comparison.
         if nodes.len() >= eligible.len()
             && let Some(worst) = worst_unselected(eligible, &current)
         {
@@ -107,7 +107,7 @@ fn ids(eligible: &[EligibleNode]) -> impl Iterator<Item = NodeId> {
         .map(|eligible_node| eligible_node.node.clone())
 }
 
-/// Returns `current` plus the nodes that `wave` names, or plus the best canaries up to the size of `wave`.
+/// Returns `current` plus the nodes that `wave` adds. If `wave` specifies a size, the best-ranked nodes are added.
 fn grow_to_wave(
     wave: &Wave,
     current: &BTreeSet<NodeId>,
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_node_leaves_the_wave() {
+    fn canary_that_left_the_fleet_is_replaced() {
         let planned = [Wave::Count(1), Wave::Count(2), Wave::ALL];
         // The canary lb9 is no longer in the fleet, so the wave selects two other nodes.
         let next = next_wave(&planned, 1, &node_ids(&["lb9"]), &fleet(5));

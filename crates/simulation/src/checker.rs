@@ -1,7 +1,10 @@
-//! Checks the invariants of ARCHITECTURE.md after each step and at the end of a simulation. A write is *acknowledged*
-//! when the client receives a success response, and *committed* if a quorum had stored it by then.
+//! Checks the invariants of ARCHITECTURE.md after each step and at the end of a simulation.
 //!
-//! The *plan* is the schedule of faults and requests. An *implausible* term is so high that nodes must treat it as forged.
+//! - The *plan* is the simulation's schedule of faults and requests.
+//! - A write is *acknowledged* when the client receives a success response. It is *committed* if a quorum had stored it
+//!   by then.
+//! - A node's *lineage* is its newest revision and the ancestors of that revision.
+//! - An *implausible* term is so high that nodes must treat it as forged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,10 +36,10 @@ struct AcknowledgedWrite {
     is_committed: bool,
 }
 
-/// The history of a simulation, against which each new state is checked. Maps are keyed by node index unless noted.
+/// The earlier states of a simulation, against which each new state is checked. A `usize` key is a node index.
 #[derive(Debug, Default)]
 pub(crate) struct InvariantChecker {
-    /// Whether the simulation's input ([`Plan`]) has forced writes, which may turn committed revisions into conflicts.
+    /// Whether the plan has forced writes. A forced write may turn committed revisions into conflicts.
     has_forced_write: bool,
     /// Each node's durable term at its last check.
     terms: BTreeMap<usize, Term>,
@@ -51,7 +54,7 @@ pub(crate) struct InvariantChecker {
     acknowledged: Vec<AcknowledgedWrite>,
     /// The node that came from another fleet, and the revisions that it wrote there.
     foreign_revisions: Option<(usize, BTreeSet<RevisionId>)>,
-    /// Each node's spec lineage (newest revision and ancestors) at its last check.
+    /// Each node's spec lineage at its last check.
     lineages: BTreeMap<usize, BTreeSet<RevisionId>>,
     has_rollouts: bool,
     pub(crate) rollouts: RolloutChecker,
@@ -231,7 +234,7 @@ impl InvariantChecker {
         let mut committed_ids = committed.map(|write| write.revision_id);
         let lost = committed_ids
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
-        // Ignore foreign revisions that were already in the lineage: the fleet adopted them before it had a `FleetId`.
+        // Ignore foreign revisions that were already in the lineage. A fleet may adopt them until it has a `FleetId`.
         let mut foreign_in_lineage = lineage.intersection(foreign_revisions);
         let newly_adopted = foreign_in_lineage.find(|foreign| !previous.contains(foreign));
         // The foreign node itself is exempt, because these revisions are its own.
@@ -251,8 +254,8 @@ impl InvariantChecker {
             .insert(write_id, self.acknowledged.len());
     }
 
-    /// Records an acknowledged write. If it is committed, checks that it descends from all writes committed before it
-    /// started (I4). Endpoints (`is_observed`) and simulations with forced writes are exempt.
+    /// Records an acknowledged write. A committed write must descend from every write that was committed before it
+    /// started (I4). This is not checked for endpoints (`is_observed`), nor if the plan has forced writes.
     pub(crate) fn check_write(
         &mut self,
         write_id: u64,
@@ -308,7 +311,8 @@ impl InvariantChecker {
         self.check_durability(processes)
     }
 
-    /// Checks that the leader has a quorum and that all nodes were admitted, so none still depends on its seeds (I13).
+    /// Checks that the leader has a quorum, and that it has admitted every node as a member (I13). An admitted node no
+    /// longer depends on its configured seeds.
     fn check_quorum(&self, processes: &[&NodeProcess]) -> CheckResult {
         let mut leaders = processes.iter().filter(|process| process.is_leader());
         if let Some(leader) = leaders.find(|process| !process.view.has_quorum()) {
@@ -326,8 +330,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Checks that every node has each acknowledged spec (I4). Without forced writes, each committed spec must also be
-    /// in every node's [`lineage`].
+    /// Checks that every node stores each acknowledged spec, at least as a conflict (I4). Unless the plan has forced
+    /// writes, each committed spec must also be in every node's lineage.
     fn check_durability(&self, processes: &[&NodeProcess]) -> CheckResult {
         let kind = DocumentKind::Spec;
         for process in processes {
@@ -408,7 +412,6 @@ fn check_newest_revisions(first: &NodeProcess, processes: &[&NodeProcess]) -> Ch
     Ok(())
 }
 
-/// Returns the IDs of the newest revision and its ancestors.
 fn lineage(documents: &Documents, kind: DocumentKind) -> BTreeSet<RevisionId> {
     let newest = documents.newest(kind).map(|newest| newest.revision_id());
     let ancestry = newest.map_or_else(Vec::new, |newest| documents.ancestry(kind, newest));

@@ -1,10 +1,10 @@
 //! Simulated disks with power failures.
 //!
-//! The write that a power failure interrupts may or may not take effect, and all calls fail until power is restored.
+//! If a power failure interrupts a write, the write may or may not take effect. All calls fail until power is restored.
 //! There are two kinds of disk:
 //!
-//! - [`MemoryStorage`] is a fast, direct implementation of [`Storage`]. Its completed writes are durable, unless a
-//!   [`DurabilityBug`] is injected to test that the simulation detects it.
+//! - [`MemoryStorage`] is a fast, direct implementation of [`Storage`]. Its completed writes are durable. A
+//!   [`DurabilityBug`] breaks that guarantee on purpose, to test that the simulation detects the loss.
 //! - [`BlockDevice`] is a backend for the real redb store, and can lose unsynced writes.
 //!
 //! A disk stores the revisions of each replicated document, such as the spec. The *history* is the chain of accepted
@@ -41,7 +41,7 @@ struct DocumentTables {
     /// also compare the record's ID.
     history: BTreeMap<(u64, u64), HistoryRecord>,
     conflicts: BTreeMap<RevisionId, Conflict>,
-    /// The text of the revisions in `history` and `conflicts`, unless evicted or not yet fetched.
+    /// The text of the revisions in `history` and `conflicts`. A body is absent if it was evicted or not yet fetched.
     bodies: BTreeMap<RevisionId, String>,
 }
 
@@ -54,7 +54,7 @@ struct DiskContent {
     generation: u64,
     /// The highest leadership term that the node has seen.
     term: Term,
-    /// The node's latest vote: a term, and the only leader whose writes the node accepts in that term.
+    /// The node's latest promise. In this term, the node accepts writes only from this leader.
     last_promise: Option<(Term, NodeId)>,
     /// Whether the node has founded a fleet or been admitted to one.
     is_established: bool,
@@ -82,7 +82,7 @@ struct FaultySync {
     writes: u64,
 }
 
-/// The sync interval of a disk with a [`DurabilityBug`].
+/// A disk with a [`DurabilityBug`] syncs only once per this many writes.
 const WRITES_PER_SYNC: u64 = 4;
 
 /// One node's in-memory storage, which survives restarts of the node.
@@ -125,7 +125,6 @@ impl MemoryStorage {
         state.faults = DiskFaults::default();
     }
 
-    /// Makes the disk lose acknowledged writes as `bug` describes.
     pub fn inject_bug(&self, bug: DurabilityBug) {
         let mut state = self.state.lock();
         state.faulty_sync = Some(FaultySync {
@@ -183,7 +182,6 @@ impl MemoryStorage {
 }
 
 impl DiskState {
-    /// Counts a write on a disk with a [`DurabilityBug`], and syncs once per [`WRITES_PER_SYNC`] writes.
     fn sync_if_due(&mut self) {
         if let Some(faulty_sync) = &mut self.faulty_sync {
             faulty_sync.writes += 1;
@@ -220,7 +218,7 @@ impl DocumentTables {
             }
             let record = self.history.remove(&history_key(*revision_id));
             if let Some(mut header) = record.and_then(|record| record.header) {
-                // `lost_fleet_id` is set only when this node switches fleets.
+                // If this node is switching fleets, `lost_fleet_id` labels the conflict with the fleet that it leaves.
                 header.fleet_id = change.lost_fleet_id.or(header.fleet_id);
                 self.insert_conflict(header, *reason, change.now_ms);
             }
@@ -365,7 +363,7 @@ impl Storage for MemoryStorage {
     }
 
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
-        // `Promises::check` returns an outcome if the promise needs no write, because it is repeated or rejected.
+        // A repeated or rejected promise needs no write. `Promises::check` returns `Some` in those cases.
         let outcome_without_write = |content: &DiskContent| {
             let promises = Promises {
                 highest_term: content.term,
@@ -463,7 +461,7 @@ impl Storage for MemoryStorage {
     }
 }
 
-/// An in-memory block device. After a power failure, each unsynced write is independently kept, lost, or torn in half.
+/// An in-memory block device that can lose or tear unsynced writes in a power failure.
 #[derive(Debug, Default)]
 pub struct BlockDevice {
     state: Mutex<DeviceState>,
@@ -609,7 +607,6 @@ impl StorageBackend for DeviceHandle {
     }
 }
 
-/// Makes all unsynced writes durable.
 fn sync_writes(state: &mut DeviceState) {
     for write in std::mem::take(&mut state.unsynced) {
         match write {

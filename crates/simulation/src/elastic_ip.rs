@@ -1,4 +1,4 @@
-//! A model of one Elastic IP. EC2 moves it only if the caller names its current association.
+//! A model of one Elastic IP. A move is a compare-and-swap: the caller must name the current association.
 
 /// The binding of the Elastic IP to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,7 +17,7 @@ impl ElasticIp {
         self.association
     }
 
-    /// Moves the address to `node` and returns the new association, or `None` if the current one is not `expected`.
+    /// Moves the address to `node`, and returns the new association. Returns `None` if `expected` is out of date.
     pub(crate) fn move_to(
         &mut self,
         expected: Option<Association>,

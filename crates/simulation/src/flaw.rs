@@ -1,8 +1,8 @@
 //! Deliberate bugs for mutation testing of the simulation.
 //!
-//! The production state machines are never modified. A *flaw* changes their inputs, or the *driver* code that executes
-//! their decisions: for example, a disk loses an acknowledged write, or a driver skips a step. Each flaw must cause a
-//! violation of one of the invariants in [`Flaw::expected_violations`].
+//! A *flaw* never modifies the production state machines. It changes only their inputs or their *drivers*, which are
+//! the simulation code that executes their decisions. For example, a disk loses an acknowledged write, or a driver
+//! skips a step. Each flaw must cause a violation of one of the invariants in [`Flaw::expected_violations`].
 
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ pub enum DurabilityBug {
 }
 
 impl Flaw {
-    /// Returns the IDs of the invariants, at least one of which this flaw must violate.
+    /// Returns invariant IDs. The flaw counts as detected if the simulation reports a violation of any of them.
     pub fn expected_violations(self) -> &'static [&'static str] {
         match self {
             Self::TermNotDurable => &["I1"],
@@ -179,12 +179,12 @@ impl FlawInjector {
         }
     }
 
-    /// Returns whether a missing revision is left unfetched. A *gap* is a revision that is known only by its ID.
+    /// Returns whether to skip fetching a missing revision. `is_gap` means that the node has only the revision's ID.
     pub(crate) fn skips_repair(self, is_gap: bool) -> bool {
         self.injects(Flaw::NothingRepaired) || (is_gap && self.injects(Flaw::HistoryGapsNotFetched))
     }
 
-    /// Returns whether gossip may use a given generation of a peer. The flaw accepts only the oldest known generation.
+    /// Returns whether gossip may use a generation of a peer. The flaw accepts only the peer's oldest known generation.
     pub(crate) fn accepts_generation(self, is_oldest: bool) -> bool {
         is_oldest || !self.injects(Flaw::OldestGenerationUsed)
     }
@@ -221,10 +221,10 @@ impl FlawInjector {
         self.injects(Flaw::ForgedTermsAccepted)
     }
 
-    /// Returns the spec digest, time and node ID from which a node decides whether it runs the candidate of `rollout`.
+    /// Returns the spec digest, time and node ID that a node uses to decide whether it runs the candidate of `rollout`.
     ///
-    /// The node checks each of the three values. A flaw makes one check pass by faking its value: the digest becomes
-    /// that of the candidate's base spec, the time becomes 0, or the node ID becomes that of a canary.
+    /// The digest must match the candidate's base spec, the time must be before the deadline, and the node must be a
+    /// canary. Each of three flaws fakes one of the values, so that its check always passes.
     pub(crate) fn canary_inputs(
         self,
         rollout: &Rollout,
@@ -249,7 +249,7 @@ impl FlawInjector {
         !self.injects(Flaw::CandidateNotEdited)
     }
 
-    /// Returns whether a candidate is promoted only over the spec that it is based on.
+    /// Returns whether a promotion first checks that the candidate is based on the current spec.
     pub(crate) fn checks_base_on_promotion(self) -> bool {
         !self.injects(Flaw::PromotionUnconditional)
     }
@@ -262,7 +262,7 @@ impl FlawInjector {
         !self.injects(Flaw::WaveNotAnalysed)
     }
 
-    /// Returns whether a leader takes charge of a rollout that is at `wave`. The flaw only handles the first wave.
+    /// Returns whether a leader continues a rollout that has reached `wave`. With the flaw, only wave 0 is continued.
     pub(crate) fn resumes_rollout(self, wave: usize) -> bool {
         wave == 0 || !self.injects(Flaw::RolloutNotResumed)
     }
@@ -271,7 +271,8 @@ impl FlawInjector {
         !self.injects(Flaw::RolloutNotRemoved)
     }
 
-    /// Returns `has_quorum` as the DNS logic sees it. The flaw always claims a quorum, which skips the lease.
+    /// Returns the `has_quorum` value for the DNS logic. The flaw always claims a quorum, so the leader does not wait
+    /// for another leader's lease on a DNS name to expire.
     pub(crate) fn assumes_quorum(self, has_quorum: bool) -> bool {
         has_quorum || self.injects(Flaw::LeaseNotAwaited)
     }
@@ -288,8 +289,8 @@ impl FlawInjector {
     /// Returns the batch that is sent to Route 53. `current` holds the records that the leader has read.
     pub(crate) fn batch(self, batch: Vec<Change>, current: &[RecordSet]) -> Vec<Change> {
         match self.0 {
-            // Deletions and creations fail if the zone has changed, which makes a batch a compare-and-swap. Upserts
-            // always succeed.
+            // Deletions and creations fail if the zone has changed, which makes a batch a compare-and-swap. The flaw
+            // sends only upserts, which always succeed.
             Some(Flaw::FenceNotCompared) => {
                 let unconditional = |change| match change {
                     Change::Delete(_) => None,

@@ -1,6 +1,6 @@
-//! A model of chitchat, the gossip library. It spreads heartbeats and each node's real [`Facts`] (its gossiped state).
-//! Detecting a failure takes 4.5 to 7 s, as measured for chitchat's phi accrual failure detector with a threshold of 8
-//! and a 1 s gossip interval.
+//! A model of chitchat, the gossip library. It spreads heartbeats and each node's gossiped state, using the production
+//! type [`Facts`]. Detecting a failure takes 4.5 to 7 s. That range was measured for chitchat's phi accrual failure
+//! detector, with a threshold of 8 and a gossip interval of 1 s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::flaw::FlawInjector;
 use crate::packet::GossipEntry;
 use crate::plan::Millis;
 
-/// How long a node may go without a heartbeat before its peers start to query each other about it.
+/// If a node sends no heartbeat for this long, its peers start to ask each other whether they can still reach it.
 const SUSPICION_TIMEOUT: Millis = 2_000;
 
 #[derive(Debug)]
@@ -34,7 +34,7 @@ struct PeerState {
 
 #[derive(Debug, Default)]
 pub(crate) struct MergeOutcome {
-    /// Whether a peer is new, has new facts, or has become alive through its first counted heartbeat.
+    /// Whether a peer is new, has new facts, or has advanced its heartbeat for the first time and so counts as alive.
     pub(crate) has_changes: bool,
     /// A generation of the local node that is newer than the running one.
     pub(crate) newer_generation: Option<u64>,
@@ -81,7 +81,6 @@ impl Gossip {
         self.local_entry.heartbeat += 1;
     }
 
-    /// Returns the entries of all known nodes, including the local one.
     pub(crate) fn entries(&self) -> Vec<GossipEntry> {
         let peer_entries = self.peers.values().map(|peer| peer.entry.clone());
         peer_entries.chain([self.local_entry.clone()]).collect()

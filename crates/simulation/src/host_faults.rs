@@ -1,10 +1,10 @@
-//! Generates faults of the host under an agent: a port blocked in one direction, a hung disk, a clock that jumps by
-//! years, and a cloned machine.
+//! Generates faults of the machine that an agent runs on: a port blocked in one direction, a hung disk, a clock that
+//! jumps by years, and a cloned machine.
 
 use crate::plan::{Action, Millis};
 use crate::rng::Rng;
 
-/// One in this many seeds has host faults.
+/// One in this many random seeds has host faults.
 const HOST_FAULTS_EVERY: u64 = 4;
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 
@@ -27,7 +27,7 @@ pub(crate) fn generate_faults(
         let node = rng.index(node_count);
         match rng.between(0, 3) {
             0 => {
-                // The node cannot connect to any peer, or to one random node.
+                // Block the node's outgoing connections, either to all peers or to one random node.
                 let from_mask = 1 << node;
                 let to_mask = match rng.chance(50) {
                     true => !from_mask,

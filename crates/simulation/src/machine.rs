@@ -48,8 +48,8 @@ pub(crate) struct Machine {
 const START_UNIX_MS: i64 = 1_790_000_000_000;
 
 impl Machine {
-    /// Creates a stopped machine. It runs either the real store on a simulated block device, or a faster in-memory store.
-    /// Only the in-memory store supports `bug`, a deliberate data loss that the simulation must detect.
+    /// Creates a stopped machine. With `has_real_store`, it runs the production store on a simulated block device.
+    /// Otherwise it uses a faster in-memory store. Only the in-memory store supports `bug`, a deliberate data loss.
     pub(crate) fn new(has_real_store: bool, bug: Option<DurabilityBug>) -> Self {
         Self {
             disk: match has_real_store {
@@ -75,8 +75,8 @@ impl Machine {
                 let device = Arc::clone(&blocks);
                 let store = Store::open_on("blocks", move || DeviceHandle(Arc::clone(&device)));
                 if is_new && store.is_err() {
-                    // Discard the partial store, as production does: it renames a new store into place only once
-                    // initialised.
+                    // Discard the half-initialised store. Production never keeps one either, because it renames a new
+                    // store into place only after initialising it.
                     blocks.clear();
                 }
                 Ok(store?)
@@ -103,7 +103,7 @@ impl Machine {
         }
     }
 
-    /// Stops the process immediately. The disk is unchanged unless the failure interrupted a write.
+    /// Stops the process immediately. Completed writes survive, unless a [`DurabilityBug`] was injected.
     pub(crate) fn lose_power(&mut self) {
         self.process = None;
         self.stalled_until = 0;

@@ -102,8 +102,7 @@ fn main() -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Injects each *flaw* (a deliberate bug) in turn, and prints the first seed that detects it, with the violated
-/// invariant. Worker threads take flaws from a shared list, and this thread prints their results.
+/// Injects each *flaw* (a deliberate bug) in turn, and prints the first seed that detects it.
 fn run_mutation_tests(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::Result<ExitCode> {
     let flaws = Flaw::value_variants();
     let next_flaw_index = AtomicUsize::new(0);
@@ -168,7 +167,6 @@ fn print_progress(arguments: &Arguments, passed: u64, started_at: Instant) {
         return;
     }
     let seconds = started_at.elapsed().as_secs();
-    // Progress output is best effort.
     let _ = write!(
         stderr,
         "\r{passed} of {} seeds, {seconds} s ",

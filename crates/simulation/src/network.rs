@@ -23,7 +23,6 @@ impl Network {
         }
     }
 
-    /// Applies `action` if it affects the network.
     pub(crate) fn apply(&mut self, action: &Action) {
         match action {
             Action::Partition {
@@ -59,7 +58,7 @@ impl Network {
         }
     }
 
-    /// Returns whether there is no partition in the direction from `from` to `to`.
+    /// Returns whether packets from `from` reach `to`. The opposite direction may still be partitioned.
     pub(crate) fn reaches(&self, from: usize, to: usize) -> bool {
         self.dropped[from] & (1 << to) == 0
     }

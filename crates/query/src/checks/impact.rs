@@ -1,5 +1,7 @@
-//! The `restart-impact` check: whether backends stay up if the given servers restart at the same time. A `Part` is one
-//! load balancer's data, and a tally's `remaining_*` counts exclude the given servers.
+//! The `restart-impact` check: whether backends stay up if the given servers restart at the same time.
+//!
+//! A [`Part`] is one load balancer's data for the check. It has a [`Tally`] for each affected backend, which counts
+//! the backend's servers by state. The `remaining_*` counts exclude the servers that restart.
 
 use super::{from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum, Verdict};
@@ -65,8 +67,8 @@ fn node_verdicts(part: &Part) -> Vec<Verdict> {
     tallies.map(|tally| part.verdict(evaluate(tally))).collect()
 }
 
-/// Returns a backend's status after the restart, with a message. `tally` counts its servers on one load balancer. A
-/// backend that is already down is CRITICAL too, even though the restart does not make it worse.
+/// Returns the status of one backend on one load balancer while the servers restart, with a message. A backend that is
+/// already down is CRITICAL, even though the restart does not make it worse.
 pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
     use ServerState::{GoingDown, Unchecked, Up};
     let Tally {

@@ -1,6 +1,6 @@
 //! The built-in checks. Each load balancer contributes a *part*: its data for the check. The check turns each part into
-//! a *verdict*, which has a Nagios-style status ([`CheckStatus`]). The overall result ([`CheckResult`]) has the worst
-//! status: one CRITICAL node fails the check, and otherwise one UNKNOWN node makes it UNKNOWN.
+//! a *verdict*, which has a Nagios-style status ([`CheckStatus`]). The overall [`CheckResult`] has the worst status of
+//! all verdicts. CRITICAL is worse than UNKNOWN, and UNKNOWN is worse than WARNING.
 //!
 //! In the protobuf messages, the status field is named `standing`.
 
@@ -76,7 +76,7 @@ impl Check {
         answer.missing.clone_from(&gathered.missing);
         if let Some(reason) = gathered.missing_nodes_error(allow_missing) {
             let status = answer.standing().worst(CheckStatus::Unknown);
-            // A CRITICAL result keeps its summary, which holds regardless of the missing nodes.
+            // A CRITICAL result keeps its summary, because data from the missing nodes could not improve the result.
             if status == CheckStatus::Unknown {
                 answer.summary = reason;
             } else {
@@ -88,12 +88,12 @@ impl Check {
     }
 }
 
-/// Creates an UNKNOWN result without a check name, which [`Check::answer`] fills in.
+/// Creates an UNKNOWN result. [`Check::answer`] fills in the check's name later.
 fn unknown_result(summary: impl Into<String>) -> CheckResult {
     CheckResult::unknown("", summary)
 }
 
-/// Builds a result with the worst status of `verdicts`, which it sorts worst first. `performance` is Nagios perfdata.
+/// Builds a result with the worst status among `verdicts`, listed worst first. `performance` is Nagios perfdata.
 fn from_verdicts(
     mut verdicts: Vec<Verdict>,
     summary: String,
@@ -116,7 +116,8 @@ fn from_verdicts(
     }
 }
 
-/// Applies `evaluate` to each node's server counts for `backend`. Fails with UNKNOWN if no node has the backend.
+/// Applies `evaluate` to each node's server counts for `backend`. If no node has the backend, the error is an UNKNOWN
+/// result.
 fn backend_verdicts(
     gathered: &GatheredParts,
     backend: &str,
@@ -168,7 +169,6 @@ fn count_with_status(verdicts: &[Verdict], status: CheckStatus) -> usize {
         .count()
 }
 
-/// Formats a count with its noun, such as `1 server` or `4 servers`.
 pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {
     let count = count.into();
     if count == 1 {
@@ -191,8 +191,6 @@ pub struct PercentageError {
 }
 
 impl Percentage {
-    /// Creates a percentage from a fraction.
-    ///
     /// # Errors
     /// Fails if `fraction` is NaN or outside 0 to 1.
     pub fn new(fraction: f64) -> Result<Self, PercentageError> {
@@ -219,8 +217,6 @@ impl Percentage {
         self.0
     }
 
-    /// Creates a percentage from millionths.
-    ///
     /// # Errors
     /// Fails if the value exceeds 1,000,000.
     pub fn from_millionths(millionths: u32) -> Result<Self, PercentageError> {

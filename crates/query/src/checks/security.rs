@@ -1,11 +1,11 @@
-//! The `security` check: missing protections. Each node audits itself; an agent too old to do so is UNKNOWN.
+//! The `security` check, which reports missing protections. Each node audits itself, and responds with a [`Part`] that
+//! lists its problems. A node's status is UNKNOWN if its agent is too old to run the audit.
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::{GatheredParts, Part};
 use crate::problem::{Level, Problem};
 
-/// Returns a status and message (a *verdict*) for each node, and the merged problems of all nodes.
 pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     let verdicts = gathered
         .parts
@@ -40,7 +40,6 @@ pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     }
 }
 
-/// Returns the monitoring status and message for `part`, which is one node's response to the check.
 fn evaluate(part: &Part) -> (CheckStatus, String) {
     match &part.problems {
         None => (

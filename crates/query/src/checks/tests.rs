@@ -1,5 +1,5 @@
 //! Tests of the built-in checks. A *part* is one node's data for a check, and `standing` is the check's status. A
-//! *tally* counts a backend's servers, which these tests give as (state, count) pairs.
+//! *tally* counts a backend's servers by state. These tests write tallies as (state, count) pairs.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn tally(active: &[(S, u32)], backup: &[(S, u32)]) -> Tally {
     }
 }
 
-/// Returns the protobuf message of a part without data.
+/// Returns the protobuf message for a part that contains only the node's ID.
 fn node(id: &str) -> NodePart {
     NodePart {
         node_id: id.into(),
@@ -102,7 +102,7 @@ fn rolling_restart_counts_only_servers_confirmed_up() {
         (&[(S::Up, 2)], &[], 2, "0%", Critical),
         (&[(S::Up, 2)], &[], 1, "0%", Ok),
         (&[(S::Up, 3)], &[], 5, "0%", Critical),
-        // Percentages are rounded up: 80% of 4 is 4.
+        // The minimum is rounded up, so 80% of 4 servers means all 4.
         (&[(S::Up, 4)], &[], 1, "80%", Critical),
         (&[(S::Up, 5)], &[], 1, "80%", Ok),
     ] {
@@ -116,7 +116,7 @@ fn rolling_restart_counts_only_servers_confirmed_up() {
 }
 
 #[test]
-fn backend_is_up_if_a_checked_active_server_is_up() {
+fn up_check_is_ok_only_if_an_active_server_passes_health_checks() {
     use CheckStatus::{Critical, Ok, Unknown, Warning};
     for (active, backup, expected) in [
         (&[(S::Up, 2)][..], &[][..], Ok),
@@ -165,7 +165,7 @@ fn restart_impact_depends_on_the_remaining_servers() {
     }
 }
 
-/// Checks whether 80% of the backend `app` stay up while one server restarts.
+/// Checks whether 80% of the servers in the backend `app` stay up while one server restarts.
 fn check_rolling_restart(
     parts: Vec<Part>,
     missing_nodes: Vec<Missing>,
@@ -221,7 +221,7 @@ fn missing_node_makes_result_unknown_unless_critical() {
 }
 
 #[test]
-fn backend_absent_on_one_node_is_critical_and_absent_on_all_is_unknown() {
+fn absent_backend_is_critical_unless_all_nodes_lack_it() {
     let all_up = || vec![tally(&[(S::Up, 10)], &[])];
     let absent_on_one = check_rolling_restart(
         vec![part("lb1", all_up()), part("lb2", vec![])],
@@ -276,7 +276,7 @@ fn connections_are_summed_and_compared_with_thresholds() {
         "CONNECTIONS OK - 123 connections on 2 load balancers | current=123;500;800;0\nlb1: OK: 103 \
          connections, including 3 on old processes\nlb2: OK: 20 connections"
     );
-    // As in other plugins, a value equal to the threshold is still OK.
+    // As in other Nagios plugins, a value equal to the threshold is still OK.
     assert_eq!(
         run_check(Some(123), Some(123), vec![]).standing(),
         CheckStatus::Ok
@@ -289,7 +289,7 @@ fn connections_are_summed_and_compared_with_thresholds() {
         run_check(Some(10), Some(100), vec![]).standing(),
         CheckStatus::Critical
     );
-    // A partial sum can already be CRITICAL. Below that threshold, a missing node makes the result UNKNOWN.
+    // With a node missing, the result is CRITICAL if the other nodes exceed the critical threshold, and else UNKNOWN.
     assert_eq!(
         run_check(Some(10), Some(100), vec![missing("lb3")]).standing(),
         CheckStatus::Critical
@@ -301,7 +301,7 @@ fn connections_are_summed_and_compared_with_thresholds() {
 }
 
 #[test]
-fn certificates_warn_before_they_expire() {
+fn certificates_check_warns_before_expiry() {
     let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
     let days = |count: i64| Duration::from_secs(u64::try_from(count * 86_400).unwrap());
     let check = |scale_by_lifetime| {
@@ -363,7 +363,7 @@ fn certificates_warn_before_they_expire() {
         run_unscaled(&[Some("2025-12-31T00:00:00Z")]).standing(),
         CheckStatus::Critical
     );
-    // A ten-day certificate is OK with three days left, and CRITICAL in the last twelfth of its lifetime.
+    // The thresholds shrink to 1/4 (WARNING) and 1/12 (CRITICAL) of the certificate's lifetime, here ten days.
     for (not_after, standing) in [
         ("2026-01-04T00:00:00Z", CheckStatus::Ok),
         ("2026-01-03T00:00:00Z", CheckStatus::Warning),
@@ -374,7 +374,7 @@ fn certificates_warn_before_they_expire() {
         let short_lived = run_check(true, Some(&not_before), &[Some(&not_after)]);
         assert_eq!(short_lived.standing(), standing, "{short_lived:?}");
     }
-    // The summary neither counts nor names a short-lived certificate that is OK.
+    // The summary does not report c0, because its remaining time is above the thresholds for its short lifetime.
     let issued = Some("2025-12-25T00:00:00Z");
     let expiries = [Some("2026-01-10T00:00:00Z"), Some("2026-01-02T00:00:00Z")];
     let summary = run_check(true, issued, &expiries[..1]).summary;
@@ -382,14 +382,14 @@ fn certificates_warn_before_they_expire() {
     let summary = run_check(true, issued, &expiries).summary;
     assert!(summary.starts_with("1 of 2 certificates"), "{summary}");
     assert!(summary.contains("c1 expires"), "{summary}");
-    // The result is UNKNOWN for an unreadable certificate, and also if there is no certificate.
+    // An expiry of `None` means that the certificate is unreadable.
     assert_eq!(run_unscaled(&[None]).standing(), CheckStatus::Unknown);
     assert_eq!(run_unscaled(&[]).standing(), CheckStatus::Unknown);
 }
 
 #[test]
 fn converged_requires_the_latest_revision_on_every_node() {
-    // An empty `applied` means that no revision is applied, and an empty `error` that nothing failed.
+    // `applied` is empty if the node has applied no revision. `error` is empty if nothing failed.
     let running = |id: &str, applied: &str, error: &str| Part {
         message: NodePart {
             applied_revision: applied.into(),
@@ -481,7 +481,7 @@ fn problem(id: &str, level: Level, node: &str) -> Problem {
 }
 
 #[test]
-fn security_has_the_level_of_its_problems_and_is_unknown_for_old_agents() {
+fn security_check_reports_worst_problem_level_or_unknown_for_old_agents() {
     let security_part = |id: &str, problems: Option<Vec<Problem>>| Part {
         message: NodePart {
             agent_version: "0.1.0".into(),
@@ -593,7 +593,7 @@ fn health_result_can_be_filtered_by_problem_prefix() {
             ALLOW_NO_MISSING,
         )
     };
-    // The arguments are the name of the derived check and the prefix of its problem IDs.
+    // Keep only the problems whose ID starts with `dns-`, and name the resulting check `dns`.
     let dns = health().filter_problems("dns", "dns-");
     assert_eq!(
         (dns.standing(), dns.check.as_str()),

@@ -53,8 +53,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
     from_verdicts(verdicts, summary, vec![least_up_metric])
 }
 
-/// Applies the check's minimum server counts to the default result. An explicit warning threshold replaces the default
-/// warning about servers that are down.
+/// Evaluates a backend against the check's minimum server counts. By default, any server that is down causes a WARNING.
+/// If `warn_below` is set, that threshold replaces the default rule.
 fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (CheckStatus, String) {
     let (status, message) = evaluate(tally);
     if status == CheckStatus::Critical || status == CheckStatus::Unknown {
@@ -87,8 +87,8 @@ fn is_healthy(tally: &Tally) -> bool {
     tally.up() + harmless == tally.total()
 }
 
-/// Evaluates a backend without thresholds. It is up if an active server is serving. The result is WARNING if other
-/// servers are failing or down (rather than deliberately out of service), or if only backups are serving.
+/// Evaluates a backend without thresholds. The backend is up if an active server is serving. Servers that are failing
+/// or down cause a WARNING, unless they were deliberately taken out of service.
 pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
     use ServerState::{GoingDown, Unchecked, Untested, Up};
     let (up, total) = (tally.up(), tally.total());

@@ -1,20 +1,20 @@
-//! Resource limits for evaluating an expression. Every read, allocation and comparison is charged before it happens, so
-//! no expression can run forever or exhaust memory.
+//! Resource limits for evaluating an expression. Every read, allocation and comparison is charged to a [`Budget`]
+//! before it happens, so no expression can run forever or exhaust memory.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use cel::Value;
 
-/// The base step limit, which takes a second or two to reach. A step is evaluating one syntax node, visiting one
-/// element, or processing [`BYTES_PER_STEP`] bytes.
+/// The step limit before the per-row allowance is added. This many steps take a second or two. Evaluating one syntax
+/// node, visiting one element, and processing [`BYTES_PER_STEP`] bytes each cost one step.
 const BASE_STEPS: u64 = 50_000_000;
-/// Additional steps per statistics row, so that a query that visits each row once always fits.
+/// Additional steps per statistics row, so that a query that visits each row once always stays within the limit.
 const STEPS_PER_ROW: u64 = 4_000;
 const BASE_BYTES: u64 = 64 << 20;
-/// Additional memory per row: slightly more than a row with all columns needs as a CEL value and in the result.
+/// Additional memory per row. A row with all columns needs slightly less, counting its CEL value and its JSON result.
 const BYTES_PER_ROW: u64 = 128 << 10;
-/// The memory limit for any number of rows.
+/// The cap on the memory limit, however many rows there are.
 const MAX_BYTES: u64 = 1 << 30;
 /// The wall-clock limit, for slow or overloaded machines.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,7 +23,6 @@ const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_STEP: u64 = 32;
 const STEPS_PER_CLOCK_CHECK: u64 = 1 << 16;
 
-/// The reason why an expression has no value.
 #[derive(Debug)]
 pub(super) enum EvalError {
     /// A subexpression failed. An operator can absorb this error, as `||` does when its other operand is true.
@@ -63,7 +62,6 @@ impl Budget {
         }
     }
 
-    /// Creates a budget with only the per-row allowance.
     #[cfg(test)]
     pub(super) fn per_row_only(rows: u64) -> Self {
         Self::for_test(rows * STEPS_PER_ROW, rows * BYTES_PER_ROW)
@@ -102,7 +100,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Charges for an allocation of `bytes`, which counts until [`Budget::restore`] is called.
+    /// Charges for an allocation of `bytes`. The memory counts as used until [`Budget::restore`] is called.
     pub(super) fn allocate(&mut self, bytes: usize) -> Result<(), EvalError> {
         self.charge_read(bytes)?;
         let remaining = self.bytes.checked_sub(bytes as u64);
@@ -119,7 +117,8 @@ impl Budget {
         self.bytes
     }
 
-    /// Resets the remaining memory to an earlier value, after everything allocated since then has been dropped.
+    /// Resets the remaining memory to an earlier value of [`Budget::remaining_bytes`]. The caller must have dropped
+    /// everything that it allocated in between.
     pub(super) fn restore(&mut self, bytes: u64) {
         self.bytes = bytes;
     }
@@ -128,7 +127,6 @@ impl Budget {
         self.charge_steps(usize::try_from(bytes as u64 / BYTES_PER_STEP).unwrap_or(usize::MAX))
     }
 
-    /// Charges for reading `value` if it is a string. Other scalars are free.
     pub(super) fn charge_string_read(&mut self, value: &Value) -> Result<(), EvalError> {
         match value {
             Value::String(text) => self.charge_read(text.len()),

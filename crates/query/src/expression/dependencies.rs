@@ -1,5 +1,4 @@
-//! Tracks which HAProxy statistics an expression uses, so that each node sends only those, in a response called a
-//! *part*.
+//! Tracks which HAProxy statistics an expression uses, so that each node's response (its *part*) has only that data.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +9,10 @@ use crate::{columns, info};
 
 use super::types::Type;
 
-/// The rows, columns and fields that an expression uses. The type checker only adds to them.
+/// The rows, columns and fields that an expression uses. The type checker records them as it walks the expression.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Dependencies {
-    /// The kinds of rows to fetch. Unlike `lists`, this includes servers that are used only through their backend.
+    /// The kinds of rows to fetch. An expression that uses `backend.servers` adds servers here, but not to `lists`.
     kinds: BTreeSet<RowKind>,
     columns: Columns,
     info_fields: Columns,
@@ -21,7 +20,7 @@ pub(super) struct Dependencies {
     pub(super) nested_servers: bool,
     /// The row lists of a load balancer that the expression uses, such as `lb.servers`.
     pub(super) lists: BTreeSet<RowKind>,
-    /// The backends that function calls name with a literal.
+    /// The backend names that are passed to functions as string literals, as in `up("app")`.
     backends: BTreeSet<String>,
     /// Whether a function call needs the servers of backends that are not known at compile time.
     pub(super) all_servers: bool,
@@ -103,7 +102,8 @@ impl Dependencies {
         }
     }
 
-    /// Like [`Self::add_all_fields`], but includes the `servers` of a load balancer's backends, which a result omits.
+    /// Records every field that is reachable from a value of type `ty`. Unlike [`Self::add_all_fields`], this includes
+    /// the `servers` of each backend in `lb.backends`. A result that contains a whole load balancer omits those lists.
     pub(super) fn add_reachable_fields(&mut self, ty: &Type) {
         self.add_all_fields(ty);
         self.nested_servers |= ty.records().contains(&Type::Lb);
@@ -127,7 +127,7 @@ impl Dependencies {
         if self.all_servers || !self.backends.is_empty() {
             kinds.extend([RowKind::Backend, RowKind::Server]);
         }
-        // If only function calls with literal names need rows, the other backends can be omitted.
+        // If the rows are needed only by calls such as `up("app")`, request only the backends that those calls name.
         let only_functions = self.kinds.is_empty() && !self.all_servers;
         let table = Selection {
             kinds,

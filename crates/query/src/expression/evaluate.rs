@@ -3,8 +3,8 @@
 //! hafleet uses the parser of the `cel` crate but not its interpreter, so that each step can be charged to the budget
 //! before it is performed. Values that are used twice are shared rather than copied.
 //!
-//! The parser expands macros such as `all`, `map` and `filter` into *comprehensions*: loops that fold a list into an
-//! accumulator variable, whose name starts with `@`.
+//! The parser expands macros such as `all`, `map` and `filter` into *comprehensions*. A comprehension is a loop that
+//! folds a list into an accumulator variable. The names of accumulators start with `@`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use super::functions::Function;
 use super::operators::{self, TYPE_MISMATCH};
 use super::{extensions, snapshot};
 
-/// Estimated memory use in bytes: per element or entry, and the fixed overhead of a list, map or string.
+// Estimated memory use. The list, map and string constants are fixed overheads that exclude the contents.
 const ELEMENT_BYTES: usize = size_of::<Value>();
 const LIST_BYTES: usize = 64;
 const ENTRY_BYTES: usize = 2 * (size_of::<Key>() + ELEMENT_BYTES);
@@ -37,7 +37,7 @@ const MAX_DEPTH: usize = 120;
 
 type EvalResult = Result<Value, EvalError>;
 
-/// Evaluates `root` over the data `gathered` from all load balancers. Returns its value, or why that is unknown.
+/// Evaluates `root` over the data from all load balancers. The error explains why the expression has no value.
 pub(super) fn evaluate(
     root: &IdedExpr,
     dependencies: &Dependencies,
@@ -77,7 +77,7 @@ impl<'a> Evaluator<'a> {
         self.budget.charge_steps(1)?;
         let remaining_bytes_before = self.budget.remaining_bytes();
         let value = self.eval_node(expression);
-        // Refund the memory charged for intermediate values, because a scalar result or an error keeps none alive.
+        // A scalar or an error cannot refer to intermediate values, so their memory is free again. Refund it.
         if !matches!(value, Ok(Value::List(_) | Value::Map(_) | Value::String(_))) {
             self.budget.restore(remaining_bytes_before);
         }
@@ -123,7 +123,8 @@ impl<'a> Evaluator<'a> {
         let binding = scope.find(|(bound_name, _)| *bound_name == name);
         let (_, value) =
             binding.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
-        // Move a loop's accumulator (`@…`) out: it is read once per iteration, and sharing it would force a copy.
+        // Move an accumulator out of the scope, because a shared list would have to be copied on each append. The move
+        // is safe because the loop body reads the accumulator only once.
         Ok(match name.starts_with('@') {
             true => std::mem::replace(value, Value::Null),
             false => value.clone(),
@@ -181,7 +182,7 @@ impl<'a> Evaluator<'a> {
                 let decisive = operator == op::LOGICAL_OR;
                 return self.short_circuit(left, right, decisive);
             }
-            // The loop condition of `all` and `exists`, which treats an error as true.
+            // `all` and `exists` use this operator in their loop condition. It treats an error as true.
             (op::NOT_STRICTLY_FALSE, [value]) => {
                 return match self.eval_bool(value) {
                     Err(EvalError::Failed(_)) => Ok(Value::Bool(true)),
@@ -271,7 +272,7 @@ impl<'a> Evaluator<'a> {
             }
             self.scope[accumulator_index + 1].1 = element.clone();
             let step = self.eval(&comprehension.loop_step);
-            // Only `all` and `exists` have a bool accumulator. Any other loop fails on the first error.
+            // Only `all` and `exists` have a bool accumulator and defer errors. Other loops fail on the first error.
             let Some(previous) = previous_bool else {
                 self.scope[accumulator_index].1 = step?;
                 continue;
@@ -297,7 +298,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Converts a value to JSON with sorted keys. A shared value is charged and written once per occurrence.
+    /// Converts a value to JSON with sorted keys. JSON cannot share values, so each occurrence of a value is charged.
     fn convert_to_json(
         &mut self,
         value: &Value,

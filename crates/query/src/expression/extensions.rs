@@ -1,5 +1,5 @@
-//! The functions that hafleet adds to CEL. Some are list helpers. The others read *parts*: a part is one load
-//! balancer's statistics and status.
+//! The functions that hafleet adds to CEL: list helpers such as `sum`, and fleet-wide checks such as `up`. The checks
+//! read one [`Part`] per load balancer, which holds that node's statistics and status.
 
 use std::sync::Arc;
 
@@ -132,8 +132,8 @@ fn run_check(
     let answer = check.answer(&gathered, u32::MAX);
     match answer.standing() {
         CheckStatus::Ok => Ok(Value::Bool(true)),
-        // A warning counts as true, such as for a degraded backend. The exception is `converged`, where a warning means
-        // that a node has an outdated revision.
+        // A warning counts as true: a degraded backend, for example, is still up. The exception is `converged`, where a
+        // warning means that a node has an outdated revision.
         CheckStatus::Warning => Ok(Value::Bool(!matches!(check, Check::Converged(_)))),
         CheckStatus::Critical => Ok(Value::Bool(false)),
         CheckStatus::Unknown | CheckStatus::Unspecified => Err(EvalError::failed(answer.summary)),

@@ -1,8 +1,8 @@
 //! Common Expression Language (CEL) queries over the statistics of all load balancers.
 //!
-//! An expression is parsed and type-checked before any node is queried. The checker also records which data it uses
-//! ([`dependencies`]), and each node returns only that data, as its *part*. The querying node then evaluates the
-//! expression over the gathered parts ([`evaluate`]), within limits on steps, memory and time ([`budget`]).
+//! An expression is parsed and type-checked before any node is queried. The type checker also records which data the
+//! expression uses ([`dependencies`]). Each node returns only that data, in a response called a *part*. The querying
+//! node then evaluates the expression over all parts ([`evaluate`]), within resource limits ([`budget`]).
 
 mod budget;
 mod dependencies;
@@ -31,11 +31,11 @@ use budget::Budget;
 pub const MAX_BYTES: usize = 4_096;
 /// The maximum nesting depth of parentheses, lists and conditionals.
 const MAX_DEPTH: u16 = 48;
-/// The stack size for the parser and evaluator, which recurse once per operator in a chain. It fits the longest
-/// expression, even in an unoptimised build. Untouched pages use no memory.
+/// The stack size for the parser and evaluator. Both recurse once per operator in a chain such as `a + b + c`. This
+/// size is enough for the longest allowed expression, even in an unoptimised build. Untouched pages use no memory.
 const STACK_BYTES: usize = 256 * 1024 * 1024;
 
-/// A syntax or type error, with its position.
+/// A syntax or type error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpressionError {
     /// The 1-based line number.
@@ -112,7 +112,6 @@ impl Expression {
         &self.source
     }
 
-    /// Returns whether the expression's result type is `bool`.
     pub fn is_bool(&self) -> bool {
         self.is_bool
     }
@@ -139,7 +138,7 @@ impl Expression {
 
     fn evaluate(&self, gathered: &GatheredParts) -> Result<Value, String> {
         let mut budget = Budget::for_rows(gathered.row_count());
-        // The outer error is a failure of the thread, and the inner one a failure of the evaluation.
+        // The `?` propagates a failure of the thread. The evaluation's own result is returned unchanged.
         with_large_stack(|| {
             evaluate::evaluate(&self.root, &self.dependencies, gathered, &mut budget)
         })?

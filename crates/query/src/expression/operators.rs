@@ -52,7 +52,7 @@ fn unary(name: &str, value: Value, budget: &mut Budget) -> Result<Value, EvalErr
     })
 }
 
-/// Returns the name of an operator or function as users write it.
+/// Converts the parser's internal name for unary minus to `-`, for error messages.
 fn display_name(name: &str) -> &str {
     match name {
         op::NEGATE => "-",
@@ -69,8 +69,8 @@ fn convert_scalar(name: &str, value: Value) -> Option<Value> {
     convert(arguments).ok()?.as_ref().try_into().ok()
 }
 
-/// Converts an integral float to an integer, and returns `None` for any other float. Other values are returned
-/// unchanged.
+/// Converts a float such as `2.0` to an integer, for use as an index or key. Returns `None` if no integer equals the
+/// float. Values that are not floats are returned unchanged.
 fn normalize_integer(value: &Value) -> Option<Value> {
     match value {
         Value::Float(number) if number.fract() == 0.0 => {
@@ -252,7 +252,6 @@ fn lookup<'a>(
     Ok(map.get(&key))
 }
 
-/// Returns the error for a value without the field `name`.
 pub(super) fn missing_field(name: &str) -> EvalError {
     EvalError::failed(format!(
         "a value has no {name}: HAProxy leaves a column empty where it does not apply; test for it with has(x.{name})"

@@ -58,7 +58,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn random_tokens_yield_a_value_or_a_located_error(source in token_sequences()) {
+    fn random_tokens_yield_a_value_or_an_error_with_a_position(source in token_sequences()) {
         match Expression::compile(&source) {
             Err(error) => {
                 prop_assert!(!error.message.is_empty());
@@ -83,12 +83,13 @@ proptest! {
     }
 }
 
-/// Generates a well-typed expression from an iterator of random bytes, each of which selects a form. `x` is an int.
+/// Generates a well-typed expression. Each byte of the iterator selects one *form*, which is a template for a
+/// subexpression. The expression may use a variable `x` of type int.
 struct Generator<I>(I);
 
 impl<I: Iterator<Item = u8>> Generator<I> {
-    /// Expands one of `forms`, in which `$i`, `$b`, `$s` and `$l` stand for an int, bool, string and list. Forms
-    /// without placeholders must come first, because only they are used at `depth` 0.
+    /// Picks one of `forms`, and replaces its placeholders `$i`, `$b`, `$s` and `$l` with an int, bool, string and list
+    /// expression. Forms without placeholders must be listed first, because `depth` 0 picks only from those forms.
     fn expand(&mut self, depth: u32, forms: &[&str]) -> String {
         let choice = usize::from(self.0.next().unwrap_or_default());
         let leaf_count = forms.iter().take_while(|form| !form.contains('$')).count();
@@ -212,7 +213,6 @@ impl<I: Iterator<Item = u8>> Generator<I> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// The budgeted evaluator must agree with the `cel` crate's evaluator.
     #[test]
     fn evaluator_matches_the_cel_crate(choices in prop::collection::vec(any::<u8>(), 1..40)) {
         let depth = 4;

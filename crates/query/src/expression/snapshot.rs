@@ -1,4 +1,4 @@
-//! Converts each load balancer's data, its [`Part`], to CEL values. Only the data that the expression uses is present.
+//! Converts each load balancer's data (a [`Part`]) to CEL values. Data that the expression does not use is omitted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
     map_value(fields)
 }
 
-/// Adds those of the lists `frontends`, `backends`, `servers` and `listeners` that the expression uses.
+/// Adds the lists `frontends`, `backends`, `servers` and `listeners`, but only if the expression uses them.
 fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Dependencies) {
     // Each server's record, with the name of its backend.
     let servers: Vec<(&str, Value)> = stats
@@ -121,7 +121,7 @@ fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Depe
     }
 }
 
-/// Builds the list `backends`. If the expression uses a backend's `servers`, each record gets its own from `servers`.
+/// Builds the list `backends`. If the expression uses `backend.servers`, each backend's record also lists its servers.
 fn backend_list(
     stats: &Statistics,
     servers: &[(&str, Value)],
@@ -159,7 +159,6 @@ fn server_record(row: Row<'_>) -> Value {
     map_value(fields)
 }
 
-/// Returns the row's columns, and `record_name` as the field `name`.
 fn row_fields(row: Row<'_>, record_name: &str) -> Fields {
     let fields = row.fields().flat_map(|(name, value)| {
         let is_number = columns::find(name).map(|column| column.is_number);
@@ -170,7 +169,7 @@ fn row_fields(row: Row<'_>, record_name: &str) -> Fields {
     fields
 }
 
-/// Yields a value under its name and its `alias`, which is the field's name in other HAProxy versions.
+/// Yields `value` under `name`, and again under `alias`. The alias is the field's name in other HAProxy versions.
 fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<Item = (Key, Value)> {
     let alias = alias.map(|alias| (key(alias), value.clone()));
     [(key(name), value)].into_iter().chain(alias)
@@ -178,8 +177,8 @@ fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<It
 
 /// Converts a value from HAProxy to an integer if possible, and otherwise to a string.
 ///
-/// `is_number` is `None` for an unknown field. A text field always stays a string. In a numeric field, a number that is
-/// too large saturates.
+/// `is_number` is the field's declared type, or `None` for an unknown field. A text field always stays a string. In a
+/// numeric field, a number that is too large becomes `i64::MAX`.
 fn parse_value(value: &str, is_number: Option<bool>) -> Value {
     match (is_number, value.parse::<i64>()) {
         (Some(true) | None, Ok(number)) => Value::Int(number),

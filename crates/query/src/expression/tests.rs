@@ -11,7 +11,7 @@ use crate::statistics::{Columns, RowKind, Statistics};
 use crate::v1::NodePart;
 use crate::{Missing, ProcessInfo, columns};
 
-/// Backend `app` has `s1` and `s2` up, `s3` down and the backup `b1`. Backend `solo` has one unchecked server.
+/// In backend `app`, `s1` and `s2` are up, `s3` is down, and `b1` is a backup. Backend `solo` has one unchecked server.
 const STATS_CSV: &str = "# pxname,svname,scur,slim,status,weight,act,bck,type,qcur,\n\
     web,FRONTEND,7,100,OPEN,,,,0,,\n\
     app,s1,4,,UP,1,1,0,2,0,\napp,s2,2,,UP,1,1,0,2,1,\napp,s3,0,,DOWN,1,1,0,2,0,\napp,b1,0,,UP,1,0,1,2,0,\n\
@@ -37,7 +37,7 @@ fn reading(id: &str) -> NodeReading {
     }
 }
 
-/// Simulates a query: collects a *part* from each node in `ids`. A part is the data that `expression` refers to.
+/// Simulates a query. Each node in `ids` returns a *part*, which contains the data that `expression` uses.
 fn gather(expression: &Expression, ids: &[&str]) -> GatheredParts {
     let request = expression.part_request();
     GatheredParts {
@@ -123,7 +123,7 @@ fn expressions_are_evaluated_over_all_load_balancers() {
 
 #[test]
 fn compile_errors_report_their_column() {
-    for (source, column, message_part) in [
+    for (source, column, expected_message) in [
         (
             "lbs.all(lb, lb.server.all(s, true))",
             16,
@@ -170,7 +170,7 @@ fn compile_errors_report_their_column() {
         let error = Expression::compile(source).expect_err(source);
         assert_eq!(error.column, column, "{source}: {error}");
         assert!(
-            error.to_string().contains(message_part),
+            error.to_string().contains(expected_message),
             "{source}: {error}"
         );
     }
@@ -206,7 +206,7 @@ fn only_referenced_data_is_requested() {
         columns("sum(lbs.map(lb, size(lb.servers)))"),
         Vec::<String>::new()
     );
-    // A function requests only the backend that it names.
+    // A function call requests only the backend that its argument names.
     let restart = request_for("rolling_restartable('app', 2, 0.8)")
         .table
         .unwrap();
@@ -226,7 +226,7 @@ fn only_referenced_data_is_requested() {
 }
 
 #[test]
-fn unknown_inputs_and_runtime_errors_yield_no_value() {
+fn evaluation_fails_on_unknown_data_and_runtime_errors() {
     let error_of = |source: &str| eval(source).unwrap_err();
     assert!(error_of("up('solo')").contains("cannot determine"));
     assert!(error_of("up('missing')").contains("unknown backend \"missing\""));
@@ -237,7 +237,7 @@ fn unknown_inputs_and_runtime_errors_yield_no_value() {
 }
 
 #[test]
-fn missing_node_yields_no_value_unless_allowed() {
+fn evaluation_fails_on_a_missing_node_unless_allowed() {
     let expression = Expression::compile("size(lbs) > 0").unwrap();
     let mut gathered = gather(&expression, &["lb1"]);
     gathered.missing.push(Missing {
@@ -319,7 +319,7 @@ fn expensive_expressions_exhaust_the_budget() {
         nested_loops("all", "true"),
         nested_loops("map", "1"),
         nested_loops("exists", "lbs[9].leader"),
-        // One shared element that doubles at each step. Only the result or a comparison traverses all of it.
+        // Values that double in size at each step. Sharing can make them cheap to build, but not to compare or output.
         lists.clone(),
         format!("{lists} == {lists}"),
         format!("{lists} in [{lists}]"),
@@ -352,10 +352,9 @@ fn expensive_expressions_exhaust_the_budget() {
 #[test]
 fn ordinary_expressions_fit_a_small_budget() {
     let numbers = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
-    // A typical query stays far below the limit.
     let source = "lbs.all(lb, lb.servers.all(s, s.scur < 5 && s.state != 'maint'))";
     assert_eq!(eval_with_small_budget(source), Ok(json!(true)));
-    // Temporaries are released after each comparison.
+    // This fits only because the memory of each temporary list is refunded after the comparison.
     let compared = format!(
         "{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,'up' in ['up','drain']))))"
     );
@@ -363,7 +362,7 @@ fn ordinary_expressions_fit_a_small_budget() {
 }
 
 #[test]
-fn single_pass_fits_the_per_row_budget() {
+fn query_of_all_rows_and_columns_fits_the_per_row_budget() {
     use std::fmt::Write as _;
     // Build statistics for 500 servers (`type` 2), with a value in every column.
     let names: Vec<_> = columns::COLUMNS.iter().map(|column| column.name).collect();
@@ -407,7 +406,7 @@ fn single_pass_fits_the_per_row_budget() {
 
 #[test]
 fn type_size_and_result_depth_are_bounded() {
-    // If maps could be keys, each step would double the size of the type.
+    // If a map could be a map key, each `.map(a,{a:a})` would double the size of the expression's type.
     let source = format!("[1]{}", ".map(a,{a:a})".repeat(200));
     let error = Expression::compile(&source).unwrap_err();
     assert!(
@@ -434,7 +433,7 @@ fn longest_and_deepest_expressions_terminate() {
     assert_eq!(eval(&ands), Ok(json!(true)));
     assert!(eval(&field_accesses).is_err());
     assert!(eval(&parentheses).is_err());
-    // These two only have to terminate without a stack overflow.
+    // The results do not matter here. The evaluation only has to terminate without a stack overflow.
     let _ = eval(&lists);
     let _ = eval(&minus);
     assert!(
@@ -445,7 +444,7 @@ fn longest_and_deepest_expressions_terminate() {
 }
 
 #[test]
-fn records_keep_their_fields_as_dyn() {
+fn record_fields_stay_accessible_through_dyn_values() {
     for source in [
         "[lbs[0].servers[0], 1][0].scur",
         "[lbs[0].servers, [dyn(1)]][0][0].scur",

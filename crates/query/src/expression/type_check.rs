@@ -72,7 +72,7 @@ type TypeResult = Result<Type, ExpressionError>;
 impl<'a> Checker<'a> {
     fn error(&self, node: &IdedExpr, message: impl Into<String>) -> ExpressionError {
         let mut position = offset(self.positions, node.id);
-        // The parser locates a selection at its dot. Point at the field name instead.
+        // For `x.field`, the parser reports the position of the dot. Point at the field name instead.
         if matches!(node.expr, Expr::Select(_))
             && self.source.as_bytes().get(position) == Some(&b'.')
         {
@@ -108,8 +108,10 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Joins the types of two values that flow into one result. Field accesses on a `dyn` value are not tracked, so
-    /// this requests all fields of the records whose type is lost.
+    /// Returns the common type of two values, such as the branches of a conditional.
+    ///
+    /// Merging can turn a record type into `dyn`. The checker then requests all fields of that record, because it
+    /// cannot track which fields of a `dyn` value are used.
     fn merge(&mut self, left: &Type, right: &Type) -> Option<Type> {
         let joined = left.join(right);
         if joined.as_ref().is_none_or(|ty| ty.records().is_empty()) {
@@ -135,7 +137,7 @@ impl<'a> Checker<'a> {
                 continue;
             };
             let (key, value) = (self.type_of(&entry.key)?, self.type_of(&entry.value)?);
-            // Restrict keys to scalars: with maps as keys, a type could double in size with each operation.
+            // Only scalars may be keys. Otherwise, each `.map(a, {a: a})` would double the size of the type.
             if !key.is_key() {
                 let message = format!(
                     "a map key must be a string, int, uint or bool, found {} {key}",
@@ -258,7 +260,7 @@ impl<'a> Checker<'a> {
         function: Function,
         argument_types: &[Type],
     ) -> TypeResult {
-        // hafleet's own functions cannot be called as methods, that is, with a `target`.
+        // `target` is the receiver of a method call. hafleet's own functions cannot be called as methods.
         let result_type = if call.target.is_some() {
             None
         } else {
@@ -320,7 +322,7 @@ impl<'a> Checker<'a> {
                 Some(Ok(Type::Bool))
             }
             (op::CONDITIONAL, Some(right)) => {
-                // The operands are `condition_type ? right : else_type`.
+                // In `a ? b : c`, `left` is the type of `a`, and `right` is the type of `b`.
                 let (condition_type, else_type) = (left, argument_types.get(2)?);
                 if !may_be(condition_type, &Type::Bool) {
                     return mismatch(self, arguments[0], "a bool", condition_type);
@@ -449,7 +451,7 @@ impl<'a> Checker<'a> {
                 self.dependencies.add_field(record, name);
                 match record.field(name) {
                     Some(field_type) => Ok(field_type),
-                    // Accept unknown statistics columns, which an HAProxy newer than this binary may have.
+                    // Accept unknown statistics columns, because a newer HAProxy version may have added them.
                     None if !matches!(record, Type::Lb) => Ok(Type::Dyn),
                     None => {
                         let hint = suggestion(name, &record.field_names());
@@ -522,7 +524,6 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// Returns the text of `node` if it is a string literal.
 fn string_literal(node: &IdedExpr) -> Option<&str> {
     match &node.expr {
         Expr::Literal(LiteralValue::String(text)) => Some(text.inner()),
@@ -535,7 +536,6 @@ fn may_be(actual: &Type, expected: &Type) -> bool {
     actual.is_dynamic() || actual == expected
 }
 
-/// Returns the indefinite article for the name of `ty`, for error messages.
 fn article(ty: &Type) -> &'static str {
     if matches!(ty, Type::Int | Type::Info) {
         "an"

@@ -15,11 +15,11 @@ pub(super) enum Type {
     Null,
     /// A type that is known only at run time.
     Dyn,
-    /// The element type of an empty list, which is compatible with every type.
+    /// The element type of an empty list. `Never` is compatible with every type.
     Never,
     List(Box<Type>),
     Map(Box<Type>, Box<Type>),
-    /// A load balancer, that is, one node.
+    /// A load balancer.
     Lb,
     /// The `show info` fields of an HAProxy process.
     Info,
@@ -76,7 +76,6 @@ impl Type {
         )
     }
 
-    /// Returns whether a value of this type can be a map key.
     pub(super) fn is_key(&self) -> bool {
         self.is_dynamic() || matches!(self, Self::Bool | Self::Int | Self::Uint | Self::String)
     }
@@ -85,7 +84,7 @@ impl Type {
         matches!(self, Self::Dyn | Self::Never)
     }
 
-    /// Returns whether this is a load balancer, process or row with named fields.
+    /// Returns whether this type is a *record*, which means that it has a fixed set of named fields.
     pub(super) fn is_record(&self) -> bool {
         matches!(self, Self::Lb | Self::Info | Self::Row(_))
     }
@@ -100,7 +99,6 @@ impl Type {
         }
     }
 
-    /// Returns the type of the record field `name`, if it exists.
     pub(super) fn field(&self, name: &str) -> Option<Self> {
         let fields = self.fields();
         if let Some((_, ty)) = fields.iter().find(|(field_name, _)| *field_name == name) {
@@ -114,7 +112,7 @@ impl Type {
         }
     }
 
-    /// Returns the record fields that hafleet defines, which exclude HAProxy's columns.
+    /// Returns the fields that hafleet defines for this record type. HAProxy's own columns are not included.
     pub(super) fn fields(&self) -> Vec<(&'static str, Self)> {
         let rows_of = |kind| Self::list(Self::Row(kind));
         match self {
@@ -161,7 +159,7 @@ impl Type {
         }
     }
 
-    /// Returns all field names, including HAProxy's columns, for suggestions.
+    /// Returns all field names, including HAProxy's columns, for "did you mean" hints.
     pub(super) fn field_names(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.fields().into_iter().map(|(name, _)| name).collect();
         match self {

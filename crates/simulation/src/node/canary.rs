@@ -1,5 +1,5 @@
 //! Rollouts on a simulated node: the leader's API and control loop, and each node's choice between the spec and the
-//! candidate. A simulated spec is plain text, to which a candidate adds the line `try ID` and an edit adds `edit ID`.
+//! candidate. A simulated spec is plain text. A candidate appends the line `try ID`, and an edit appends `edit ID`.
 //!
 //! The `injector` can enable a deliberate bug, to test that the simulation detects it. Without a bug, its predicates
 //! return `true` and `canary_inputs` returns its arguments unchanged.
@@ -57,7 +57,7 @@ struct PendingSpec {
     write_id: u64,
     body: Arc<str>,
     expect: Expect,
-    /// Whether a quorum must store the overrides first, because this spec could reactivate a rolled-back rollout.
+    /// Whether a quorum must store the overrides first. Otherwise, this spec could reactivate a rolled-back rollout.
     needs_commit: bool,
 }
 
@@ -80,7 +80,6 @@ fn signed_millis(now: Millis) -> i64 {
 }
 
 impl NodeProcess {
-    /// Returns the newest stored overrides, parsing them only if they have changed.
     pub(crate) fn overrides(&mut self) -> Arc<Overrides> {
         let newest = self.documents.newest(DocumentKind::Overrides);
         let revision_id = newest.as_ref().map(|newest| newest.revision_id());
@@ -200,8 +199,8 @@ impl NodeProcess {
             needs_commit: is_replace,
         });
 
-        // `Replace` may restore the spec that a rolled-back rollout was based on. A quorum must store the rollback
-        // first, or a node could resume that rollout. So uncommitted overrides are rewritten even if unchanged.
+        // `Replace` may restore the spec that a rolled-back rollout was based on. A node that missed the rollback would
+        // then resume that rollout. If no quorum has stored the overrides yet, write them again, even if unchanged.
         let must_commit_overrides = is_replace
             && injector.rolls_back_before_restore()
             && self
@@ -214,7 +213,7 @@ impl NodeProcess {
         }
     }
 
-    /// Returns whether a quorum has stored `revision_id`, this node's newest overrides.
+    /// Returns whether a quorum has stored `revision_id`, which must be this node's newest revision of the overrides.
     fn is_committed(&self, revision_id: RevisionId) -> bool {
         let kind = DocumentKind::Overrides;
         // `holders` is known from gossip, and `stored_by` from the acknowledgements of this node's own write.
@@ -242,7 +241,7 @@ impl NodeProcess {
         self.begin_conditional_write(write_id, kind, expect, overrides.body(), WriteMode::Normal);
     }
 
-    /// Continues a command after its write of the overrides has finished. `is_committed` is whether a quorum stored it.
+    /// Continues a command after it has written the overrides. `is_committed` means that a quorum stored them.
     pub(crate) fn on_written(&mut self, write_id: u64, is_committed: bool) {
         let needs_commit = self
             .rollout_state
@@ -314,7 +313,6 @@ impl NodeProcess {
                 overrides.rollout = Some(Arc::new(rollout));
                 self.write_overrides(INTERNAL_WRITE_ID, &overrides);
             }
-            // The last wave promotes the candidate.
             NextWave::All => {
                 self.begin_conditional_write(
                     INTERNAL_WRITE_ID,
@@ -327,8 +325,8 @@ impl NodeProcess {
         }
     }
 
-    /// Returns when this node first saw the wave as the leader, so a new leader restarts the observation. Returns `None`
-    /// if this node does not handle the wave.
+    /// Returns when this node started to observe the wave, or `None` if it is not responsible for the wave. Only the
+    /// leader observes, so the observation starts again after a change of leader.
     fn start_or_continue_observation(
         &mut self,
         rollout_id: u64,
@@ -392,7 +390,7 @@ impl NodeProcess {
     }
 }
 
-/// Builds a manual canary that expires after `ttl`, or, without a `ttl`, a rollout that advances in waves.
+/// Builds a rollout. With a `ttl`, it is a manual canary that expires. Without a `ttl`, it advances in waves.
 fn new_rollout(
     write_id: u64,
     spec: &str,

@@ -1,5 +1,7 @@
-//! Fetches missing data from peers. A *repair* fetches a revision from one of its *holders*, the peers that have it. A
-//! *conflict sync* lists one peer's conflicts and fetches those that are missing. `kind_index` indexes [`KINDS`].
+//! Fetches missing data from peers. A *repair* fetches a revision from a *holder*, which is a peer that has it. A
+//! *conflict sync* lists one peer's conflicts, and fetches the conflicts that this node lacks.
+//!
+//! `kind_index` is a document's position in [`KINDS`].
 
 use std::sync::Arc;
 
@@ -28,10 +30,10 @@ impl NodeProcess {
         self.start_conflict_sync();
     }
 
-    /// Returns whether a *flaw*, a bug that was injected to test the invariant checks, suppresses `fetch`.
+    /// Returns whether a *flaw* suppresses `fetch`. A flaw is a bug that is injected to test the invariant checks.
     fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
         let injector = self.config.injector;
-        // A gap is a revision that is known only by its ID. Gaps are looked up only if a flaw is injected.
+        // A gap is a revision that is known only by its ID. Without a flaw, the lookup of gaps is unnecessary.
         let history_gaps = || self.documents.missing(fetch.kind()).unwrap_or_default();
         let has_flaw = injector.0.is_some();
         has_flaw && injector.skips_repair(history_gaps().contains(&fetch.revision_id()))
@@ -75,7 +77,7 @@ impl NodeProcess {
         }
     }
 
-    /// Stores the revision that a repair has fetched. `Effect::Refresh` then starts any work that has become due.
+    /// Stores the fetched revision in `reply`. `Effect::Refresh` then starts any work that has become due.
     pub(super) fn adopt_reply(&mut self, reply: Reply) -> Result<(), RepairError> {
         match reply? {
             Response::Document(document, ancestry) => {
@@ -114,7 +116,7 @@ impl NodeProcess {
         }
     }
 
-    /// Handles the peer's list of conflicts, or one fetched conflict. Then requests the next conflict, or ends the sync.
+    /// Handles the peer's list of conflicts, or one fetched conflict. Then requests the next conflict, if any.
     pub(super) fn on_conflict_sync_reply(&mut self, reply: Reply) {
         let Some(mut sync) = self.conflict_sync.take() else {
             return;

@@ -1,5 +1,6 @@
 //! Drives the *succession* protocol, by which a node takes over from an unreachable leader. The node first asks each
-//! peer which leader it can reach. If a quorum reaches none, the node requests their promises for a new term.
+//! peer which leader it can reach. If a quorum of nodes cannot reach any leader, the node requests their promises for a
+//! new term.
 
 use hafleet_cluster::machines::succession::{Succession, SuccessionAction, SuccessionOutcome};
 use hafleet_model::NodeId;
@@ -11,7 +12,6 @@ use crate::plan::Millis;
 const SUCCESSION_TIMEOUT: Millis = 1_000;
 
 impl NodeProcess {
-    /// Starts a succession attempt by querying which leader each peer can reach.
     pub(super) fn start_succession(&mut self) {
         let succession = Succession::begin(&self.id, &self.view);
         let peers = succession.peers();
@@ -46,13 +46,13 @@ impl NodeProcess {
             return;
         };
         let action = match reply {
-            // A peer grants its promise by responding to `Heads`.
+            // `Heads` is the request for a promise, so a successful response grants the promise.
             Ok(Response::Heads(_)) => succession.on_promise(peer, true),
             Ok(Response::ReachableLeader(leader)) => {
                 succession.on_leader_response(peer, Ok(injector.reported_leader(leader)))
             }
             Ok(_) => succession.on_leader_response(peer, Err(unexpected_response())),
-            // The succession has a term only once it is requesting promises.
+            // If the succession has a term, it is in its second phase, so the failed request was for a promise.
             Err(_) if succession.term().is_some() => succession.on_promise(peer, false),
             Err(error) => succession.on_leader_response(peer, Err(error)),
         };

@@ -1,6 +1,8 @@
 //! A simulated agent process. It drives the production state machines, tracks their pending calls, and emits an
-//! [`Effect`] for every action on the outside world. A *refresh* is one pass of its main loop. In a *succession*, a
-//! node asks a quorum to let it replace an unreachable leader immediately.
+//! [`Effect`] for every action on the outside world.
+//!
+//! A *refresh* is one pass of the agent's main loop. A *succession* is an election in which a node asks a quorum to let
+//! it replace an unreachable leader immediately.
 
 pub(crate) mod canary;
 mod catch_up;
@@ -38,21 +40,21 @@ use publisher::Publisher;
 use writes::ActiveWrite;
 pub(crate) use writes::WriteMode;
 
-/// The documents that the simulation writes: the spec, which needs a quorum; the endpoints, which do not; the
-/// overrides, which define rollouts; and the blocklist. Per-document arrays in [`NodeProcess`] use the same order.
+/// The documents that the simulation writes. The per-document arrays in [`NodeProcess`] use the same order.
 pub(crate) const KINDS: [DocumentKind; 4] = [
     DocumentKind::Spec,
     DocumentKind::Endpoints,
     DocumentKind::Overrides,
     DocumentKind::Blocks,
 ];
-/// Added to a node index to get the address of a decommissioned seed, at which no node listens.
+/// A decommissioned seed's address is that of its node index plus this offset. No node listens at that address.
 const DECOMMISSIONED_OFFSET: usize = 100;
-/// The number of nodes, starting at index 0, that are *seeds*: the configured peers through which a node finds the fleet.
+/// The first this many nodes are *seeds*: the configured peers through which a node finds the fleet.
 pub(crate) const SEED_NODES: usize = 3;
 /// A term that no fleet can reach legitimately.
 const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
-/// Shorter than the real fetch timeout, because a real agent's keep-alive closes a dead connection before that timeout.
+/// This is shorter than the production timeout. In production, keep-alives close a dead connection before that timeout,
+/// and this value stands in for them.
 const FETCH_TIMEOUT: Millis = 5_000;
 
 /// An action or notification that a process passes to the event loop.
@@ -86,12 +88,12 @@ pub(crate) enum Effect {
 /// The operation that is waiting for a reply. `kind_index` is an index into [`KINDS`].
 #[derive(Debug)]
 enum PendingCall {
-    /// A leader's request, before a write, for a peer's promise and its newest revisions (*heads*).
+    /// Before a write, the leader requests a peer's promise and its newest revisions (*heads*).
     Heads {
         kind_index: usize,
         peer: NodeId,
     },
-    /// A leader's fetch, before a write, of a peer's newer revision.
+    /// Before a write, the leader fetches a newer revision from a peer.
     FetchForWrite {
         kind_index: usize,
     },
@@ -123,13 +125,13 @@ pub(crate) struct ProcessConfig {
     pub(crate) index: usize,
     /// The fleet size.
     pub(crate) nodes: usize,
-    /// Whether two of the node's three seeds are decommissioned machines.
+    /// Whether the node replaces an older machine. Two of its three seeds are then decommissioned.
     pub(crate) is_replacement: bool,
     pub(crate) fleet: FleetName,
     pub(crate) clock: Clock,
-    /// The failure detector's timeout for a silent peer.
+    /// How long a peer may send no heartbeat before it is considered dead.
     pub(crate) detection_timeout: Millis,
-    /// A number that identifies this process among those of all nodes. Unlike the generation, it is never stored.
+    /// A process ID that is unique across all nodes and restarts. Unlike the generation, it is never stored on disk.
     pub(crate) epoch: u64,
     /// Enables a deliberate bug, to test that the simulation detects it.
     pub(crate) injector: FlawInjector,
@@ -149,17 +151,17 @@ pub(crate) struct NodeProcess {
     pub(crate) view: Arc<View>,
     pub(crate) gossip: Gossip,
     pub(crate) links: HashMap<SocketAddr, LinkStatus>,
-    /// The term in which this leader last brought each document up to date from a quorum.
+    /// For each document, the term in which this leader last read the newest revision from a quorum.
     prepared_terms: [Option<Term>; KINDS.len()],
     writes: [Option<ActiveWrite>; KINDS.len()],
-    /// The schedule on which each document's missed revisions are fetched from peers.
+    /// For each document, the state machine that decides when to fetch missed revisions from peers (a *repair*).
     repairs: Vec<RepairState>,
-    /// Each document's repair fetch in progress.
+    /// For each document, the repair that is in progress.
     fetches: [Option<RevisionFetch>; KINDS.len()],
     /// Schedules the fetching of conflicts from peers.
     gather_state: GatherState,
     conflict_sync: Option<ConflictSync>,
-    /// The leader's management of the DNS name and the Elastic IP.
+    /// Updates the DNS records and moves the Elastic IP while this node is the leader.
     publisher: Publisher,
     rollout_state: canary::RolloutState,
     revocation_query: RevocationQuery,
@@ -167,7 +169,7 @@ pub(crate) struct NodeProcess {
     succession_attempts: u64,
     /// The term won in the last succession, until the next refresh consumes it.
     elected_term: Option<Term>,
-    /// Whether the node has the revocation list, and so rejects connections from the simulation's one revoked node.
+    /// Whether the node has the revocation list. If so, it rejects connections from the simulation's revoked node.
     pub(crate) has_revocation_list: bool,
     /// The calls that await a reply, by call ID.
     calls: BTreeMap<u64, PendingCall>,
@@ -365,7 +367,7 @@ impl NodeProcess {
         }
     }
 
-    /// Announces a graceful shutdown.
+    /// Tells the peers that this node is shutting down gracefully.
     pub(crate) fn leave(&mut self) {
         self.local_report.update(|facts| {
             facts.has_left = true;
@@ -376,7 +378,7 @@ impl NodeProcess {
         }
     }
 
-    /// Reports the hung disk in gossip and follows whichever node leads now.
+    /// Reports the hung disk in gossip. While its disk hangs, the node follows any leader that it sees in gossip.
     pub(crate) fn handle_hung_disk(&mut self, now: Millis) {
         let facts = hanging::degraded_facts(&self.gossip.local_facts());
         if self.gossip.publish(facts) {
@@ -388,7 +390,7 @@ impl NodeProcess {
         self.view = Arc::new(view);
     }
 
-    /// Returns whether this node has not been *admitted* yet, that is, confirmed as a member of the fleet.
+    /// Returns whether the leader has yet to confirm this node as a member of the fleet.
     pub(crate) fn is_unadmitted(&self) -> bool {
         self.view
             .local_member()
@@ -445,7 +447,7 @@ impl NodeProcess {
         });
     }
 
-    /// Fails `call` if it is still pending. The error reports `FETCH_TIMEOUT`, whatever the call's own timeout was.
+    /// Fails `call` if it is still pending. The error names `FETCH_TIMEOUT`, even if the call had another timeout.
     pub(crate) fn on_timeout(&mut self, call: u64) {
         self.on_reply(
             call,
@@ -500,7 +502,7 @@ impl NodeProcess {
         }
     }
 
-    /// Stores a fetched revision, or tries the next node that holds it.
+    /// Stores the fetched revision. If the fetch failed, tries the next peer that has the revision.
     fn on_repair_reply(&mut self, kind_index: usize, reply: Reply) {
         let adopted = self.adopt_reply(reply);
         let Some(mut fetch) = self.fetches[kind_index].take() else {
@@ -576,8 +578,8 @@ fn unexpected_response() -> PeerCallError {
 const REVOCATIONS_TIMEOUT: Millis = 2_000;
 
 impl NodeProcess {
-    /// Requests the revocation list from the live peers until the startup check has finished. The node accepts no
-    /// documents before then (I11).
+    /// Requests the revocation list from the live peers. A node that starts without the list accepts no documents until
+    /// this check has finished (I11).
     pub(super) fn query_revocations(&mut self) {
         if self.documents.revocation_check().is_finished() {
             return;
