@@ -1,8 +1,8 @@
 //! The commands for one *part*, a team's file for one service: `plan`, `apply`, `part`, `rollback --part` and
 //! `--rollback-on-failure`.
 //!
-//! `Service::part` returns a part whose only server has the given port. `shop` and `blog` are clients for members of
-//! the teams with those names.
+//! `Service::part` returns a part whose only server has the given port. The variables `shop` and `blog` are CLI
+//! clients. Each acts as a member of the team with the same name.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -19,7 +19,7 @@ use crate::{EXIT_FAILED, EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_REFUSED};
 const DEAD_PORT: u16 = 8199;
 const ROLLBACK_ON_FAILURE: [&str; 3] = ["--wait", "60s", "--rollback-on-failure"];
 
-/// Starts a fleet with two teams, and returns a service of each.
+/// Starts a fleet with two teams. Returns the fleet and the services `shop/cart` and `blog/posts`.
 fn start_fleet() -> (Fleet, Service, Service) {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_and_wait(1, &fleet.spec_with_teams("first", &["shop", "blog"]));
@@ -61,7 +61,7 @@ fn member_plans_applies_removes_and_rolls_back_a_part() {
     let stored = shop.run(&["part", "get", "shop/cart", &first_revision]);
     assert_eq!(stored.expect_code(0).stdout, old_part);
 
-    // Only its own team can roll a part back, and the rollback leaves other parts alone.
+    // Only the team that owns a part can roll it back. The rollback does not change other parts.
     let rollback = ["rollback", "--part", "shop/cart", "--yes"];
     blog.apply(&posts.part(&fleet, 8102), &[]).expect_code(0);
     blog.run(&rollback).expect_code(EXIT_REFUSED);
@@ -80,7 +80,7 @@ fn member_plans_applies_removes_and_rolls_back_a_part() {
 
 #[test]
 #[ignore = "needs root"]
-fn failed_part_is_rolled_back_unless_it_changed_since() {
+fn failed_part_is_rolled_back_unless_already_replaced() {
     let (fleet, cart, posts) = start_fleet();
     let _servers = fleet.start_servers([8101, 8102]);
     let (shop, blog) = (fleet.member_of("shop"), fleet.member_of("blog"));
@@ -88,7 +88,8 @@ fn failed_part_is_rolled_back_unless_it_changed_since() {
     let get_stored_part = || shop.run(&["part", "get", "shop/cart"]);
     let broken = health_checked_part(DEAD_PORT);
 
-    // Rolling back a new part removes it. The second attempt starts while the status may still report the first outage.
+    // Rolling back a new part removes it. The second attempt must also be rolled back, even if `hafleet status` still
+    // reports the outage from the first attempt.
     for _ in 0..2 {
         let output = shop.apply(&broken, &ROLLBACK_ON_FAILURE);
         output.expect_failure(EXIT_FAILED, &["rolled back part shop/cart"]);
@@ -97,12 +98,12 @@ fn failed_part_is_rolled_back_unless_it_changed_since() {
     shop.apply(&health_checked_part(8101), &[]).expect_code(0);
     cart.wait_served(&fleet, 8101);
     wait_until("the outage has ended", FLEET_TIMEOUT, || {
-        let is_other = |problem: &v1::Problem| problem.subject != "shop.cart";
-        (fleet.status_of(1)).is_ok_and(|status| status.problems.iter().all(is_other))
+        let is_unrelated_to_cart = |problem: &v1::Problem| problem.subject != "shop.cart";
+        (fleet.status_of(1)).is_ok_and(|status| status.problems.iter().all(is_unrelated_to_cart))
     });
 
-    // The slow health check keeps the command watching while two more changes arrive.
-    // The other team's failure must not affect the command, and its own team's change must prevent the rollback.
+    // The command watches the slow health check for long enough that two more changes arrive. First `blog` applies a
+    // broken part, which must not affect the command. Then `shop` replaces its part, which must prevent the rollback.
     let slowly_checked_part = with_health_check(&cart.part(&fleet, 8102), "20s");
     thread::scope(|scope| {
         let command = scope.spawn(|| shop.apply(&slowly_checked_part, &ROLLBACK_ON_FAILURE));
@@ -124,17 +125,17 @@ fn outage_that_a_stalled_agent_reports_late_is_rolled_back() {
     fleet.apply_and_wait(1, &fleet.spec_with_teams("first", &["shop"]));
     let cart = Service::new("shop", "cart");
     let _server = fleet.start_servers([8101]);
-    // The command connects to n1, and would notice if that agent stalled.
+    // Stall a follower other than n1. The command connects to n1, so it would notice a stall there.
     let stalled = fleet.all_except(&[1, fleet.wait_leader()])[0];
     let shop = fleet.member_of("shop");
     let part = with_health_check(&cart.part(&fleet, 8101), "200ms");
     thread::scope(|scope| {
         let command = scope.spawn(|| shop.apply(&part, &ROLLBACK_ON_FAILURE));
         cart.wait_served(&fleet, 8101);
-        // The command watches the health checks for 2.6 s. Stall the agent from just after the start until the end.
+        // The command watches the health checks for 2.6 s. The stall starts early in that period and outlasts it.
         thread::sleep(Duration::from_millis(700));
         fleet.suspend_agent(stalled);
-        // Only the stalled node loses the server.
+        // Make the backend server unreachable from the stalled node only.
         (fleet.network()).partition(fleet.node(stalled).address(), fleet.outside_address());
         thread::sleep(Duration::from_millis(2_600));
         fleet.resume_agent(stalled);
@@ -145,9 +146,9 @@ fn outage_that_a_stalled_agent_reports_late_is_rolled_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn failed_part_does_not_roll_back_a_change_of_the_spec() {
+fn failed_part_does_not_roll_back_a_concurrent_spec_change() {
     let (fleet, cart, _) = start_fleet();
-    // The health check interval also serves as the spec's marker, which `wait_served` finds in a response header.
+    // Responses also carry `interval` in a header, so that `wait_served` can tell the two specs apart.
     let spec = |interval: &str| {
         let address = fleet.outside_address();
         let backend = format!(
@@ -162,7 +163,7 @@ fn failed_part_does_not_roll_back_a_change_of_the_spec() {
     let (admin, shop) = (fleet.client(), fleet.member_of("shop"));
     fleet.apply_and_wait(1, &spec("1s"));
     thread::scope(|scope| {
-        // The changed health check is watched for 8 s.
+        // The admin's command watches the changed health check for 8 s. The broken part is applied during that time.
         let command = scope.spawn(|| admin.apply(&spec("2s"), &ROLLBACK_ON_FAILURE));
         fleet.wait_served("2s");
         let broken = with_health_check(&cart.part(&fleet, DEAD_PORT), "200ms");

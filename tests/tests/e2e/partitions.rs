@@ -1,5 +1,5 @@
-//! A partitioned leader that can still reach AWS must not undo the DNS and Elastic IP changes of its successor
-//! (invariant I21), and a minority must not gain a quorum. A *batch* is one Route53 change request.
+//! Network partitions. An isolated leader that can still reach AWS must not undo its successor's DNS and Elastic IP
+//! changes (invariant I21). A minority must not gain a quorum. A *batch* is one Route53 change request.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -22,15 +22,15 @@ const EC2_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How and when the leader is separated from its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Partition {
-    /// Drops packets in both directions, as do the last two variants.
+    /// Drops packets in both directions.
     Symmetric,
     /// Drops only the packets that the leader sends.
     OutgoingOnly,
     /// Drops only the packets that the leader receives.
     IncomingOnly,
-    /// Starts just after a follower has restarted.
+    /// A symmetric partition that starts just after a follower has restarted.
     AfterFollowerRestart,
-    /// Starts shortly before the leader renews its DNS lease.
+    /// A symmetric partition that starts shortly before the leader renews its DNS lease.
     BeforeRenewal,
 }
 
@@ -52,7 +52,8 @@ fn wait_for_publishing_leader(fleet: &Fleet, route53: &Route53Recorder) -> usize
     fleet.wait_formed();
     wait_for("the leader has published all nodes", DNS_TIMEOUT, || {
         let (leader, last) = (fleet.wait_leader(), route53.last_applied());
-        // After a partition heals, both sides may claim new terms. Only a batch in the current term fences out the other.
+        // After a partition heals, both sides may claim new terms. Require a batch from the leader's current term,
+        // because only such a batch stops the other side from writing to DNS.
         let term = fleet.status_of(leader)?.leadership.unwrap_or_default().term;
         let is_from_leader = last.as_ref().is_some_and(|batch| {
             let batch_term = batch.term_and_leader().map(|(term, _)| term);
@@ -72,8 +73,8 @@ fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition
         leader = wait_for_publishing_leader(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
-        // The lease is renewed at 2/3 of its TTL. Partition 4 s before that. The renewal then happens when a successor
-        // has been elected, but the old leader has not yet detected the loss of its peers.
+        // The lease is renewed after 2/3 of its TTL. Start the partition 4 s before the renewal. By the time of the
+        // renewal, a successor has been elected, but the old leader has not yet detected the loss of its peers.
         let last_write_at = route53.last_applied().unwrap().responded_at;
         repeat_for(
             last_write_at,
@@ -108,8 +109,8 @@ fn heal(fleet: &Fleet, leader: usize, partition: Partition) {
     }
 }
 
-/// Partitions the leader and asserts that it undoes none of its successor's changes. Runs one round, or ten in
-/// `make test-long`, where every fifth partition lasts three lease TTLs.
+/// Partitions the leader and asserts that it undoes none of its successor's changes. A normal run has one round.
+/// `make test-long` runs ten rounds, and every fifth partition lasts three lease TTLs.
 fn partition_repeatedly(partition: Partition) {
     let (elastic, route53) = ElasticIpFleet::start_with_route53(ELASTIC_IP_COUNT, ZONE);
     let (fleet, elastic_ip) = (&elastic.fleet, &elastic.allocation_ids[0]);
@@ -147,7 +148,7 @@ fn partition_repeatedly(partition: Partition) {
             holders_after_move.all(|holder| *holder != leader),
             "round {round}: n{leader} in {holders:?}"
         );
-        // After the successor's first write, the old leader writes nothing and the majority stays published.
+        // After the successor's first write, the old leader writes nothing, and DNS keeps listing the other two nodes.
         let batches = route53.batches().into_iter();
         for batch in
             batches.filter(|batch| batch.is_applied && batch.responded_at >= first_write_at)
@@ -174,7 +175,7 @@ fn symmetric_partition_keeps_the_majority_in_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_that_cannot_send_reclaims_nothing() {
+fn leader_that_cannot_send_does_not_undo_its_successors_changes() {
     if is_long_run() {
         partition_repeatedly(Partition::OutgoingOnly);
     }
@@ -182,7 +183,7 @@ fn leader_that_cannot_send_reclaims_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_that_cannot_receive_reclaims_nothing() {
+fn leader_that_cannot_receive_does_not_undo_its_successors_changes() {
     if is_long_run() {
         partition_repeatedly(Partition::IncomingOnly);
     }
@@ -198,7 +199,7 @@ fn partition_after_a_follower_restart_keeps_the_majority_in_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn partition_before_a_renewal_keeps_the_majority_in_service() {
+fn partition_before_a_lease_renewal_keeps_the_majority_in_service() {
     if is_long_run() {
         partition_repeatedly(Partition::BeforeRenewal);
     }
@@ -206,7 +207,7 @@ fn partition_before_a_renewal_keeps_the_majority_in_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
+fn isolated_leader_does_not_remove_the_first_lost_peer_from_dns() {
     let (elastic, route53) = ElasticIpFleet::start_with_route53(ELASTIC_IP_COUNT, ZONE);
     let fleet = &elastic.fleet;
     let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
@@ -216,7 +217,8 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
         panic!("the fleet has three nodes");
     };
 
-    // The leader detects a closed connection immediately, but dropped packets only after a timeout.
+    // The leader immediately detects that `disconnected_peer` has closed its connection. Packets to and from
+    // `silent_peer` are dropped, which the leader detects only after a timeout.
     fleet.network().partition(
         fleet.node(leader).address(),
         fleet.node(silent_peer).address(),
@@ -262,7 +264,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     });
     for (number, instance) in fleet.node_numbers().into_iter().zip(&instances) {
         let settings = fleet.node_mut(number).settings_mut();
-        // The new nodes 4 and 5 get a single seed, as `hafleet init --join` writes.
+        // The new nodes 4 and 5 get a single seed, as they would from `hafleet init --join`.
         settings.seeds.truncate(if number > 3 { 1 } else { 3 });
         settings.environment.extend(cloud.environment());
         settings.environment.insert(
@@ -289,7 +291,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     let revision = fleet.apply(1, &fleet.spec("first"));
     fleet.wait_applied(&[1, 2, 3], &revision);
 
-    // Nodes 1, 4 and 5 outnumber nodes 2 and 3, but only node 1 is an established member.
+    // Nodes 1, 4 and 5 outnumber nodes 2 and 3. However, the new nodes 4 and 5 must not count toward the quorum.
     for minority in [1, 4, 5] {
         for majority in [2, 3] {
             fleet.network().partition(

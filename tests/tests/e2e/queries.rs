@@ -39,7 +39,7 @@ fn start_fleet() -> (Fleet, Vec<BackendServer>) {
     (fleet, servers)
 }
 
-/// Runs `hafleet check`. This and [`query`] use different nodes, because any agent can aggregate results.
+/// Runs `hafleet check` through n2. [`query`] uses n3, to show that any agent can aggregate the results.
 fn check(fleet: &Fleet, args: &[&str]) -> CommandOutput {
     fleet.client_for(2).run(&[&["check"], args].concat())
 }
@@ -102,7 +102,6 @@ fn assert_queries_on_healthy_fleet(fleet: &Fleet) {
         let result = query(fleet, expression).expect_code(CHECK_OK);
         assert_eq!(result.stdout.trim_end(), expected_output, "{expression}");
     }
-    // With `--exit-code`, a false result is CRITICAL.
     let result = fleet
         .client()
         .run(&["query", "--exit-code", "up('app') && size(lbs) == 2"]);
@@ -125,13 +124,12 @@ fn checks_and_queries_aggregate_all_nodes() {
         first_line(&result),
         "ROLLING-RESTART OK - 3 load balancers can tolerate a rolling restart of app (1 at a time, 80% up) | least_up=5;;;0;5"
     );
-    // By default more servers restart at a time, which would leave too few up.
+    // Without `--at-a-time 1`, more servers restart at once, which would leave too few up.
     check(&fleet, &["rolling-restart", "app"]).expect_code(CHECK_CRITICAL);
     // Restarting the only server is an outage, even if no minimum is required.
     let result = check_rolling_restart(&fleet, "solo", "0%");
     assert_eq!(result.code, Some(CHECK_CRITICAL), "{result}");
 
-    // `up` cannot evaluate a backend without health checks, or an unknown one.
     let result = check(&fleet, &["up", "solo"]).expect_code(CHECK_UNKNOWN);
     assert!(
         result.stdout.contains("1 server without health checks"),
@@ -145,7 +143,7 @@ fn checks_and_queries_aggregate_all_nodes() {
         "{result}"
     );
 
-    // A bare server name stands for that server in every backend.
+    // A server name without a `backend/` prefix selects that server in every backend.
     let result = check(&fleet, &["restart-impact", "s8101"]).expect_code(CHECK_CRITICAL);
     assert!(
         result.stdout.contains("restarting s8101 takes down solo"),
@@ -285,7 +283,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     );
     fleet.wait_converged(&revision);
 
-    // A hung agent times out.
+    // A hung agent makes the result UNKNOWN, unless `--allow-missing` tolerates the missing node.
     fleet.suspend_agent(3);
     let check_args = ["up", "app", "--node-timeout", "500ms"];
     let result = check(&fleet, &check_args).expect_code(CHECK_UNKNOWN);
@@ -301,7 +299,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     fleet.resume_agent(3);
     wait_check(&fleet, &["up", "app"], CHECK_OK);
 
-    // A dead agent also makes the result unknown, unless the other nodes already make it CRITICAL.
+    // A dead agent also makes the result UNKNOWN, unless the responses of the other nodes are already CRITICAL.
     fleet.kill_agent(3);
     wait_check(&fleet, &["converged"], CHECK_UNKNOWN);
     check(&fleet, &["up", "app"]).expect_code(CHECK_UNKNOWN);
@@ -320,7 +318,8 @@ fn unresponsive_node_makes_the_result_unknown() {
         .run(&["query", "size(lbs)", "--allow-missing", "1"])
         .expect_code(CHECK_OK);
     assert_eq!(result.stdout.trim_end(), "2");
-    // `wait` ends with UNKNOWN while a node is missing. With `--allow-missing`, a false condition times out instead.
+    // `wait` exits with UNKNOWN while a node is missing. With `--allow-missing`, it evaluates the condition, and exits
+    // with status 1 if the condition is still false at the timeout.
     client
         .run(&["wait", "true", "--timeout", "300ms", "--interval", "100ms"])
         .expect_code(CHECK_UNKNOWN);
@@ -375,17 +374,17 @@ fn security_check_reports_problems_with_remedies() {
         problems.iter().map(id_and_nodes).collect::<Vec<_>>()
     };
     let check_security = || check(&fleet, &["security", "--output", "json"]);
-    let key_problem_id = "authority-key-here";
+    let ca_key_problem_id = "authority-key-here";
     let before = problem_ids_and_nodes(&check_security());
     assert!(
-        before.iter().all(|(id, _)| id != key_problem_id),
+        before.iter().all(|(id, _)| id != ca_key_problem_id),
         "{before:?}"
     );
-    // The check looks only at the file name of the root CA's key.
+    // The check detects the root CA's key by its file name, so any content will do.
     let ca_key = fleet.node(3).settings().identity_dir.join("ca-key.pem");
     std::fs::write(&ca_key, "dummy key").unwrap();
     let after = problem_ids_and_nodes(&check_security());
-    let key_problem = after.iter().find(|(id, _)| id == key_problem_id);
+    let key_problem = after.iter().find(|(id, _)| id == ca_key_problem_id);
     let nodes = key_problem.map(|(_, nodes)| nodes.clone());
     assert_eq!(
         nodes,

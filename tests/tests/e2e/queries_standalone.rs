@@ -86,7 +86,7 @@ impl StandaloneHaproxy {
         self.run_with(args, |_| {})
     }
 
-    /// Runs `hafleet` in HAProxy's namespace, without any stats credentials of the user who runs the tests.
+    /// Runs `hafleet` in HAProxy's namespace. Hides any stats credentials in the developer's environment or `.netrc`.
     fn run_with(&self, args: &[&str], adjust: impl FnOnce(&mut Command)) -> CommandOutput {
         let client = CliClient {
             namespace: Some(&self.namespace),
@@ -219,7 +219,7 @@ fn reads_credentials_from_the_environment_or_netrc() {
 
 #[test]
 #[ignore = "needs root"]
-fn unreadable_or_stale_statistics_are_unknown() {
+fn unreadable_or_stale_statistics_make_the_result_unknown() {
     let haproxy = StandaloneHaproxy::start();
     let socket = haproxy.socket_source();
     let check = |stats: &[&str], extra_args: &[&str]| {
@@ -252,7 +252,6 @@ fn unreadable_or_stale_statistics_are_unknown() {
     check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(CHECK_OK);
     check(&[closed_port], &["--allow-missing", "1"]).expect_code(CHECK_UNKNOWN);
 
-    // Files that are not statistics, or are incomplete.
     let page = haproxy.write_file("<html>not statistics</html>");
     let result = check(&[&page], &[]).expect_code(CHECK_UNKNOWN);
     assert!(
@@ -287,7 +286,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
         "{result}"
     );
 
-    // Mistakes in a source or a query come with a hint.
+    // The error message for a mistyped source or query suggests a correction.
     let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(CHECK_UNKNOWN);
     assert!(
         without_scheme.stdout.contains("http://lb4:8404/…"),

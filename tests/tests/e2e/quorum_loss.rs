@@ -67,12 +67,11 @@ fn minority_rejects_writes_unless_forced() {
         .unwrap_or_default();
     fleet.wait_served_by(&[isolated], "forced");
     fleet.wait_served_by(&others, "majority");
-    // Reapplying the same spec still fails, because no quorum has stored it.
+    // Reapplying the forced spec without the flag fails, because no quorum has stored that spec.
     client
         .apply(&fleet.spec("forced"), &[])
         .expect_failure(EXIT_REFUSED, &["stored by 1 of 3"]);
 
-    // After the partition heals, one of the two writes wins on all nodes.
     fleet.heal(isolated);
     fleet.wait_formed();
     wait_for("all nodes serve one spec", FLEET_TIMEOUT, || {
@@ -90,7 +89,7 @@ fn minority_rejects_writes_unless_forced() {
             Err(format!("{markers:?}"))
         }
     });
-    // The majority's write and the forced write conflict. Every node keeps the loser as a conflict in its history.
+    // Only one of the two writes has won. Every node keeps the losing write as a conflict in its history.
     for number in fleet.node_numbers() {
         wait_for("no write is lost", FLEET_TIMEOUT, || {
             let history = history(&fleet, number);

@@ -42,8 +42,9 @@ fn spec_schema_is_backward_compatible() {
     }
 }
 
-/// Returns whether `field`, an entry of `Capability::SPEC_FIELDS` such as `.backends`, covers a schema `line` such as
-/// `.backends[].balance: string`. An entry that ends in `: object` also covers the fields of that object.
+/// Returns whether the schema `line` describes `field` or anything nested in it. `field` is an entry of
+/// `Capability::SPEC_FIELDS`. For example, both `.backends` and `.backends[]: object` cover the line
+/// `.backends[].balance: string`.
 fn covers(field: &str, line: &str) -> bool {
     let is_child_of = |path: &str, separators: &[char]| {
         line.strip_prefix(path)
@@ -60,8 +61,8 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
     let current = schema::schema_lines(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
-        // A *capability* guards a group of spec fields, which are rejected until every agent supports them. If the
-        // release has any field of a group, it already advertises that capability, which then cannot guard a new field.
+        // The leader rejects a group of spec fields until every agent advertises the group's capability. A release that
+        // knows any field of a group already advertises that capability. Such a group cannot guard new fields.
         let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
         let mut guarded: Vec<&str> = Vec::new();
         for group in Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields) {
@@ -92,12 +93,12 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
     }
 }
 
-/// `make keep-release` records these command lines, and needs a valid example for every argument.
+/// `make keep-release` records example command lines for every CLI argument, so each example must be valid.
 #[test]
-fn command_lines_to_be_recorded_all_parse() {
+fn example_command_lines_are_valid() {
     let lines = command_line::accepted_command_lines(&hafleet_binary());
     let rejected = lines.iter().filter(|line| {
-        // `--help` makes the binary parse the line without running it. After `--`, it would not count as an option.
+        // `--help` makes the binary parse the line without running it. Cut the line at `--`, where options end.
         let args = line.split(' ').take_while(|arg| *arg != "--");
         let output = Command::new(hafleet_binary())
             .args(args)
@@ -108,8 +109,8 @@ fn command_lines_to_be_recorded_all_parse() {
     assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
-/// Reruns the release's CLI commands until their output (`answer`) is compatible with the recording. Commands in
-/// `stored.json` must return the same values, and those in `answers.json` only the same types.
+/// Reruns the release's CLI commands until their output (`answer`) is compatible with the recorded output. Commands in
+/// `stored.json` must return the recorded values. Commands in `answers.json` only need to return the recorded types.
 fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
     let differences_from = |released: &RecordedCommand, match_mode| {
         let current = fleet.record_command(&released.command);
@@ -167,7 +168,7 @@ fn stored_state_of_each_release_survives_an_upgrade() {
 #[test]
 #[ignore = "needs root"]
 fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
-    // `extended` selects the release's second recorded fleet, which uses these features and exists since 0.3.0.
+    // Since 0.3.0, each release has a second recorded fleet that uses these features. `extended` selects that fleet.
     let releases = Release::all().into_iter().map(|release| release.extended());
     let releases: Vec<_> = releases
         .filter(|release| release.path(FLEET_ARCHIVE).is_file())
@@ -176,7 +177,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
     for release in releases {
         let fleet = RestoredFleet::start(&release, release.last_write());
         wait_for_recorded_responses(&fleet, &release);
-        // Requests `url` from the address `source` until curl's `-w` format `write_out` yields `expected`.
+        // Requests `url` from the address `source` until curl prints `expected`. `write_out` is curl's output format.
         let expect_response = |source: &str, url: &str, write_out: &str, expected: &str| {
             let arguments = ["--interface", source, "-o/dev/null", "-w", write_out, url];
             wait_for(
@@ -200,7 +201,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
             // The certificate came from Pebble, the ACME test server.
             expect_response("127.0.0.1", &url, "%{certs}", "Pebble");
             expect_response("127.0.0.1", &url, "%{http_code}", "200");
-            // A file of the spec denies 127.0.0.98, and the blocklist has 127.0.0.99.
+            // A deny list in the spec's files contains 127.0.0.98, and the blocklist contains 127.0.0.99.
             expect_response("127.0.0.98", &url, "%{http_code}", "403");
             expect_response("127.0.0.99", &url, "%{http_code}", "403");
             let config = fleet

@@ -21,7 +21,6 @@ fn run_pki(fleet: &Fleet, directory: &Path, args: &[&str]) -> CommandOutput {
     fleet.client().run(&args)
 }
 
-/// Waits until every node rejects `user` as revoked.
 fn wait_rejected(fleet: &Fleet, user: &str) {
     for number in fleet.node_numbers() {
         wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
@@ -46,7 +45,8 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
         .status();
     assert!(copied.expect("cp runs").success());
 
-    // Each copy revokes one user. `--publish` merges the fleet's list, so the second list has both.
+    // Each copy of the CA revokes one user. `--publish` first merges in the fleet's revocation list, so the second
+    // command reports both users.
     run_pki(
         &fleet,
         &original_ca,
@@ -84,7 +84,7 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
         wait_rejected(&fleet, user);
     }
 
-    // Unknown users and nodes are rejected.
+    // Revoking an unknown user or node fails.
     run_pki(&fleet, &original_ca, &["revoke", "--person", "nobody"])
         .expect_failure(EXIT_INVALID, &["person nobody", "--force"]);
     run_pki(
@@ -98,7 +98,8 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
 /// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.
 fn store_spec_request(term: u64, body: &str) -> Vec<u8> {
     let digest = Digest::of(body.as_bytes()).to_string();
-    // The nested messages of peer.proto: Stamp (a revision ID), Header, Document and StoreDocumentRequest.
+    // Builds the messages of peer.proto from the inside out: Stamp (a revision ID), Header, Document and
+    // StoreDocumentRequest. The literal numbers are protobuf field numbers.
     let sequence = 1;
     let revision_id = [
         varint_field(1, term),
@@ -138,7 +139,7 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
     .expect_code(0);
     fleet.kill_agent(3);
 
-    // The new node's identity has no revocation list, and the revoked node is its first contact.
+    // The new node starts without a revocation list, and at first only the revoked node can reach it.
     let new_node = fleet.node(4);
     assert!(
         !new_node
@@ -171,7 +172,7 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
             }
         },
     );
-    // The revoked node keeps calling while the new node fetches the revocation list. No call may succeed in between.
+    // The revoked node keeps calling while the new node fetches the revocation list. Every call must fail.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             wait_until(

@@ -22,7 +22,7 @@ fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 
-/// Returns the marker that node `number` serves: a response header that identifies the spec that the node runs.
+/// Returns the *marker* header of a response from node `number`. The marker identifies the spec that the node runs.
 fn served_marker(fleet: &Fleet, number: usize) -> String {
     let response = fleet.http_get(number);
     let response =
@@ -89,7 +89,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader, old_version_node])[0];
         let others = fleet.all_except(&[canary]);
-        // Asserts throughout `duration` that all other nodes serve the current spec. The canary may serve either spec.
+        // For `duration`, asserts that only the canary may serve the candidate. All other nodes serve the current spec.
         let assert_only_canary_changed_for = |duration| {
             repeat_for(Instant::now(), duration, || {
                 for other in &others {
@@ -108,7 +108,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         };
         start_canary(&fleet, canary, &candidate, &[]);
 
-        // The canary survives a leader change, and then its own restart during a partition.
+        // The canary keeps running the candidate after a leader change, and after its own restart during a partition.
         fleet.kill_agent(leader);
         let new_leader = fleet.wait_leader_among(&fleet.all_except(&[leader]));
         assert_only_canary_changed_for(Duration::from_secs(1));
@@ -128,12 +128,13 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
-        // A spec from bob replaces both the spec and the candidate. It must not be lost as a conflict (checked below).
+        // bob's apply replaces both the current spec and the candidate. It must not become a conflict (checked below).
         let next = format!("next-{round}");
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        // The leader's warning names ada, the default user, who started the canary. Release 0.3.0 words it differently.
+        // The leader warns bob that he replaces a canary started by ada, the default user. Release 0.3.0 has an older
+        // wording of that warning.
         let names_author = applied.stderr.contains("the canary of ada (admin)")
             || (fleet.wait_leader() == old_version_node
                 && applied.stderr.contains("what ada (admin) tried"));
@@ -163,7 +164,7 @@ fn two_node_fleet_survives_losing_its_canary() {
         let started = Instant::now();
         start_canary(&fleet, canary, &candidate, &["--for", "8s"]);
 
-        // The canary alternately loses its network and its agent, for longer than the candidate's deadline of 8 s.
+        // Even rounds disconnect the canary, and odd rounds kill its agent. Both faults outlast the 8 s deadline.
         let loses_network = round % 2 == 0;
         if loses_network {
             fleet.isolate(canary);

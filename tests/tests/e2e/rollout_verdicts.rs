@@ -1,5 +1,5 @@
-//! The *verdicts* of traffic analysis: rollouts, `--rollback-on-failure` and `status` never report success during an
-//! outage. Also covers applies that are interrupted, or that wait for another rollout.
+//! Traffic analysis and its *verdicts*. Rollouts, `--rollback-on-failure` and `status` must never report success during
+//! an outage. Other tests here cover applies that are interrupted, or that wait for another rollout.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use hafleet_tests::{Fleet, wait_for, wait_until};
 
 use crate::{CHECK_CRITICAL, EXIT_FAILED, EXIT_REFUSED, EXIT_TIMED_OUT};
 
-/// One canary and then all nodes. `settle` is how long each wave is observed.
+/// Two waves: one canary, and then all nodes. `settle` is how long each wave is observed.
 const ROLLOUT_POLICY: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
 const WAIT_ARGS: [&str; 2] = ["--wait", "120s"];
 
-/// Returns a spec whose backend forwards to a second frontend, which plays the application. The arguments are extra
-/// YAML fields for the frontend `web` and the backend `app`, or `""` for none.
+/// Returns a spec with the frontend `web` and the backend `app`. A second frontend stands in for `app`'s server.
+/// The arguments add YAML fields to `web` and `app`, and may be empty.
 fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
         "version: 1
@@ -39,7 +39,6 @@ fn base_spec_with_rollout() -> String {
     spec_with_rollout("", "")
 }
 
-/// Fields that make a frontend reject every request.
 const DENY_ALL_REQUESTS: &str = "raw: [http-request deny]";
 /// Backend fields that make the application respond to every request with 503.
 const FAIL_WITH_503: &str = "raw: [http-request set-header x-fail 1]";
@@ -50,7 +49,7 @@ fn start_fleet(nodes: u8, spec: &str) -> Fleet {
     fleet
 }
 
-/// Sends traffic to `nodes`, and waits until they have recorded four seconds of it.
+/// Starts sending traffic to `nodes`, and waits until they have served four seconds' worth of requests.
 fn start_load(fleet: &Fleet, nodes: &[usize]) -> Load {
     let targets = nodes
         .iter()
@@ -88,7 +87,7 @@ fn wait_for_wave(fleet: &Fleet, wave: u32) {
     });
 }
 
-fn wait_until_served(fleet: &Fleet) {
+fn wait_until_all_nodes_serve(fleet: &Fleet) {
     wait_until("all nodes serve clients", FLEET_TIMEOUT, || {
         let mut responses = fleet
             .node_numbers()
@@ -115,7 +114,7 @@ fn active_node_of_a_pair_is_the_canary() {
         &format!("rolled back: on {}", fleet.node(active).id()),
         "frontend edge",
     ]);
-    wait_until_served(&fleet);
+    wait_until_all_nodes_serve(&fleet);
 }
 
 #[test]
@@ -178,7 +177,6 @@ fn idle_fleet_completes_a_rollout_as_inconclusive() {
 fn harmless_backend_rename_passes() {
     let fleet = start_fleet(2, &base_spec_with_rollout());
     let load = start_load(&fleet, &[1]);
-    // Renames the backend, both where it is defined and where it is used.
     let renamed = base_spec_with_rollout().replace("app,", "green,");
     let applied = fleet
         .client()
@@ -202,7 +200,7 @@ fn failure_in_the_last_wave_is_rolled_back() {
     applied
         .expect_code(EXIT_FAILED)
         .expect_stderr(&["wave 2 of 2", "5xx at backend app"]);
-    wait_until_served(&fleet);
+    wait_until_all_nodes_serve(&fleet);
 }
 
 #[test]
@@ -215,13 +213,13 @@ fn single_node_commits_immediately_and_rolls_back_automatically() {
             .client()
             .apply(&spec_with_rollout("", FAIL_WITH_503), &[]),
     );
-    // `taken_back` is the last rolled-back change, and `harmful` means that it caused a regression.
+    // `taken_back` describes the last rollback. `harmful` is set if a regression caused that rollback.
     wait_until("the change is rolled back", FLEET_TIMEOUT, || {
         rollout_status(&fleet)
             .taken_back
             .is_some_and(|last| last.harmful)
     });
-    wait_until_served(&fleet);
+    wait_until_all_nodes_serve(&fleet);
 
     // With `--wait`, the command reports the rollback.
     let applied = fleet
@@ -230,7 +228,7 @@ fn single_node_commits_immediately_and_rolls_back_automatically() {
     applied
         .expect_code(EXIT_FAILED)
         .expect_stderr(&["rolled back", "backend app"]);
-    wait_until_served(&fleet);
+    wait_until_all_nodes_serve(&fleet);
 }
 
 #[test]
@@ -243,7 +241,7 @@ fn server_errors_trigger_a_rollback_and_show_in_status() {
     applied
         .expect_code(EXIT_FAILED)
         .expect_stderr(&["5xx at backend app", "rolled back to"]);
-    wait_until_served(&fleet);
+    wait_until_all_nodes_serve(&fleet);
 
     // Without `--rollback-on-failure` the change stays, and the errors are reported.
     fleet.apply_and_wait(1, &spec("", FAIL_WITH_503));
@@ -255,9 +253,8 @@ fn server_errors_trigger_a_rollback_and_show_in_status() {
     });
 }
 
-/// The point at which a test interrupts a rollout.
 #[derive(Clone, Copy, PartialEq)]
-enum Stage {
+enum InterruptAt {
     FirstWave,
     LastWave,
 }
@@ -269,13 +266,13 @@ fn interrupted_apply_exits_with_status_1() {
     let slow_spec = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
     let fleet = start_fleet(2, &slow_spec(""));
     let client = fleet.client();
-    // Starts `apply --wait` for `spec`, lets the rollout reach `stage`, and calls `interrupt`. Asserts that
-    // the apply fails and names the user who interrupted it.
-    let interrupt_apply = |spec: &str, stage: Stage, interrupt: &(dyn Fn() + Sync)| {
+    // Starts `apply --wait` for `spec`, lets the rollout reach `stage`, and calls `interrupt`. Asserts that the apply
+    // fails with an error that names the interrupting user.
+    let interrupt_apply = |spec: &str, stage: InterruptAt, interrupt: &(dyn Fn() + Sync)| {
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| client.apply(spec, &WAIT_ARGS));
             wait_for_wave(&fleet, 1);
-            if stage == Stage::LastWave {
+            if stage == InterruptAt::LastWave {
                 client.run(&["rollout", "promote", "--all"]).expect_code(0);
             }
             interrupt();
@@ -293,15 +290,16 @@ fn interrupted_apply_exits_with_status_1() {
     };
 
     // An `apply --now` interrupts either wave. The `maxconn` values only make each spec different.
-    interrupt_apply(&slow_spec("maxconn: 501"), Stage::FirstWave, &|| {
+    interrupt_apply(&slow_spec("maxconn: 501"), InterruptAt::FirstWave, &|| {
         apply_now("maxconn: 701");
     });
-    interrupt_apply(&slow_spec("maxconn: 502"), Stage::LastWave, &|| {
+    interrupt_apply(&slow_spec("maxconn: 502"), InterruptAt::LastWave, &|| {
         apply_now("maxconn: 702");
     });
 
-    // A rollback, with or without a revision, and an abort also interrupt the apply. The spec with 702 stays current.
-    interrupt_apply(&slow_spec("maxconn: 503"), Stage::FirstWave, &|| {
+    // `rollback`, `rollback <revision>` and `rollout abort` also interrupt the apply. The spec with `maxconn: 702`
+    // stays current.
+    interrupt_apply(&slow_spec("maxconn: 503"), InterruptAt::FirstWave, &|| {
         run(&["rollback", "--yes", "--wait", "30s"]);
     });
     assert!(
@@ -309,10 +307,10 @@ fn interrupted_apply_exits_with_status_1() {
         "rollback only aborts the rollout"
     );
     let newest = client.status().unwrap().spec.unwrap().revision;
-    interrupt_apply(&slow_spec("maxconn: 505"), Stage::FirstWave, &|| {
+    interrupt_apply(&slow_spec("maxconn: 505"), InterruptAt::FirstWave, &|| {
         run(&["rollback", &newest, "--yes"]);
     });
-    interrupt_apply(&slow_spec("maxconn: 504"), Stage::LastWave, &|| {
+    interrupt_apply(&slow_spec("maxconn: 504"), InterruptAt::LastWave, &|| {
         run(&["rollout", "abort"]);
     });
     assert!(current_spec().contains("702"));
@@ -326,7 +324,7 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
     client
         .apply(&spec_with_rollout("maxconn: 500", ""), &[])
         .expect_code(0);
-    // This spec lacks `maxconn: 500`, so it would undo the change whose rollout it has to wait for.
+    // The next apply waits for that rollout. Its spec lacks `maxconn: 500`, so it would undo the first change.
     let stale_spec = spec_with_rollout("", "balance: leastconn");
     let queued = client.apply(&stale_spec, &WAIT_ARGS);
     assert!(queued.elapsed > Duration::from_secs(2), "{queued}");
@@ -340,7 +338,8 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
         .filter(|line| line.contains("ApplySpec") && line.contains("failed"));
     assert_eq!(failed_applies.count(), 2, "{audit}");
 
-    // A second admin, bob, gets only a warning, because the `maxconn` revision existed before his command started.
+    // A second admin, bob, now applies the same stale spec. He gets only a warning, because the `maxconn` change was
+    // committed before his command started.
     let ca_directory = fleet.ca().directory();
     let (ca, out) = (
         ca_directory.display().to_string(),
@@ -378,7 +377,7 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
 
 #[test]
 #[ignore = "needs root"]
-fn plan_warns_about_rollouts_only_if_there_are_waves() {
+fn plan_warns_that_access_rules_can_fail_a_rollout_only_if_there_are_waves() {
     const ACCESS: &str = "access: [{deny: [192.0.2.1]}]";
     let fleet = start_fleet(2, &spec("", ""));
     let plan = |spec: &str| {

@@ -11,15 +11,16 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::{EXIT_FAILED, EXIT_REFUSED};
 
-/// Adds a two-wave rollout policy to `spec`. `settle_seconds` sets both how long each wave is observed (`settle`) and
-/// how long it waits for enough traffic (`patience`).
+/// Adds a two-wave rollout policy to `spec`. Each wave is observed for `settle_seconds` (`settle`), and waits at most
+/// as long for enough traffic (`patience`).
 fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
     format!(
         "{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n"
     )
 }
 
-/// Starts a three-node fleet with a rollout policy. Responses carry the spec's *marker* header, initially `first`.
+/// Starts a three-node fleet with a rollout policy. A response header, the *marker*, shows which spec a node runs. The
+/// initial marker is `first`.
 fn start_fleet(settle_seconds: u32) -> Fleet {
     let (fleet, _) = Fleet::start_serving();
     // Adding the policy does not affect clients, so it starts no rollout.
@@ -114,7 +115,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     run(&["rollout", "resume"]);
     run(&["rollout", "promote", "--all"]);
     fleet.wait_served("second");
-    // Every audit record names the document that the call wrote, whether the leader or a forwarding node logged it.
+    // Every audit record names the document that the call wrote. This includes the records of forwarding nodes.
     let audit = run(&["audit"]).stdout;
     for (action, document) in [
         ("ApplySpec rollout from spec ", " overrides "),
@@ -126,7 +127,6 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
         assert!(records.all(|line| line.contains(document)), "{audit}");
     }
 
-    // `--now` skips the waves.
     let first = with_rollout_policy(&fleet.spec("first"), settle_seconds);
     fleet
         .client()
@@ -164,10 +164,11 @@ fn new_leader_continues_the_rollout() {
 
 #[test]
 #[ignore = "needs root"]
-fn spec_that_later_nodes_reject_is_rolled_back() {
+fn spec_rejected_in_the_second_wave_is_rolled_back() {
     let settle_seconds = 4;
     let fleet = start_fleet(settle_seconds);
-    // The spec refers to a file that is deleted after the first wave, so HAProxy rejects the spec in the second wave.
+    // The spec refers to a file that is deleted once the canary has loaded it. HAProxy therefore rejects the spec on
+    // the nodes of the second wave.
     let page = fleet.scratch().file("page.http", "HTTP/1.0 503 no\r\n\r\n");
     let marker_and_errorfile_line = format!("second\n      - errorfile 503 {}", page.display());
     let second = with_rollout_policy(&fleet.spec(&marker_and_errorfile_line), settle_seconds);

@@ -1,5 +1,5 @@
 //! Canaries: a candidate spec runs on selected nodes without affecting the others, and is rolled back reliably. Each
-//! spec sets a response header to its own *marker*, such as `first`, which shows the spec that a node runs.
+//! spec sets a response header to a distinct *marker*, such as `first`. The marker shows which spec a node runs.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::{CHECK_WARNING, EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
-/// Starts a three-node fleet that serves `first`. Returns it with a follower to use as the canary, and the other nodes.
+/// Starts a three-node fleet that serves `first`. Returns `(fleet, canary, other_nodes)`. The canary is a follower.
 fn start_fleet() -> (Fleet, usize, Vec<usize>) {
     let fleet = Fleet::builder().settings(|settings| {
         let section = "[http]\nlisten = \"127.0.0.1:7443\"\n";
@@ -35,14 +35,13 @@ fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 
-/// Asserts for two seconds that node `number` serves `marker`.
 fn assert_keeps_serving(fleet: &Fleet, number: usize, marker: &str) {
     repeat_for(Instant::now(), Duration::from_secs(2), || {
         fleet.assert_serves(number, marker);
     });
 }
 
-/// Returns the rollout status, in which `taken_back` is the last rollback and `harmful` marks a regression.
+/// In the result, `taken_back` describes the last rollback, and its `harmful` field is set if a regression caused it.
 fn rollout_status(fleet: &Fleet) -> v1::GetRolloutResponse {
     let args = ["rollout", "--output", "json"];
     fleet.client().run(&args).expect_code(0).json()
@@ -67,7 +66,6 @@ fn candidate_runs_on_the_canary_until_promoted() {
         fleet.assert_serves(*other, "first");
     }
 
-    // Every status command shows the canary.
     let response = rollout_status(&fleet);
     let active = response.rollout.expect("a rollout is in progress");
     assert_eq!(active.nodes[0].node_id, canary_id);
@@ -89,7 +87,6 @@ fn candidate_runs_on_the_canary_until_promoted() {
         "{converged}"
     );
 
-    // An abort returns the canary to the current spec.
     fleet.client().run(&["rollout", "abort"]).expect_code(0);
     fleet.wait_served_by(&[canary], "first");
     let reason = rollout_status(&fleet).taken_back.unwrap_or_default().reason;
@@ -97,7 +94,6 @@ fn candidate_runs_on_the_canary_until_promoted() {
     let wait_converged = ["wait", "converged()", "--timeout", "30s"];
     fleet.client().run(&wait_converged).expect_code(0);
 
-    // A promotion sends the candidate to all nodes.
     let good = fleet.spec("second");
     fleet
         .client()
@@ -151,7 +147,8 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     assert!(applied.stderr.contains(&canary_id), "{applied}");
     fleet.assert_serves(canary, "first");
     let outcome = canary_load.stop();
-    // The bad candidate runs twice (to confirm the regression), each time for a few seconds at 100 requests per second.
+    // The leader runs the bad candidate twice, to confirm the regression. Each run fails a few seconds of traffic, at
+    // 100 requests per second.
     assert!(outcome.failed() < 2_000, "{outcome}");
     let outcome = baseline_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
@@ -216,7 +213,7 @@ fn canary_expires_while_partitioned_and_without_a_leader() {
 
 #[test]
 #[ignore = "needs root"]
-fn new_spec_ends_the_canary_permanently_and_names_its_author() {
+fn ordinary_apply_ends_the_canary_permanently() {
     let (fleet, canary, _) = start_fleet();
     let canary_id = fleet.node(canary).id().to_owned();
     let first = fleet.spec("first");
@@ -236,7 +233,7 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
         .client()
         .apply(&second, &["--nodes", &canary_id])
         .expect_code(0);
-    // An ordinary apply ends the canary, and reports whose canary it was.
+    // An ordinary apply ends the canary, and reports which user had started it.
     let third = fleet.spec("third");
     let applied = fleet.client().apply(&third, &["--wait", "30s"]);
     let applied = applied.expect_code(0);
@@ -245,7 +242,7 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
         "{applied}"
     );
     fleet.wait_served("third");
-    // Restoring the first spec does not restart the canary.
+    // Restoring the spec that the canary started from does not restart the canary.
     fleet
         .client()
         .apply(&first, &["--wait", "30s"])
@@ -281,7 +278,8 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     fleet.apply_and_wait(1, &first);
     let load = start_load(&fleet, &fleet.node_numbers());
 
-    // The candidate reads its response marker from a map file. Servers added during the canary reach both specs.
+    // The candidate reads its marker from a map file. Servers that are added during the rollout must appear in both the
+    // current spec and the candidate.
     let marker = "%[str(site),map(marker.map)]";
     let second = marked_spec(marker, &[servers[0].address()]);
     let second = format!("{second}files:\n  marker.map: |\n    site second\n");

@@ -1,5 +1,5 @@
-//! Routing tests (the spec's `tests`) and `hafleet route` report what a real client gets, and cite the deciding rules
-//! by their line in the user's file. In a response, `served` means that the request would be forwarded to a server.
+//! Routing tests (the spec's `tests`) and `hafleet route`. Both report what a real client would get, and cite the line
+//! numbers of the matching rules. In the output, `served` means that the request would be forwarded to a server.
 
 use hafleet_api::v1;
 use hafleet_tests::certificate::TestCertificate;
@@ -15,7 +15,7 @@ fn route(fleet: &Fleet, arguments: &[&str]) -> v1::GetRouteResponse {
 
 #[test]
 #[ignore = "needs root"]
-fn http2_difference_is_rejected_unless_already_stored() {
+fn test_that_fails_only_over_http2_blocks_a_spec_unless_it_already_failed() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
     let directory = fleet.scratch().directory("certificate");
@@ -25,7 +25,7 @@ fn http2_difference_is_rejected_unless_already_stored() {
         .run(&["certificate", "put", "a.pem", &pem, &key])
         .expect_code(0);
     let url = "https://a.test:8443/admin";
-    // The spec denies `/admin` with the HAProxy sample fetch `fetch`, and tests that rule.
+    // The spec has a rule that denies `/admin`, and a test for that rule. `fetch` is the rule's HAProxy matcher.
     let spec = |fetch: &str| {
         format!(
             "version: 1
@@ -50,7 +50,8 @@ tests:
         .apply(&flawed, &[])
         .expect_failure(EXIT_INVALID, &["tests[0]", difference]);
 
-    // Store the flawed spec, as an older agent that tested only HTTP/1.1 would have done. The flaw is then reported.
+    // Store the flawed spec, as an older agent that tested only HTTP/1.1 would have done. Both `route` and `status`
+    // then report the flaw.
     client.apply(&flawed, &["--without-tests"]).expect_code(0);
     let http1 = route(&fleet, &[url]);
     assert_eq!((http1.status, http1.other_protocols[0].served), (403, true));
@@ -70,7 +71,7 @@ tests:
     let file = fleet.scratch().file("flawed.yaml", &flawed);
     let validated = client.run(&["spec", "validate", file.to_str().unwrap()]);
     assert!(!validated.stdout.contains("test passed"), "{validated}");
-    // A new test with the same flaw is not tolerated.
+    // A new test that fails for the same reason still blocks the apply.
     let extended = format!("{flawed}  - {{url: '{url}/users', status: 403}}\n");
     client
         .apply(&extended, &[])
@@ -79,7 +80,7 @@ tests:
 
 #[test]
 #[ignore = "needs root"]
-fn route_applies_blocks_and_maintenance_but_tests_do_not() {
+fn blocklist_and_maintenance_affect_route_but_not_routing_tests() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
     let url = "http://a.test:8080/";
@@ -98,7 +99,6 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
     );
     let applied = client.apply(&spec, &["--wait", "30s"]).expect_code(0);
 
-    // `route` takes a block into account.
     client
         .run(&["block", "add", "198.51.100.0/24"])
         .expect_code(0);
@@ -106,14 +106,13 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
     assert_eq!((blocked.served, blocked.status), (false, 403));
     assert!(blocked.rules[0].message.contains("blocked"), "{blocked:?}");
     assert_eq!(route(&fleet, &[url]).backend, "app");
-    // The apply warned that the test cannot evaluate a rule that depends on server health.
+    // The earlier apply warned that the spec's test cannot evaluate the `nbsrv` rule, which depends on server health.
     applied.expect_stderr(&[
         "frontends[0].raw[0]",
         "not evaluated by tests[0]",
         "server health",
     ]);
 
-    // `route` also takes maintenance into account.
     client
         .run(&["server", "maint", "app/a", "--yes"])
         .expect_code(0);
@@ -126,10 +125,10 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
 
 #[test]
 #[ignore = "needs root"]
-fn rules_are_located_in_the_users_file() {
+fn reported_line_numbers_refer_to_the_users_file() {
     let fleet = Fleet::builder().nodes(1).start();
     let url = "http://a.test:8080/b";
-    // The rule marked `# here` denies `url`. Its line must be reported for each way of embedding this configuration.
+    // The rule marked `# here` denies `url`. Its line number must be right in every format that can hold this text.
     let configuration = "\
 defaults
     mode http
@@ -148,7 +147,7 @@ frontend web
     let block_scalar = |field: &str, text: &str| {
         format!("{field}: |\n  {}\n", text.trim_end().replace('\n', "\n  "))
     };
-    // The stored spec gains a line with the digest of this file, which must not shift the reported line numbers.
+    // hafleet adds a line with this file's digest to the spec. That line must not shift the reported line numbers.
     let page = fleet.scratch().file("page.txt", "hello\n");
     let page = page.display();
     let header = format!(

@@ -21,8 +21,8 @@ use hafleet_tests::scratch::ScratchDir;
 
 use crate::EXIT_INVALID;
 
-/// Runs `hafleet` locally without a fleet. Sets two variables for [`probe_script`]: `GREETING`, which the sandbox must
-/// pass on, and systemd's `NOTIFY_SOCKET`, which it must hide.
+/// Runs `hafleet` locally without a fleet. Sets two environment variables for [`probe_script`]. The sandbox must pass
+/// on `GREETING`, and must hide systemd's `NOTIFY_SOCKET`.
 fn run_locally(scratch: &ScratchDir, args: &[&str]) -> CommandOutput {
     let client = CliClient {
         namespace: None,
@@ -44,7 +44,8 @@ fn check_locally(scratch: &ScratchDir, spec: &str) -> CommandOutput {
     run_locally(scratch, &["spec", "check", path_str(&file)])
 }
 
-/// Returns a Lua script that attempts file, process and environment access, and reports the results in an error.
+/// Returns a Lua script that tries to access files, processes and the environment. The script then raises an error
+/// whose message lists the results.
 fn probe_script(directory: &Path) -> String {
     let attempts = [
         ("make", "io.open(dir .. '/marker', 'w')"),
@@ -128,7 +129,7 @@ fn admin_check_reads_referenced_files() {
 }
 
 #[test]
-fn template_limits_are_enforced_and_named() {
+fn template_that_exceeds_a_limit_fails_with_an_error_naming_the_limit() {
     let scratch = ScratchDir::new();
     let memory_bomb = "{% set ns = namespace(s='xxxxxxxxxx') %}{% for i in range(40) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}{{ ns.s }}";
     let deeply_nested = format!("{{{{ 1{} }}}}", "+1".repeat(1_000_000));
@@ -158,7 +159,6 @@ fn diagnostics_are_the_same_with_and_without_the_sandbox() {
     Namespace::new("same").run(compare_diagnostics);
 }
 
-/// Checks several valid and invalid specs with and without the sandbox, and asserts that the results are equal.
 fn compare_diagnostics() {
     let scratch = ScratchDir::new();
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -235,7 +235,7 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
         "resolv.conf",
         "nameserver 127.0.0.1\noptions attempts:1 timeout:1\n",
     );
-    // Checks a spec with the host name `server`, in a mount namespace whose resolver is `serve_dns`.
+    // Checks a spec whose backend server has the host name `server`. A bind mount makes `serve_dns` the resolver.
     let check = |server: &str| {
         let spec = format!(
             "version: 1\nhaproxy_cfg: |\n  global\n      log logs.example:514 local0\n  \
@@ -296,9 +296,10 @@ fn viewer_may_check_only_raw_lines_of_the_current_spec() {
     rejected.expect_stderr(&["global.raw[0]", "lua-load", "the admin role"]);
     check("ada", &with_lua).expect_failure(EXIT_INVALID, &["report: make=false"]);
 
-    // A viewer may keep the current spec's raw lines, with the files that they reference, and change everything else.
+    // A viewer's spec may repeat the raw lines of the current spec, even lines that reference files. Other fields may
+    // change freely.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
-    // HAProxy quotes an invalid line of the list in its error, which only an admin may see.
+    // HAProxy's error quotes an invalid line of the address list. Only an admin may see the quoted text.
     fs::write(&list, "confidential-line\n").expect("a file");
     check("ada", &spec).expect_failure(EXIT_INVALID, &["confidential-line"]);
     let redacted = check("vic", &spec).expect_code(EXIT_INVALID);
@@ -347,7 +348,6 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
     // The script could open none of the three secret files, only the public certificate.
     rejected.expect_stderr(&["read: false false false true"]);
 
-    // A template that exceeds a limit is rejected, and the agent survives.
     let deeply_nested = format!(
         "version: 1\ntemplate: '{{{{ 1{} }}}}'\n",
         "+1".repeat(1_000_000)
@@ -386,7 +386,7 @@ fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
     let ticket_keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
     let unrelated = scratch.file("unrelated", "secret");
 
-    // The script tries to open five files and to read `PATH`, and reports `y` or `n` for each in a response header.
+    // The script has six probes: it opens five files and reads `PATH`. A response header has `y` or `n` for each probe.
     let file_probes = [&managed_pem, &pem_file, &ticket_keys, &unrelated, &list]
         .map(|file| format!("io.open({file:?})"));
     let probes: Vec<_> = file_probes
@@ -432,7 +432,7 @@ frontends:
             route_output(&admin, options),
             route_output(&viewer, options),
         );
-        // The admin's sandbox passes all six probes. The viewer's passes only the fifth, which opens the address list.
+        // All six probes succeed for the admin. For the viewer, only the fifth succeeds, which opens the address list.
         assert!(admin_output.contains("yyyyyy"), "{admin_output}");
         assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }

@@ -1,4 +1,4 @@
-//! TLS private keys: every node serves with them, and they never appear on disk, in logs, in output or on the network.
+//! TLS private keys must reach every node, but never appear in plaintext on disk, in logs, in output or on the network.
 //! The keys are replicated in the secrets document, which is encrypted with the *fleet key*.
 
 use std::fs;
@@ -23,8 +23,8 @@ use crate::EXIT_INVALID;
 const TLS_PORT: u16 = 8443;
 const SIGABRT: i32 = 6;
 
-/// Prepares a fleet with trace logging and a `secrets_dir` outside `data`. The tests treat `data` as the disk and
-/// `memory` as a tmpfs.
+/// Prepares a fleet with trace logging. Each node's `secrets_dir` is a directory called `memory`, which stands in for a
+/// tmpfs. The node's `data` directory stands in for its disk.
 fn prepare(nodes: u8) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(|settings| {
         let memory = settings.home.join("memory");
@@ -40,7 +40,6 @@ fn prepare(nodes: u8) -> Fleet {
     fleet
 }
 
-/// Like [`prepare`], but also starts the agents and waits until they form a fleet.
 fn start_fleet(nodes: u8) -> Fleet {
     let fleet = prepare(nodes);
     for number in fleet.node_numbers() {
@@ -50,7 +49,7 @@ fn start_fleet(nodes: u8) -> Fleet {
     fleet
 }
 
-/// Returns a spec that also serves TLS with `www.pem`.
+/// Returns the default spec, plus a TLS bind that uses the certificate `www.pem`.
 fn spec(fleet: &Fleet, marker: &str) -> String {
     let bind = format!(
         "    binds:\n      - {{ address: node, port: {TLS_PORT}, tls: {{ certificates: [www.pem] }} }}\n"
@@ -112,7 +111,7 @@ fn contains(bytes: &[u8], needle: &str) -> bool {
         .any(|window| window == needle.as_bytes())
 }
 
-/// Asserts that `key_fragment` is in no file on disk, log, process argument, environment or response.
+/// Searches for `key_fragment` in files on disk, logs, process arguments, environment variables and responses.
 fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
     for number in fleet.node_numbers() {
         let node = fleet.node(number);
@@ -200,7 +199,7 @@ fn private_key_reaches_every_node_without_leaking() {
     let revision = fleet.apply(1, &spec(&fleet, "first"));
     fleet.wait_applied(&[1, 2], &revision);
 
-    // A node that joins after the secrets were encrypted receives the fleet key, and can later start alone with it.
+    // Node 3 joins after the secrets were encrypted, and must receive the fleet key.
     fleet.node(3).start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
@@ -208,8 +207,8 @@ fn private_key_reaches_every_node_without_leaking() {
         wait_presented(&fleet, number, "one.example.com");
     }
     assert_only_in_memory(&fleet, &key_fragment);
-    // Each capture must contain a response to a client, which shows that capturing works. It must contain neither the
-    // key nor any plaintext traffic between agents.
+    // Each packet capture must contain a response to an HTTP client, which shows that capturing works. No capture may
+    // contain the key, or strings that would reveal unencrypted traffic between agents.
     fleet.wait_served("first");
     for (number, capture) in fleet.node_numbers().into_iter().zip(&captures) {
         assert!(
@@ -273,8 +272,8 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
     assert!(!exit_status.core_dumped(), "{exit_status}");
 }
 
-/// Sends plaintext secrets to node `number`, like a leader whose version predates encryption. Returns a fragment of the
-/// private key.
+/// Sends a plaintext secrets document to node `number`, as a leader from before encryption was added would. Returns a
+/// fragment of the private key.
 fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let certificate =
         TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
@@ -286,7 +285,8 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let status = fleet.status_of(number).expect("the node responds");
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
-    // The nested messages of peer.proto: Stamp (a revision ID), Header, Document and StoreDocumentRequest.
+    // Builds the messages of peer.proto from the inside out: Stamp (a revision ID), Header, Document and
+    // StoreDocumentRequest. The literal numbers are protobuf field numbers.
     let sequence = 1;
     let revision_id = [
         varint_field(1, term),
@@ -371,7 +371,7 @@ fn fleet_key_rotation_and_certificate_replacement_leak_no_keys() {
         wait_presented(&fleet, number, "one.example.com");
     }
 
-    // After a replacement, the old private key is not on disk, and the new one is only in memory.
+    // Replace the certificate. The old private key must not be on disk, and the new key must be only in memory.
     let new_fragment = put_certificate(&fleet, follower, "two.example.com");
     for number in fleet.node_numbers() {
         wait_presented(&fleet, number, "two.example.com");
@@ -379,7 +379,6 @@ fn fleet_key_rotation_and_certificate_replacement_leak_no_keys() {
     assert_not_leaked(&fleet, &key_fragment);
     assert_only_in_memory(&fleet, &new_fragment);
 
-    // Operators may not rotate the fleet key.
     let eve = fleet.ca().issue_user("eve", "operator");
     assert!(eve.exists());
     let denied = fleet.client_as("eve", &[1]).run(&rotate);
@@ -401,7 +400,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         &fleet.node(revoked).settings().identity_dir,
     );
 
-    // The key is rotated immediately after the revocation, as an operator or a script would do it.
+    // Rotate the fleet key immediately after the revocation, as an admin's script would.
     let ca_directory = fleet.ca().directory();
     let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
     let client = fleet.client_for(others[0]);
@@ -423,7 +422,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     let rotated: v1::WriteCertificateResponse = client.run(&rotate).expect_code(0).json();
     assert!(rotated.committed, "{rotated:?}");
 
-    // The secrets are now encrypted only for the other nodes, which do not share the new key with the revoked node.
+    // The secrets are now encrypted only for the two remaining nodes. Both deny the revoked node's request for the key.
     for other in others.clone() {
         let peer = RawPeer::new(
             fleet.node(other),
@@ -446,7 +445,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     }
     assert_eq!(fleet_key_counts(&fleet)[revoked - 1], 1);
 
-    // The next node to be revoked has the current fleet key, which the security check must report.
+    // Revoke a second node without rotating the fleet key. The security check must report that this node has the key.
     let is_reported = || {
         let check = client.run(&["check", "security"]).stdout;
         check.contains("[secrets-of-revoked]")

@@ -45,8 +45,8 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     wait_per_node_limit(&fleet, &fleet.node_numbers(), 10);
 
     // The rate limit is 60 requests for the whole fleet. If it applied per node, the three nodes would serve 180.
-    // `before_any` and `before_all` count the requests that were served until one node, or all nodes, rejected the
-    // client.
+    // `before_any` counts the requests served before any node rejected the client. `before_all` counts the requests
+    // served before all nodes did.
     let served = fleet.request_until_limited(200);
     assert!(
         served.before_any >= 60 && served.before_all < 120,
@@ -145,7 +145,7 @@ fn unsplit_limit_applies_per_process_and_needs_no_agent() {
     fleet.apply_and_wait(1, &server.spec("first", maxconn));
     wait_per_node_limit(&fleet, &[1, 2], 6);
     server.assert_saturates_at(&fleet, 1, 6);
-    // After a reload, the old process keeps its connections, and the new one counts from zero.
+    // After a reload, the old process keeps its six connections, and the new process allows six more.
     fleet.apply_and_wait(1, &server.spec("second", maxconn));
     server.assert_saturates_at(&fleet, 1, 12);
     // Node 2 allows six more connections, even without any agent.
@@ -156,7 +156,7 @@ fn unsplit_limit_applies_per_process_and_needs_no_agent() {
 
 #[test]
 #[ignore = "needs root"]
-fn node_whose_haproxy_is_down_gives_up_its_share() {
+fn connection_limit_is_redistributed_while_a_nodes_haproxy_is_down() {
     let fleet = Fleet::builder().nodes(2).start();
     let mut server = StalledServer::start(&fleet);
     fleet.apply_and_wait(1, &server.spec("first", "{fleet: 6}"));
@@ -171,7 +171,7 @@ fn node_whose_haproxy_is_down_gives_up_its_share() {
 
 #[test]
 #[ignore = "needs root"]
-fn client_over_fleet_wide_limit_is_served_if_rejections_do_not_count() {
+fn rate_limited_client_still_gets_its_quota_if_rejections_do_not_count() {
     let fleet = Fleet::builder().nodes(2).start();
     let limit = "default_backend: app\n    \
         rate_limits: [{requests: 40, per: 10s, scope: fleet, count_rejected: false}]";
@@ -179,7 +179,8 @@ fn client_over_fleet_wide_limit_is_served_if_rejections_do_not_count() {
         1,
         &fleet.spec("first").replace("default_backend: app", limit),
     );
-    // The client sends 100 requests per period, for two periods. Limits per node would serve 80 in each.
+    // The client sends 100 requests in each of two 10 s periods. If the limit of 40 applied per node, the two nodes
+    // would serve 80 requests per period.
     let served = [(); 2].map(|()| fleet.count_served(100));
     let is_near_limit = (40..=70).contains(&served[0]) && (20..=60).contains(&served[1]);
     assert!(is_near_limit, "served per period: {served:?}");

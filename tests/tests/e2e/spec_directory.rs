@@ -11,7 +11,7 @@ use hafleet_tests::teams::Service;
 
 use crate::{EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_REFUSED};
 
-/// A checkout with a spec, a map file, and the parts `shop/cart` and `blog/posts` on port 8101.
+/// A Git checkout with a spec, a map file, and the parts `shop/cart` and `blog/posts`, whose servers use port 8101.
 ///
 /// The map sets the *marker*: a response header value by which [`Fleet::wait_served`] recognises the running spec.
 struct Checkout(PathBuf);
@@ -24,8 +24,8 @@ impl Checkout {
         checkout.write("spec.yaml", &(spec + files));
         checkout.write("maps/marker.map", "site first\n");
         checkout.write("parts/shop/cart.yaml", &cart().part(fleet, 8101));
-        // The second part is unconventional but valid: it has a BOM and CRLF line endings, as from a Windows editor,
-        // and its path does not match its name.
+        // The second part is unconventional but valid. It has the BOM and CRLF line endings of a Windows editor, and
+        // its file path differs from the part's name.
         let windows_text = posts().part(fleet, 8101).replace('\n', "\r\n");
         checkout.write("parts/posts.yml", &format!("\u{feff}{windows_text}"));
         checkout
@@ -58,7 +58,7 @@ fn part_names(fleet: &Fleet) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn directory_is_one_revision_and_writes_parts_only_on_request() {
+fn directory_is_applied_as_one_revision_and_includes_parts_only_on_request() {
     let fleet = Fleet::builder().nodes(1).start();
     let _servers = fleet.start_servers([8101, 8102]);
     let (admin, checkout) = (fleet.client(), Checkout::new(&fleet));
@@ -78,7 +78,7 @@ fn directory_is_one_revision_and_writes_parts_only_on_request() {
     ] {
         checkout.write(clutter, "[not a spec\n");
     }
-    // An Emacs lock file, which is a dangling symlink, and a symlink loop are ignored too.
+    // A dangling symlink (an Emacs lock file) and a symlink loop are ignored too.
     symlink("ada@host.1", checkout.0.join("parts/shop/.#cart.yaml")).expect("a symlink");
     symlink("..", checkout.0.join("parts/shop/loop")).expect("a symlink");
     let first = expect_committed(&run("apply", &["--with-parts", "--output", "json"]));
@@ -88,7 +88,8 @@ fn directory_is_one_revision_and_writes_parts_only_on_request() {
     posts().wait_served(&fleet, 8101);
     run("plan", &["--with-parts", "--exit-code"]).expect_code(0);
 
-    // A team's change survives a stale checkout, a broken part file and a rollback of the fleet's spec.
+    // A team changes its part. Without `--with-parts`, nothing undoes that change: not applying the stale checkout, not
+    // a broken part file, and not a rollback.
     let change = cart().part(&fleet, 8102);
     fleet.member_of("shop").apply(&change, &[]).expect_code(0);
     run("plan", &["--with-parts", "--exit-code"]).expect_code(EXIT_HAS_CHANGES);
@@ -130,7 +131,7 @@ fn directory_is_one_revision_and_writes_parts_only_on_request() {
     }
     fs::remove_file(checkout.0.join("parts/broken.yaml")).expect("the file is removed");
 
-    // Deleting a part's file removes the part. A plain rollback would not restore it, and warns about that.
+    // Deleting a part's file removes the part. `rollback` warns that it restores the part only with `--with-parts`.
     fs::remove_file(checkout.0.join("parts/posts.yml")).expect("the file is removed");
     let applied = run("apply", &["--with-parts"]).expect_code(0);
     applied.expect_stderr(&["removes", "blog/posts"]);
@@ -150,7 +151,7 @@ fn directory_is_one_revision_and_writes_parts_only_on_request() {
 
 #[test]
 #[ignore = "needs root"]
-fn exported_directory_shows_no_change() {
+fn exported_directory_matches_the_fleet() {
     let fleet = Fleet::builder().nodes(1).start();
     let (admin, checkout) = (fleet.client(), Checkout::new(&fleet));
     let apply = ["apply", checkout.path(), "--with-parts"];
@@ -166,7 +167,7 @@ fn exported_directory_shows_no_change() {
     export(&copy);
     assert!(copy.join("parts/blog/posts.yaml").is_file());
 
-    // Exporting into a checkout discards its changes, and keeps its layout and unrelated files.
+    // Exporting into a checkout discards local edits, but keeps the checkout's file layout and unrelated files.
     admin.run(&["part", "remove", "shop/cart"]).expect_code(0);
     checkout.write("maps/marker.map", "site edited\n");
     checkout.write("parts/README.md", "One file per service.\n");
@@ -175,7 +176,7 @@ fn exported_directory_shows_no_change() {
     assert!(kept.contains("\r\n"), "{kept}");
     assert!(checkout.0.join("parts/README.md").is_file());
 
-    // Files behind a symlink belong to another checkout.
+    // An export must not write through a symlink, because the target may belong to another checkout.
     let linked = fleet.scratch().directory("linked");
     symlink(copy.join("parts"), linked.join("parts")).expect("a symlink");
     let export = ["spec", "get", "--into", linked.to_str().expect("UTF-8")];

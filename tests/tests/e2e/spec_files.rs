@@ -13,8 +13,8 @@ use crate::{EXIT_INVALID, EXIT_REFUSED};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A local directory with a spec and a map file. The map holds a *marker*, a string that HAProxy adds to every
-/// response, so that a test can tell which version of the map a node serves.
+/// A local directory with a spec and a map file. The map holds a *marker* string, which HAProxy adds to every response.
+/// The marker shows which version of the map a node serves.
 struct SpecDir<'f> {
     fleet: &'f Fleet,
     directory: PathBuf,
@@ -150,7 +150,7 @@ fn file_commands_need_no_local_spec() {
     let content = client.run(&["file", "get", "marker.map"]).expect_code(0);
     assert_eq!(content.stdout, "# Site marker.\nsite put\n");
 
-    // Files can be added, listed and removed, unless they are in use.
+    // Files can be added, listed and removed. A file that is in use cannot be removed.
     client
         .run(&["file", "put", "more.lst", &map])
         .expect_code(0);
@@ -172,7 +172,6 @@ fn file_commands_need_no_local_spec() {
     in_use.expect_stderr(&["marker.map"]);
     fleet.assert_serves(1, "put");
 
-    // Viewers can read the files but cannot change them.
     fleet.ca().issue_user("eve", "viewer");
     let viewer = fleet.client_as("eve", &fleet.node_numbers());
     viewer.run(&["file", "get", "marker.map"]).expect_code(0);
@@ -207,7 +206,8 @@ fn edits_work_on_a_long_spec_with_a_block_scalar_and_an_alias() {
     let edited = edited
         .strip_prefix(&padding)
         .expect("the comments are kept");
-    // The edit replaced the anchored block scalar, so the alias now has the anchor and the old value.
+    // `file put` replaced the value that had the anchor `&first`. The anchor and the old value therefore moved to where
+    // the alias `*first` was.
     for expected in [r#"{copy: &first "site first\n"}"#, "192.0.2.1"] {
         assert!(edited.contains(expected), "{edited}");
     }
@@ -229,7 +229,7 @@ fn rollback_undoes_the_operators_change_and_keeps_the_feed() {
         expect_committed(&cron.run(&["file", "put", "marker.map", &map, "--feed", "-o", "json"]))
     };
     let has_mistake = || run("spec get").expect_code(0).stdout.contains("mistake");
-    // A comment that looks like the label of a feed update does not hide the change.
+    // This change's message imitates that of a feed update. The rollback must still treat it as an ordinary change.
     let add = [
         "backend",
         "add",
@@ -263,7 +263,7 @@ fn rollback_undoes_the_operators_change_and_keeps_the_feed() {
     run("rollback").expect_failure(EXIT_INVALID, &[&undone, "--yes"]);
     assert!(has_mistake());
 
-    // `--expect` ignores later feed updates, but fails here because an operator's change also followed `first`.
+    // `--expect` fails because ada's change came after `first`. The feed updates alone would not make it fail.
     run(&format!("rollback --yes --expect {first}")).expect_code(EXIT_REFUSED);
     let rolled_back = run("rollback --yes --wait 30s").expect_code(0);
     rolled_back.expect_stderr(&[&format!("undoes {undone}"), "keeps marker.map"]);
@@ -304,8 +304,7 @@ fn invalid_files_are_rejected_with_a_remedy() {
     rejected.expect_failure(EXIT_INVALID, &["its files are a.map"]);
 }
 
-/// Runs only if `HAFLEET_PREVIOUS` names an older binary. The rejection is checked only if that binary does not support
-/// spec files.
+/// Runs only if `HAFLEET_PREVIOUS` names an older binary.
 #[test]
 #[ignore = "needs root"]
 fn files_are_rejected_until_all_agents_support_them() {
@@ -359,13 +358,14 @@ frontends:
         viewer.run(&["route", "http://a/", "--file", file.to_str().unwrap()])
     };
 
-    // HAProxy evaluates expressions in an `lf-file`, which could reveal its environment, but not in a plain `file`.
+    // HAProxy evaluates expressions in an `lf-file`, so a viewer could use such a file to read HAProxy's environment. A
+    // plain `file` is served verbatim.
     route(&spec("%[env(PATH)]", "hello"))
         .expect_failure(EXIT_INVALID, &["files.format.txt", "admin role"]);
     route(&spec("hello %[src]", "%[env(PATH)]")).expect_code(0);
     viewer.run(&["route", "http://a/"]).expect_code(0);
 
-    // Only the two calls that carried a spec are audited.
+    // Only the two `route` calls with `--file` are audited.
     let audit = fleet.client().run(&["audit"]).expect_code(0).stdout;
     assert_eq!(audit.matches("GetRoute").count(), 2, "{audit}");
 }
@@ -376,7 +376,7 @@ fn diagnostics_have_the_line_numbers_of_the_submitted_spec() {
     let fleet = Fleet::builder().nodes(1).start();
     let spec_dir = SpecDir::new(&fleet);
     spec_dir.apply("first");
-    // The agent adds a `sha256` line to the file's entry before it finds the port conflict on line 5.
+    // The port conflict is on line 5. The agent inserts a `sha256` line above it, which must not shift that number.
     let spec = "version: 1
 files:
   marker.map:

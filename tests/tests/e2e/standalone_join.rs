@@ -1,5 +1,5 @@
-//! A node that ran standalone with the fleet's name and root CA, and then joins the fleet. The fleet's documents win,
-//! even if the node's revisions are higher (invariant I14).
+//! A node first runs standalone, with the fleet's name and root CA, and then joins the fleet. The fleet's documents
+//! win, even if the node's revisions are higher (invariant I14).
 
 use hafleet_api::v1;
 use hafleet_tests::agent::PORT;
@@ -73,7 +73,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
                     .ok_or(format!("{status:#?}"))
             },
         );
-        // Every conflict carries another fleet's ID, whose wire name is `origin`.
+        // `origin` is a revision's fleet ID. Every conflict must come from another fleet.
         let fleet_id = status.spec.as_ref().map(|spec| spec.origin.clone());
         for conflict in &status.conflicts {
             assert!(!conflict.origin.is_empty(), "{conflict:?}");

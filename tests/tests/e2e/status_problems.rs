@@ -20,7 +20,7 @@ use tokio::net::UnixStream;
 
 use crate::CHECK_CRITICAL;
 
-/// Returns the problems above the information level that `user` sees.
+/// Returns the problems that `user` sees, except for informational ones.
 fn problems_seen_by(fleet: &Fleet, user: &str) -> Result<Vec<v1::Problem>, String> {
     let status = fleet.client_as(user, &fleet.node_numbers()).status()?;
     let problems = status.problems.into_iter();
@@ -29,7 +29,6 @@ fn problems_seen_by(fleet: &Fleet, user: &str) -> Result<Vec<v1::Problem>, Strin
         .collect())
 }
 
-/// Waits until the admin sees a problem `id` that satisfies `predicate`, and returns it.
 #[track_caller]
 fn wait_problem(fleet: &Fleet, id: &str, predicate: impl Fn(&v1::Problem) -> bool) -> v1::Problem {
     wait_for(id, FLEET_TIMEOUT, || {
@@ -130,7 +129,7 @@ fn reports_invalid_managed_and_node_local_certificates() {
         .run(&["check", "certificates"])
         .expect_code(CHECK_CRITICAL);
 
-    // Valid certificates, and removing the route that none of them covers, clear the problems.
+    // Clear the problems: install valid certificates, and remove the route that no certificate covers.
     put(&managed.path("cert.pem"), &[]);
     write_on_nodes(&local.pem());
     let without_api_route = spec.replace("  - {host: api.example.com, backend: app}\n", "");
@@ -179,14 +178,14 @@ fn down_server_is_reported_across_undrains_and_reloads() {
         problem.sentence == "s3 of app is DOWN on all load balancers (2 of 3 up)"
     };
     let before = wait_problem(&fleet, "server-down", is_s3);
-    // Wait before changing the spec. HAProxy counts whole seconds and clocks differ, so a spec applied right after the
-    // server went down could be blamed for it.
+    // Wait before changing the spec. HAProxy reports downtime in whole seconds, and clocks differ. A spec applied right
+    // after the server went down could therefore appear to be the cause.
     repeat_for(Instant::now(), Duration::from_secs(3), || {
         let problems = problems_seen_by(&fleet, "ada");
         assert!(problems.is_ok_and(|all| all.iter().any(is_s3)));
     });
 
-    // Reloads neither reset the problem's start time nor make the new revision its cause.
+    // Reloads must not reset the problem's start time, and the new revision must not be named as the cause.
     client
         .run(&["node", "reload", "n1", "n2", "n3"])
         .expect_code(0);
@@ -278,7 +277,6 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     wait_healthy(&fleet);
     let client = fleet.client();
 
-    // The running HAProxy is older than the installed binary.
     simulate_package_upgrade(&copy_of_haproxy(&fleet.node(1).settings().home));
     let problem = wait_problem(&fleet, "haproxy-outdated", |_| true);
     assert_eq!(problem.next_step, "hafleet node reload n1");
@@ -287,7 +285,6 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     client.run(&["node", "reload", "n1"]).expect_code(0);
     wait_healthy(&fleet);
 
-    // HAProxy hangs.
     let stopped = fleet.node(1).wait_single_haproxy();
     stopped.signal(Signal::STOP);
     let problem = wait_problem(&fleet, "haproxy-down", |_| true);
@@ -298,7 +295,7 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     stopped.signal(Signal::CONT);
     wait_healthy(&fleet);
 
-    // Crash three processes in a row. Wait for each to be up first; one that is still starting does not count.
+    // Crash three processes in a row. Wait until each process is up, because a crash during startup is not counted.
     let mut last_pid = 0;
     for _ in 0..3 {
         last_pid = wait_for("a new HAProxy process is up", FLEET_TIMEOUT, || {

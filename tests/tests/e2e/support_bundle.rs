@@ -44,7 +44,7 @@ fn bundle_is_complete_and_contains_no_secrets() {
     let spec = fleet.spec("first").replace("    raw:\n", secrets);
     assert!(spec.contains("hunter2"), "{spec}");
     let revision = fleet.apply_and_wait(1, &spec);
-    // Apply a line with an unclosed quote. HAProxy repeats the line in its error, which ends up in the audit log.
+    // Apply a secret line with an unclosed quote. HAProxy's error repeats the secret, and ends up in the audit log.
     let with_typo = spec.replace("hunter2-basic\"", "hunter2-refused");
     fleet
         .client()

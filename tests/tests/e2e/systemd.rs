@@ -1,5 +1,5 @@
-//! The packaged units under a real systemd. The agent's user, capabilities and sandbox must suffice for all its work,
-//! and it must stop and restart as specified. Also covers nodes where systemd starts HAProxy.
+//! The packaged units under a real systemd. The agent must work with the unit's user, Linux capabilities and sandbox,
+//! and must stop and restart correctly. Other tests here cover nodes on which systemd starts HAProxy.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -69,7 +69,6 @@ fn agent_config(fleet: &Fleet, handover: &str) -> String {
     )
 }
 
-/// Waits until exactly one `hafleet` process runs on [`SYSTEMD_NODE`], and returns it.
 fn wait_agent_process(fleet: &Fleet) -> Process {
     wait_for("systemd runs the agent", FLEET_TIMEOUT, || {
         let processes = fleet.node(SYSTEMD_NODE).namespace().processes();
@@ -92,7 +91,6 @@ fn status_field(process: &Process, name: &str) -> String {
     value.expect("a field").to_owned()
 }
 
-/// Asserts that `process` runs as the agent's user, with at most [`CAPABILITY_MASK`], and under a seccomp filter.
 fn assert_confined(process: &Process) {
     assert_eq!(
         status_field(process, "Uid:"),
@@ -109,8 +107,9 @@ fn assert_confined(process: &Process) {
     assert_eq!(status_field(process, "Seccomp:"), "2", "{process:?}");
 }
 
-/// Asserts that the unit lets the agent sandbox its spec checks. Without seccomp, the agent would refuse to check a
-/// viewer's spec. Without Landlock, a spec could read the agent's key, because checks run as the agent's user.
+/// Asserts that the unit lets the agent use seccomp and Landlock for spec checks. A viewer's check must succeed, which
+/// requires seccomp. A spec must be unable to read the agent's key, which requires Landlock, because checks run as the
+/// agent's user.
 fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     let spec = fleet.spec("first");
     let file = fleet.scratch().file("spec.yaml", &spec);
@@ -129,7 +128,8 @@ fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     rejected.expect_stderr(&["failed to open pattern file"]);
 }
 
-/// Applies a new spec that also binds a privileged port. Returns the socket handover method that [`SYSTEMD_NODE`] used.
+/// Applies a new spec that also binds a privileged port. Returns the *handover*: the method by which the new HAProxy
+/// process on [`SYSTEMD_NODE`] took over the listening sockets.
 fn apply_and_get_handover(fleet: &Fleet, marker: &str) -> String {
     let spec = fleet.spec_on_ports(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);
@@ -171,7 +171,8 @@ fn wait_liveness(fleet: &Fleet, expected: Liveness, timeout: Duration) {
     );
 }
 
-/// Asserts that `hafleet agent --check` tests file access as the agent's user, even while the agent holds its port.
+/// Asserts that `hafleet agent --check` tests file access as the agent's user, although root starts it. The check must
+/// also work while the running agent occupies the port.
 fn assert_check_runs_as_agent_user(systemd: &Systemd) {
     let check = || systemd.run("/usr/local/bin/hafleet", &["agent", "--check"]);
     let output = check();
@@ -247,7 +248,6 @@ fn unit_runs_confines_and_restarts_the_agent() {
 
     assert_renews_certificate(&fleet, &systemd);
 
-    // systemd restarts a crashed agent.
     let crashed_agent = wait_agent_process(&fleet);
     crashed_agent.kill();
     wait_until("systemd restarts the agent", FLEET_TIMEOUT, || {
@@ -257,19 +257,18 @@ fn unit_runs_confines_and_restarts_the_agent() {
     fleet.wait_formed();
     apply_and_get_handover(&fleet, "restarted");
 
-    // `systemctl reload` reloads HAProxy.
     let old_haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     systemd.systemctl_checked(&["reload", UNIT]);
     wait_until("a new HAProxy process serves", FLEET_TIMEOUT, || {
         fleet.node(SYSTEMD_NODE).wait_single_haproxy() != old_haproxy
     });
 
-    // A stopped agent notifies its peers, and its HAProxy keeps serving.
+    // HAProxy keeps serving while the agent is stopped.
     let haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     systemd.systemctl_checked(&["stop", UNIT]);
     assert_eq!(systemd.property(UNIT, "ActiveState"), "inactive");
     assert_eq!(systemd.property(UNIT, "Result"), "success");
-    // Peers learn of the stop immediately, without waiting for the failure detector.
+    // The stopping agent notifies its peers, so they need not wait for the failure detector.
     wait_liveness(&fleet, Liveness::Dead, Duration::from_secs(2));
     fleet.assert_serves(SYSTEMD_NODE, "restarted");
     assert_eq!(fleet.node(SYSTEMD_NODE).wait_single_haproxy(), haproxy);
@@ -381,7 +380,7 @@ fn install_files_for_managed_haproxy(fleet: &Fleet, directory: &Path, distributi
     fs::create_dir_all(units.join("haproxy.service.d")).expect("a directory");
     let packaged = host::repository_root().join("deploy/systemd").join(drop_in);
     fs::copy(packaged, units.join(drop_in)).expect("the drop-in is copied");
-    // The test machine has no log socket.
+    // The distribution's unit bind-mounts the log socket, which the simulated machine does not have.
     let without_log = "[Service]\nBindReadOnlyPaths=\n";
     fs::write(units.join("haproxy.service.d/log.conf"), without_log)
         .expect("the drop-in is written");
@@ -453,7 +452,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
             false => Err(status),
         }
     });
-    // A local `hafleet status`, which reaches no other agent, also gives the reason.
+    // `hafleet status` against the local agent gives the same reason.
     let identity = "/etc/hafleet/ada";
     let args = ["status", "--endpoint", "127.0.0.1", "--identity", identity];
     let status = systemd.run("/usr/local/bin/hafleet", &args);

@@ -49,7 +49,7 @@ fn output_fits_80_columns_without_truncation() {
     ] {
         let lines = output_lines(&fleet, "xterm-256color", command);
         let text = lines.join("\n");
-        // Suggested commands may exceed the width: they are never wrapped, so that the user can copy them.
+        // Suggested commands may exceed the width. They are never wrapped, so that the user can copy them.
         let is_command = |line: &str| line.trim_start_matches([' ', '$']).starts_with("hafleet ");
         let mut prose_lines = lines.iter().filter(|line| !is_command(line));
         let too_long = prose_lines.find(|line| line.chars().count() > 80);

@@ -29,7 +29,7 @@ fn assert_no_control_characters(output: &CommandOutput) {
 }
 
 /// Starts a single-node fleet whose server `s2` responds to health checks with [`CONTROL_SEQUENCES`].
-fn fleet_with_hostile_server() -> (Fleet, BackendServer) {
+fn fleet_with_malicious_server() -> (Fleet, BackendServer) {
     let fleet = Fleet::builder().nodes(1).start();
     let response = format!("HTTP/1.1 500 {CONTROL_SEQUENCES}\r\nContent-Length: 0\r\n\r\n");
     let address = ([10, 77, 0, 1], 8103).into();
@@ -59,10 +59,10 @@ fn fleet_with_hostile_server() -> (Fleet, BackendServer) {
 #[test]
 #[ignore = "needs root"]
 fn untrusted_text_is_escaped() {
-    let (fleet, _server) = fleet_with_hostile_server();
+    let (fleet, _server) = fleet_with_malicious_server();
     let client = fleet.client();
 
-    // Store the sequences in comments, and pass them as invalid arguments, which error messages repeat.
+    // Store the sequences as `-m` comments. Also pass them as invalid arguments, because error messages echo arguments.
     client
         .run(&["server", "maint", "app/s0", "-m", CONTROL_SEQUENCES])
         .expect_code(0);
@@ -80,7 +80,6 @@ fn untrusted_text_is_escaped() {
         assert_no_control_characters(&rejected);
     }
 
-    // Each row has a command, and whether its output must contain the escaped sequences.
     for (args, shows_untrusted_text) in [
         (&["status"][..], true),
         (&["nodes"], true),
@@ -119,7 +118,7 @@ fn untrusted_text_is_escaped() {
     terminal.wait_for_text("app/s2");
     // Filter for the server, and open its last check result.
     terminal.press("/s2\r");
-    // HAProxy clears the result when the next check starts, so this needs retries.
+    // Retry, because HAProxy clears the result when the next health check starts.
     wait_until("the last check result is shown", FLEET_TIMEOUT, || {
         terminal.press("\r");
         terminal.screen().contains("owned\\u0007")
@@ -160,7 +159,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
         Some(EXIT_REFUSED)
     );
 
-    // Taking out one of two servers needs no confirmation, but taking out the last one does.
+    // Taking one of two servers out of service needs no confirmation. Taking out the last server does.
     let runs_without_prompt =
         |args: &[&str]| Terminal::start(&client, 200, args).wait_exit().success();
     assert!(runs_without_prompt(&[

@@ -32,7 +32,7 @@ fn overridden_servers(fleet: &Fleet) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn keys_drain_and_ready_a_server() {
+fn key_presses_drain_a_server_and_return_it_to_service() {
     let (fleet, _) = Fleet::start_serving();
     let mut terminal = start_top(&fleet, 120, &[1]);
     for expected in ["3 nodes", "app/s0", "app/s1", "no check", "q quit"] {
@@ -63,7 +63,7 @@ fn keys_drain_and_ready_a_server() {
 
 #[test]
 #[ignore = "needs root"]
-fn survives_losing_nodes_and_endpoints() {
+fn keeps_running_when_the_connected_agent_dies() {
     let (fleet, _) = Fleet::start_serving();
     // The terminal is narrow. `top` can connect to nodes 1 and 2, and the agent of each is killed in turn.
     let terminal = start_top(&fleet, 40, &[1, 2]);
@@ -107,7 +107,6 @@ fn json_output_is_one_snapshot_per_line() {
         "{snapshot}"
     );
     assert_eq!(snapshot["backends"][0]["total"], 2, "{snapshot}");
-    // The interactive view needs a terminal.
     let rejected = fleet.client().run(&["top"]).expect_code(EXIT_INVALID);
     rejected.expect_stderr(&["needs a terminal", "--output json"]);
 }
@@ -131,7 +130,7 @@ fn viewer_sees_error_rates_and_response_times() {
         std::thread::scope(|scope| {
             let command = scope.spawn(|| viewer.run(args).expect_code(0));
             while !command.is_finished() {
-                // Half of the requests fail.
+                // Ignore errors. Half of the requests go to `b-refusing`, where nothing listens.
                 let _ = http_get_from(
                     fleet.outside(),
                     fleet.node(1).traffic_address(),

@@ -13,7 +13,7 @@ use hafleet_tests::{Fleet, wait_for};
 
 const PROBLEM_TIMEOUT: Duration = FLEET_TIMEOUT.saturating_mul(2);
 
-/// Returns a spec that routes only the prefix `path`, to the server on `port`.
+/// Returns a spec with a single route, from the path prefix `path` to a server on `port`.
 fn spec_with_route(fleet: &Fleet, path: &str, port: u16) -> String {
     let server = fleet.outside_address();
     format!(
@@ -65,7 +65,7 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
         }
     });
 
-    // The load requests `/`, which this spec no longer routes.
+    // The load generator requests `/`, which this spec no longer routes.
     let options = ["--wait", "60s", "--rollback-on-failure"];
     let bad = client.apply(&spec_with_route(&fleet, "/shop", 8101), &options);
     assert_eq!(bad.code, Some(1), "{bad}");
@@ -83,7 +83,6 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     assert!(bad.stderr.contains("backend app"), "{bad}");
     wait_problem_cleared(&fleet, "requests-unanswered");
 
-    // A change that does not affect clients passes.
     let harmless = format!(
         "{}# only a comment changes\n",
         spec_with_route(&fleet, "/", 8101)

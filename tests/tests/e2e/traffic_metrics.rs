@@ -1,4 +1,5 @@
-//! Connection, request and error counts agree across all interfaces, even after a reload.
+//! Connection, request and error counts must agree across all *interfaces*, even after a reload. The interfaces are the
+//! CLI commands, the dashboard, the Prometheus metrics and StatsD.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -59,7 +60,7 @@ fn fetch_page(fleet: &Fleet, identity: &Path, path: &str) -> String {
     fleet.outside().output(&mut curl)
 }
 
-/// Parses the number that follows `prefix`, such as `1,204`.
+/// Parses the number that follows `prefix`. The number may have thousands separators, as in `1,204`.
 fn number_after(text: &str, prefix: &str) -> Option<f64> {
     let (_, rest) = text.split_once(prefix)?;
     let end = rest.find(|c: char| !c.is_ascii_digit() && !".,".contains(c))?;
@@ -99,7 +100,6 @@ impl Counts {
     }
 }
 
-/// Returns the name of each interface with the counts that it reports for node 1.
 fn read_all_interfaces(
     fleet: &Fleet,
     identity: &Path,
@@ -231,7 +231,7 @@ fn all_interfaces_agree_across_a_reload() {
     };
     let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
 
-    // The new marker forces a reload.
+    // Changing the value of the `x-marker` header forces a reload.
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
     let new_connections = [
         request(1, HTTP_PORT, "/app"),
@@ -245,8 +245,8 @@ fn all_interfaces_agree_across_a_reload() {
         assert!(response.starts_with("HTTP/1.1 504"), "{response}");
     }
 
-    // Node 1 has 3 old and 2 new open connections. It served 3 TCP, 30 routed, 10 unrouted, 4 slow and 2 new requests,
-    // of which the unrouted and the slow ones are errors.
+    // Node 1 has 5 open connections: 3 from before the reload, and 2 from after it. It has served 49 requests: 3 TCP,
+    // 30 routed, 10 unrouted, 4 slow, and 2 after the reload. The unrouted and slow requests are the 14 errors.
     let (connections, requests, errors) = (5.0, 49.0, 14.0);
     wait_for("all interfaces agree", FLEET_TIMEOUT, || {
         let readings = read_all_interfaces(&fleet, &viewer_identity, &statsd);
@@ -289,7 +289,7 @@ fn dashboard_totals_match_its_rows() {
     wait_for("all nodes have reported traffic", FLEET_TIMEOUT, || {
         for number in fleet.node_numbers() {
             for _ in 0..5 * number {
-                // Ignore the results; the dashboard is checked for them below.
+                // These requests only generate traffic for the dashboard to report.
                 let _ = connect_and_request(&fleet, number, HTTP_PORT, "/app");
                 let _ = connect_and_request(&fleet, number, HTTP_PORT, "/other");
             }

@@ -61,7 +61,6 @@ fn assert_foreign_user_is_rejected(fleet: &Fleet) {
     fleet.assert_serves(1, "first");
 }
 
-/// Asserts that the agent port serves neither TLS clients without a certificate nor plaintext clients.
 fn assert_client_certificate_is_required(fleet: &Fleet) {
     let script = format!(
         "printf 'PRI * HTTP/2.0\\r\\n\\r\\nSM\\r\\n\\r\\n' | \
@@ -159,7 +158,7 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     let identity = sender.settings().identity_dir.clone();
     let raw_client = RawPeer::new(sender, &identity);
 
-    // Input that is not gRPC: random bytes without and with a preface, an oversized HTTP/2 frame, and no data at all.
+    // Send four inputs that are not gRPC: random bytes, random bytes after a preface, an oversized frame, and nothing.
     raw_client.send(target, &random_bytes(20_000));
     raw_client.send(target, &[HTTP2_PREFACE, &random_bytes(20_000)].concat());
     raw_client.send(

@@ -79,7 +79,7 @@ fn runaway_queries_block_neither_gossip_nor_writes() {
     );
 }
 
-/// Counts the `haproxy -c` processes in the namespace of node `number`.
+/// Counts the spec checks (`haproxy -c` processes) that are running on node `number`.
 fn running_checks(fleet: &Fleet, number: usize) -> usize {
     let processes = fleet.node(number).namespace().processes().into_iter();
     let is_check = |pid: u32| {
@@ -97,7 +97,7 @@ fn running_checks(fleet: &Fleet, number: usize) -> usize {
 fn viewer_checks_are_serialized_and_do_not_block_admins() {
     let (fleet, _) = Fleet::start_serving();
     let leader = fleet.wait_leader();
-    // HAProxy takes long enough to check this spec that the viewers' requests overlap.
+    // This large spec is slow to check, so the viewers' requests overlap.
     let servers: String = (0..8_000)
         .map(|server| format!("      - {{name: s{server}, address: 192.0.2.1, port: 80}}\n"))
         .collect();

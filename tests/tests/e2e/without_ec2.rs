@@ -95,7 +95,7 @@ fn wait_leaderless(fleet: &Fleet, number: usize) {
 
 #[test]
 #[ignore = "needs root"]
-fn follows_but_never_leads_a_fleet_that_needs_ec2() {
+fn node_without_ec2_never_leads_a_fleet_that_needs_ec2() {
     let (mut fleet, cloud) = Fleet::builder().start_with_ec2();
     let (address, instance) = fleet.outside().run(|| {
         let instance = cloud.launch_instance(&cloud.add_security_group("web"), &[("role", "web")]);
@@ -132,7 +132,7 @@ backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{
     });
     fleet.wait_routes_to_names(&fleet.node_numbers(), &[&instance]);
 
-    // Node 2 gets the full binary and removes EC2 from the spec. After that, node 1 may lead without the feature.
+    // Give node 2 the full binary, so that it leads. Then apply a spec without EC2, which makes node 1 eligible too.
     fleet.node_mut(2).settings_mut().binary = hafleet_binary();
     fleet.restart_agent(2);
     assert_eq!(fleet.wait_leader(), 2);

@@ -42,10 +42,11 @@ fn write_through_a_follower_reaches_every_node() {
     );
 }
 
-/// Runs `write` while n1 is down, and then makes n1 the leader before it has fetched the result in the background.
+/// Makes n1 the leader while it still lacks the change that `write` makes.
 ///
-/// A node delays that fetch by a quarter of its gossip interval, so `fleet` should have a long interval.
-fn elect_node_that_missed(fleet: &Fleet, write: impl FnOnce()) {
+/// A restarted node fetches missed changes after a quarter of its gossip interval. `fleet` therefore needs a long
+/// interval, so that n1 is elected first.
+fn elect_n1_after_missed_write(fleet: &Fleet, write: impl FnOnce()) {
     fleet.kill_agent(1);
     let leader = fleet.wait_leader_among(&[2, 3]);
     write();
@@ -77,7 +78,7 @@ fn new_leader_that_missed_an_override_accepts_a_spec() {
             .expect_code(0);
     };
     change_node("drain");
-    elect_node_that_missed(&fleet, || change_node("undrain"));
+    elect_n1_after_missed_write(&fleet, || change_node("undrain"));
     fleet.apply(1, &fleet.spec("second"));
     fleet.wait_served_by(&[1], "second");
 }
@@ -86,7 +87,7 @@ fn new_leader_that_missed_an_override_accepts_a_spec() {
 #[ignore = "needs root"]
 fn new_leader_that_missed_a_drain_can_undo_it() {
     let fleet = start_fleet_with_slow_gossip();
-    elect_node_that_missed(&fleet, || {
+    elect_n1_after_missed_write(&fleet, || {
         fleet
             .client_for(2)
             .run(&["node", "drain", "n3"])
@@ -203,7 +204,7 @@ fn plan_reports_each_nodes_action_without_applying() {
 
 #[test]
 #[ignore = "needs root"]
-fn one_of_many_conditional_writes_wins() {
+fn exactly_one_concurrent_conditional_write_wins() {
     let (fleet, first) = Fleet::start_serving();
     let write = &|number: usize| {
         let spec = fleet.spec(&format!("writer-{number}"));
@@ -393,7 +394,6 @@ fn concurrent_partial_edits_are_all_applied() {
             &["`balance` is roundrobin", "hafleet backend set"],
         );
 
-    // `set` validates the new value, and `remove` deletes the entry.
     let invalid = client.run(&["server", "set", "a/n2", "port=0"]);
     assert!(
         invalid.code == Some(EXIT_INVALID) && invalid.stderr.contains("port"),
@@ -413,14 +413,14 @@ fn spec_that_fails_a_routing_test_is_rejected() {
         let spec = fleet.spec(marker);
         format!("{spec}tests: [{{url: 'http://a.test:8080/', backend: {backend}}}]\n")
     };
-    // Returns a spec that routes `host` to the backend `other`, with a test that expects `app` for `a.test`.
+    // Returns a spec that routes `host` to the backend `other`. Its routing test expects `a.test` to reach `app`.
     let with_route = |host: &str| {
         let route = format!("    routes: [{{host: {host}, backend: other}}]\n    default_backend:");
         let spec = with_test("first", "app").replace("    default_backend:", &route);
         spec.replace("\nbackends:\n", "\nbackends:\n  - {name: other}\n")
     };
     fleet.apply_and_wait(1, &with_route("b.test"));
-    // This route change needs no reload and cannot be invalid for HAProxy, but routing tests still run.
+    // Changing only a route's host needs neither a reload nor validation by HAProxy. The routing tests must still run.
     let rejected = client.apply(&with_route("a.test"), &[]);
     rejected.expect_failure(EXIT_INVALID, &["expected backend app, got backend other"]);
     fleet.apply_and_wait(1, &with_test("first", "app"));
@@ -440,7 +440,7 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     // Server edits skip routing tests, because servers do not affect the choice of backend.
     let add = ["server", "add", "app/more", "192.0.2.1:80", "--yes"];
     client.run(&add).expect_code(0);
-    // Other edits run them, and the failing test is still in the spec.
+    // Other edits run the routing tests, so the failing test in the spec blocks them.
     let change = ["backend", "set", "app", "balance=leastconn", "--yes"];
     client
         .run(&change)
@@ -448,7 +448,6 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     let change = [&change[..], &["--without-tests"]].concat();
     client.run(&change).expect_code(0);
 
-    // A viewer can query the route of a request directly.
     fleet.ca().issue_user("eve", "viewer");
     let route_args = ["route", "http://a.test:8080/x", "--output", "json"];
     let result = fleet.client_as("eve", &[1]).run(&route_args).expect_code(0);

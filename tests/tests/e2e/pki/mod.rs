@@ -41,7 +41,6 @@ fn wait_for_certificate(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     })
 }
 
-/// Waits until each of the nodes `observers` reports node `number` as dead.
 fn wait_dead(fleet: &Fleet, observers: &[usize], number: usize) {
     let id = fleet.node(number).id().to_owned();
     for observer in observers {
@@ -76,7 +75,7 @@ fn certificates_are_renewed_without_a_restart() {
         let expires_soon = wait_for_certificate(&fleet, number).ending;
         assert!(!expires_soon);
     }
-    // Revoke the old serials. This would lock out any node that still used one, even on an open connection.
+    // Revoke the old certificates. This would lock out any node that still used one, even on an open connection.
     let serial_args: Vec<_> = old_serials
         .iter()
         .flat_map(|serial| ["--serial", serial])
@@ -98,7 +97,7 @@ fn certificates_are_renewed_without_a_restart() {
     fleet.apply_and_wait(2, &fleet.spec("second"));
     assert!(agents().eq(agents_before), "no agent was restarted");
 
-    // Given another node's certificate file, the agent keeps its valid certificate and reports the error.
+    // Replace n1's certificate file with n2's. The agent keeps using its valid certificate, and reports the error.
     let identity = fleet.node(1).settings().identity_dir.clone();
     let valid_serial = wait_for_certificate(&fleet, 1).serial;
     let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
@@ -204,7 +203,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     let revision = fleet.apply(1, &fleet.spec("second"));
     fleet.wait_applied(&[1, 2], &revision);
 
-    // The revocation survives a restart of either side.
+    // The revocation survives a restart of the revoked node (n3) and of a node that enforces it (n1).
     fleet.restart_agent(3);
     fleet.restart_agent(1);
     wait_until(
@@ -332,8 +331,8 @@ fn roles_are_enforced_and_denials_are_audited() {
         .expect_code(0)
         .json();
     let is_denied = |record: &&v1::AuditRecord| record.outcome() == audit_record::Outcome::Denied;
-    // Methods that team members may call are forwarded, and denied by the leader. Such a call has a second record with
-    // `via` set, so count only the records of direct calls.
+    // If team members may call a method, the node forwards the call and the leader denies it. Both nodes record the
+    // denial. Count each call once, by skipping the leader's record, which has `via` set.
     let direct = audit.records.iter().filter(|record| record.via.is_empty());
     assert_eq!(direct.filter(is_denied).count(), denied_count);
     let applied: Vec<_> = audit
@@ -354,7 +353,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         assert_eq!(record.via.is_empty(), !is_leader, "{record:?}");
     }
 
-    // Viewers may not read the audit log.
+    // The viewer `vic` may not read the audit log.
     let rejected = fleet.client_as("vic", &[1]).run(&["audit"]);
     rejected.expect_failure(EXIT_REFUSED, &["operator"]);
 

@@ -16,7 +16,7 @@ use tonic::Code;
 use super::{path_str, run_pki, wait_dead, wait_for_certificate};
 use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
-/// Gives the node its own intermediate CA (an `issuer`), with which it certifies joining nodes.
+/// Gives the node its own intermediate CA (an `issuer`), which issues certificates to joining nodes.
 fn add_intermediate_ca(settings: &mut AgentSettings, lifetime: &str) {
     let ca_directory = settings.identity_dir.with_file_name("authority");
     let output = Command::new(hafleet_binary())
@@ -124,8 +124,8 @@ fn node_joins_with_a_token_and_renews_automatically() {
     fleet.node(4).start_agent();
     fleet.wait_formed();
     fleet.apply_and_wait(4, &fleet.spec("joined"));
-    // n2's intermediate CA expires soon, and so does the certificate that it issued. n1's CA issues a long-lived
-    // replacement. The field `ending` means that a certificate expires soon.
+    // n4's certificate expires soon (`ending`), because it comes from n2's short-lived intermediate CA. n1's
+    // intermediate CA issues a long-lived replacement.
     wait_until("the expiring certificate is renewed", FLEET_TIMEOUT, || {
         let certificate = wait_for_certificate(&fleet, 4);
         certificate.serial != first_serial && !certificate.ending && certificate.error.is_empty()
@@ -191,8 +191,8 @@ fn node_joins_with_a_token_and_renews_automatically() {
 /// Revokes the running node 4, whose identity is in `identity`, and lets it rejoin with a new certificate.
 fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
     let token_before_revocation = create_token(fleet, &["--node", "n4"]);
-    // Remove n4 from the root CA's ledger of issued certificates. Revoking n4 by name then needs `--publish`, which
-    // consults the fleet.
+    // Remove n4 from the root CA's ledger of issued certificates. `pki revoke --node n4` then finds n4's certificates
+    // only with `--publish`, which also queries the fleet.
     let ca_directory = fleet.ca().directory();
     let ledger =
         fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");
@@ -274,7 +274,6 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         "node n1 already exists",
     );
 
-    // Tokens with a modified fleet, CA or secret.
     let tampered_token = |tamper: &dyn Fn(&mut JoinToken)| {
         let mut token = valid.parse::<JoinToken>().expect("a token");
         tamper(&mut token);
@@ -291,7 +290,6 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         tampered_token(&|token| token.secret = hafleet_model::secrets::Confidential::new("x"));
     expect_rejection(&other_secret, &[], EXIT_REFUSED, "unknown token");
 
-    // Expired and removed tokens.
     let parse = |token: &str| token.parse::<JoinToken>().expect("a token");
     wait_until("the token has expired", FLEET_TIMEOUT, || {
         jiff::Timestamp::now() > parse(&expired).expires_at
@@ -311,7 +309,8 @@ fn invalid_tokens_are_rejected_with_a_reason() {
     let removed_again = fleet.client_for(3).run(&["pki", "token", "remove", &id]);
     removed_again.expect_failure(EXIT_FAILED, &[&id]);
 
-    // Repeated failures rate-limit the source address, even for a valid token. That token still works afterwards.
+    // After repeated failures, the source address is rate-limited and even a valid token is rejected. The valid token
+    // works once the rate limit has expired.
     wait_until("the source is rate-limited", FLEET_TIMEOUT, || {
         let rejected = join(
             &fleet,
@@ -339,7 +338,6 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         has_joined
     });
 
-    // Only admins may create tokens.
     for role in ["viewer", "operator"] {
         fleet.ca().issue_user(role, role);
         let rejected = fleet.client_as(role, &[3]).run(&["pki", "token", "create"]);

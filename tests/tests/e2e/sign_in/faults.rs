@@ -19,7 +19,7 @@ use tonic::Code;
 use super::{ci_provider, job_claims, start_fleet};
 use crate::{EXIT_REFUSED, EXIT_TIMED_OUT};
 
-/// The shortest time between two key fetches of one node.
+/// The minimum interval at which a node fetches the provider's keys.
 const FETCH_INTERVAL: Duration = Duration::from_secs(60);
 const FLOOD_CONNECTIONS: usize = 8;
 
@@ -33,7 +33,7 @@ fn login(fleet: &Fleet, issuer: &FakeIssuer, numbers: &[usize]) -> CommandOutput
     fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[&hosts])
 }
 
-/// Asserts that one node has fetched the keys at most once per minute since `start`.
+/// Asserts that the fleet's only node has fetched the keys at most once per minute since `start`.
 fn assert_fetches_are_rate_limited(issuer: &FakeIssuer, start: Instant) {
     let fetches = issuer
         .count("/.well-known/openid-configuration")
@@ -54,14 +54,14 @@ fn sign_in_survives_a_provider_outage_and_quorum_loss() {
     login(&fleet, &issuer, &[1, 2]).expect_code(0);
     issuer.state().is_down = false;
 
-    // Node 3 restarts alone, so it has only what its store contains.
+    // Node 3 restarts while its peers stay down, so it has no quorum and must rely on its own store.
     fleet
         .node_numbers()
         .into_iter()
         .for_each(|number| fleet.kill_agent(number));
     fleet.node(3).start_agent();
     fleet.wait_sign_in_port(3);
-    // The port can open before the node has loaded the intermediate CA.
+    // Retry, because the port can open before the node has loaded the intermediate CA that signs the certificate.
     wait_until("node 3 accepts the sign-in", FLEET_TIMEOUT, || {
         login(&fleet, &issuer, &[1, 2, 3]).code == Some(0)
     });
@@ -85,7 +85,7 @@ fn rotated_key_is_accepted_within_a_minute_and_the_old_one_is_not() {
     replayed.expect_failure(EXIT_REFUSED, &["unknown key"]);
 }
 
-/// Sends `token` to node 1 on one connection after another until `deadline`, and counts the rejections.
+/// Repeatedly sends `token` to node 1 until `deadline`, each time on a new connection. Counts the rejections.
 async fn send_until(fleet: &Fleet, token: &str, deadline: Instant, rejections: &AtomicUsize) {
     let ca_pem = fs::read_to_string(fleet.root_ca_path()).unwrap();
     let trust = SignInTrust::new(ca_pem.as_bytes(), &[]).unwrap();
@@ -109,7 +109,7 @@ async fn send_until(fleet: &Fleet, token: &str, deadline: Instant, rejections: &
 
 #[test]
 #[ignore = "needs root"]
-fn invalid_token_flood_causes_one_key_fetch_per_minute_and_spares_other_calls() {
+fn invalid_token_flood_neither_overloads_the_provider_nor_blocks_other_calls() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     // Each token is signed with an unknown key, so without the rate limit each request would cause a key fetch.
     let claims = issuer.state().complete(job_claims());
@@ -142,8 +142,7 @@ fn invalid_token_flood_causes_one_key_fetch_per_minute_and_spares_other_calls() 
     latencies.sort();
     let median = latencies[latencies.len() / 2];
     eprintln!("{rejections:?} rejections; median latency of `hafleet status`: {median:?}");
-    // Outside `make test-long`, the test has few samples and shares the machine with other tests, so its limit is
-    // higher.
+    // A short run has few samples and shares the machine with other tests, so it allows more than `make test-long`.
     let limit = short_or_full(Duration::from_secs(10), Duration::from_secs(2));
     assert!(median < limit, "{latencies:?}");
     assert_fetches_are_rate_limited(&issuer, start);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 const AUDIENCE: &str = "hafleet-shop";
 
-/// Starts a fleet whose spec has the `sign_in` entries that `providers` returns for a new fake provider.
+/// Starts a fleet and a fake OpenID provider. `providers` builds the entries of the spec's `sign_in` section.
 fn start_fleet(nodes: u8, providers: impl Fn(&FakeIssuer) -> Vec<Value>) -> (Fleet, FakeIssuer) {
     let fleet = Fleet::builder().nodes(nodes).start();
     let issuer = FakeIssuer::start(fleet.outside(), fleet.outside_address());
@@ -19,7 +19,7 @@ fn start_fleet(nodes: u8, providers: impl Fn(&FakeIssuer) -> Vec<Value>) -> (Fle
     (fleet, issuer)
 }
 
-/// Returns the provider `ci`, which admits jobs with [`job_claims`] as the operator `deployer`.
+/// Returns the `sign_in` entry `ci`. A CI job whose token has [`job_claims`] signs in as the operator `deployer`.
 fn ci_provider(issuer: &FakeIssuer) -> Value {
     let rule = json!({"claims": {"project_id": 42}, "user": "deployer", "role": "operator"});
     issuer.entry("ci", json!({"audience": AUDIENCE, "rules": [rule]}))

@@ -24,8 +24,8 @@ fn short_lived_provider(issuer: &FakeIssuer) -> Value {
     merge(ci_provider(issuer), json!({"valid_for": "15s"}))
 }
 
-/// Asks node `number` for a renewal until the session of `job` has expired, and asserts that every request fails. Calls
-/// the RPC directly, because the CLI does not attempt a renewal. Returns the error messages, one per line.
+/// Repeatedly requests a renewal from node `number` until the session of `job` expires. Every request must fail.
+/// Returns the error messages, one per line. Calls the RPC directly, because the CLI never attempts a renewal.
 fn assert_not_renewed_until_expiry(fleet: &Fleet, job: &CliClient<'_>, number: usize) -> String {
     let mut errors = Vec::new();
     let caller = RawPeer::in_namespace(fleet.outside(), job.identity.as_ref().unwrap());
@@ -81,7 +81,7 @@ fn dashboard_reports_an_expired_session_and_resumes_after_login() {
         login.expect_code(0);
     };
     let cookies = fleet.scratch().new_path("cookies");
-    // Returns the response's body, followed by the curl variable `suffix`.
+    // Returns the response body, followed by the expansion of `suffix`, which is a curl `-w` format.
     let get = |url: &str, suffix: &str| {
         let mut curl = Command::new("curl");
         curl.args(["-s", "-m60", "-w", suffix, url]);
@@ -89,8 +89,8 @@ fn dashboard_reports_an_expired_session_and_resumes_after_login() {
         fleet.outside().output(&mut curl)
     };
 
-    // Start the dashboard with a long session. It connects to the fleet only when the first page is requested, and by
-    // then the short session has replaced the long one.
+    // Start the dashboard with a long session, so that the session cannot expire during startup. The dashboard connects
+    // to the fleet only when the first page is requested. By then, the short session has replaced the long one.
     login("ci");
     let dashboard = Watcher::start(&job, "dashboard --no-browser");
     dashboard.wait_line("http://");
@@ -127,7 +127,7 @@ fn wait_fails_when_the_session_expires() {
 
 #[test]
 #[ignore = "needs root"]
-fn revocation_covers_sessions_and_earlier_tokens_on_every_node() {
+fn revoking_a_user_invalidates_sessions_and_earlier_tokens_on_every_node() {
     let (fleet, issuer) = start_fleet(2, |issuer| vec![ci_provider(issuer)]);
     let job = fleet.client_as("job", &[1]);
     let token = issuer.token(job_claims());
@@ -155,7 +155,7 @@ fn revocation_covers_sessions_and_earlier_tokens_on_every_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn revoking_a_name_covers_an_ordinary_namesake_but_a_serial_does_not() {
+fn user_with_the_same_name_is_revoked_by_name_but_not_by_session_serial() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     let job = fleet.client_as("job", &[1]);
     let token = issuer.token(job_claims());
@@ -168,10 +168,11 @@ fn revoking_a_name_covers_an_ordinary_namesake_but_a_serial_does_not() {
             .client()
             .run(&[&command[..], &[option, value]].concat())
     };
-    // So far only the session has this name. The root CA has no record of it, so the command asks for `--force`.
+    // So far only the session uses the name `deployer`. The root CA has no record of that name, so the command
+    // requires `--force`.
     revoke("--person", "deployer").expect_failure(EXIT_INVALID, &["hafleet login", "--force"]);
 
-    // The *namesake* is a user with the same name, whose certificate was issued by the root CA instead of a sign-in.
+    // Create a second user called `deployer`, with a certificate from the root CA.
     fleet.ca().issue_user("deployer", "viewer");
     let namesake = fleet.client_as("deployer", &[1]);
     revoke("--serial", session["serial"].as_str().unwrap()).expect_code(0);
@@ -210,7 +211,8 @@ fn old_agent_blocks_sign_in_and_renews_no_session() {
     });
     fleet.wait_sign_in_port(1);
 
-    // The old agent returns with its store, which has the intermediate CA. It still must not renew a session.
+    // Downgrade node 3. Its old store has the intermediate CA, so the old agent can issue certificates. It must still
+    // refuse to renew a session.
     fleet.node(3).terminate_agent();
     fs::remove_dir_all(upgraded_settings.data_dir()).unwrap();
     fs::rename(&old_store, upgraded_settings.data_dir()).unwrap();

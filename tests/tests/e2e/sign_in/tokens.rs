@@ -19,8 +19,13 @@ use crate::{EXIT_INVALID, EXIT_REFUSED};
 const GITHUB: &str = "https://token.actions.githubusercontent.com";
 const GITLAB: &str = "https://gitlab.com";
 
-/// Returns a spec with the real issuers of GitHub and GitLab. Their `keys` are those of `issuer`, so nothing is fetched.
-fn spec_with_shared_issuers(fleet: &Fleet, issuer: &FakeIssuer, github_claims: &Value) -> String {
+/// Returns a spec with the real issuer URLs of GitHub and GitLab. The spec embeds the key of the fake `issuer` for
+/// both, so the agent fetches no keys.
+fn spec_with_github_and_gitlab(
+    fleet: &Fleet,
+    issuer: &FakeIssuer,
+    github_claims: &Value,
+) -> String {
     let entry = |name: &str, url: &str, rule: Value| {
         let fields =
             json!({"issuer": url, "audience": AUDIENCE, "keys": "keys.json", "rules": [rule]});
@@ -49,7 +54,7 @@ fn spec_with_shared_issuers(fleet: &Fleet, issuer: &FakeIssuer, github_claims: &
 fn github_and_gitlab_jobs_sign_in_and_are_audited() {
     let fleet = Fleet::builder().nodes(1).start();
     let issuer = FakeIssuer::start(fleet.outside(), fleet.outside_address());
-    let spec = |claims: Value| spec_with_shared_issuers(&fleet, &issuer, &claims);
+    let spec = |claims: Value| spec_with_github_and_gitlab(&fleet, &issuer, &claims);
     fleet.enable_sign_in(&spec(
         json!({"repository_id": 456_789, "ref": "refs/heads/main"}),
     ));
@@ -120,7 +125,7 @@ fn invalid_tokens_are_rejected_with_the_reason() {
         let company = issuer.entry("company", json!({"client_id": CLIENT_ID, "rules": rules}));
         vec![ci_provider(issuer), company]
     });
-    // Keys that hafleet cannot use must not hide the signing key.
+    // The provider also publishes keys that hafleet cannot use. hafleet must skip them and still find the signing key.
     let encryption_key = json!({"use": "enc", "alg": "RSA-OAEP"});
     issuer.state().other_keys = vec![
         json!({"kty": "AKP", "alg": "ML-DSA-44", "kid": "future", "pub": "AAAA"}),
@@ -163,7 +168,8 @@ fn invalid_tokens_are_rejected_with_the_reason() {
     let oversized = login("ci", &token(json!({"padding": "x".repeat(40_000)})));
     assert_ne!(oversized.expect_stderr(&["too large"]).code, Some(0));
 
-    // A user's token must contain the nonce of this login, so that it is useless to anyone who did not request it.
+    // The provider `company` is for interactive users. Their tokens must contain the nonce of the current login, which
+    // makes a stolen token useless.
     for (overrides, reason) in [
         (json!({}), "has no nonce"),
         (json!({"nonce": "other"}), "nonce does not match"),
@@ -181,12 +187,11 @@ fn invalid_tokens_are_rejected_with_the_reason() {
 
 #[test]
 #[ignore = "needs root"]
-fn login_protects_ordinary_identities_and_requires_the_fleets_ca() {
+fn login_never_overwrites_an_admin_issued_identity_and_requires_the_fleets_ca() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     let admin = fleet.client();
     let token = issuer.token(job_claims());
 
-    // `login` does not overwrite an identity that it did not create.
     let read_key = || fs::read(admin.identity.as_ref().unwrap().join("key.pem")).unwrap();
     let key = read_key();
     let login = fleet.login_with_token(&admin, "ci", &token, &[]);
@@ -236,7 +241,7 @@ fn plan_apply_and_rollback_list_rule_changes() {
         login().stderr.contains("no rule")
     });
 
-    // A user at a terminal can decline to restore the rule.
+    // At a terminal, `rollback` shows that it would restore the rule and prompts for confirmation. The user declines.
     let rollback = ["rollback", &first_revision];
     let rule_addition = "ci: adds rule project_id=42";
     let declined = Terminal::run_with_confirmation(&admin, &rollback, rule_addition, "n\n");
@@ -255,7 +260,7 @@ fn plan_apply_and_rollback_list_rule_changes() {
 
 #[test]
 #[ignore = "needs root"]
-fn rules_of_a_canary_apply_only_after_promotion() {
+fn sign_in_rules_of_a_candidate_apply_only_after_promotion() {
     let (fleet, issuer) = start_fleet(2, |issuer| vec![ci_provider(issuer)]);
     let other_project = json!({"rules": [{"claims": {"project_id": 43}}]});
     let provider = merge(ci_provider(&issuer), other_project);

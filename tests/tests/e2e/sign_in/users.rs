@@ -29,7 +29,7 @@ fn company_fields() -> Value {
     ]})
 }
 
-/// Starts a one-node fleet and Glewlwyd, whose user `grace` is in the group `lb-admins`, and `sam` in `shop`.
+/// Starts a one-node fleet and Glewlwyd. In Glewlwyd, `grace` is in the group `lb-admins`, and `sam` is in `shop`.
 fn start_fleet_with_glewlwyd() -> (Fleet, Glewlwyd) {
     let fleet = Fleet::builder().nodes(1).start();
     let provider = Glewlwyd::start(fleet.outside(), fleet.outside_address());
@@ -71,8 +71,8 @@ fn fetch_status(fleet: &Fleet, url: &str) -> String {
     fleet.outside().output(&mut curl)
 }
 
-/// Runs the browser flow with a curl script as `$BROWSER`. The script then sleeps, like a newly started browser that
-/// stays open, to verify that `hafleet login` does not wait for the browser to exit.
+/// Runs the browser flow with a curl script as `$BROWSER`. The script keeps running afterwards, like a browser that
+/// stays open. `hafleet login` must not wait for the script to exit.
 fn login_with_curl(fleet: &Fleet, user: &CliClient<'_>, options: &[&str]) -> CommandOutput {
     let script = "#!/bin/sh\ncurl -skL \"$1\"\nexec sleep 300\n";
     let opener = fleet.scratch().file("browser", script);
@@ -141,8 +141,8 @@ fn callback_ignores_stray_requests_and_reports_a_denial() {
     let (mut approved_login, approved_url) = start_browser_flow("first");
     let (mut denied_login, denied_url) = start_browser_flow("second");
 
-    // The first login succeeds, although its callback first receives an idle connection (browsers open these in
-    // advance), a request for an icon, and a code with the wrong `state`.
+    // The first login must succeed despite three stray arrivals at its callback: an idle connection, a favicon request
+    // and a code with the wrong `state`. Browsers open idle connections in advance.
     let callback = url::Url::parse(&query_parameter(&approved_url, "redirect_uri")).unwrap();
     let address = ("127.0.0.1", callback.port().unwrap());
     let _idle_connection = fleet.outside().run(|| TcpStream::connect(address)).unwrap();
@@ -170,7 +170,8 @@ fn busy_redirect_port_is_reported() {
     let fixed_port = json!({"redirect_uri": "http://localhost:8400/callback"});
     let fields = merge(company_fields(), fixed_port);
     let (fleet, _issuer) = start_fleet(1, |issuer| vec![issuer.entry("company", fields.clone())]);
-    // Browsers resolve `localhost` to both addresses, so either listener could receive the authorization code.
+    // Browsers resolve `localhost` to both addresses. Another program on either address could therefore receive the
+    // authorization code.
     for ip in ["127.0.0.1", "::1"] {
         let Ok(_other_program) = fleet.outside().run(|| TcpListener::bind((ip, 8400))) else {
             eprintln!("skipped {ip}: this host does not support it");
@@ -184,7 +185,7 @@ fn busy_redirect_port_is_reported() {
 
 #[test]
 #[ignore = "needs root"]
-fn claims_determine_access_and_explain_shows_why() {
+fn claims_determine_access_and_the_explain_flag_shows_why() {
     let (fleet, issuer) = start_fleet_with_fake_issuer();
     let user = fleet.client_as("user", &[1]);
     let login = |claims: Value, options: &[&str]| {
@@ -204,7 +205,6 @@ fn claims_determine_access_and_explain_shows_why() {
     assert!(unmatched.stdout.contains("visitors"), "{unmatched}");
     assert!(!user.identity.as_ref().unwrap().join("cert.pem").exists());
 
-    // These claims are rejected.
     let email = |verified: Value| json!({"email": "eve@example.com", "email_verified": verified});
     for (claims, reason) in [
         (email(json!(false)), "email_verified"),
@@ -221,8 +221,7 @@ fn claims_determine_access_and_explain_shows_why() {
         login(claims, &[]).expect_failure(EXIT_REFUSED, &[reason]);
     }
 
-    // These claims are accepted: `email_verified` may be a string, and `groups` a long list or a single string. The 200
-    // group names are as long as UUIDs.
+    // `email_verified` may be a string. `groups` may be a single string or a long list, here 200 UUID-sized names.
     let many_groups = (0..200).map(|number| format!("{number:036}"));
     let many_groups: Vec<_> = many_groups.chain(["lb-admins".to_owned()]).collect();
     for (claims, expected) in [
@@ -235,8 +234,8 @@ fn claims_determine_access_and_explain_shows_why() {
         assert!(output.stdout.contains(expected), "{output}");
     }
 
-    // A user who signs in as `shop-ci`, a name in the team's `members`, must not get the team's access, because many
-    // providers let users choose their own name.
+    // The spec lists `shop-ci` as a member of the team `shop`. Signing in under that name must not grant the team's
+    // access, because many providers let users choose their own name.
     let namesake = json!({"preferred_username": "shop-ci", "email": "eve@example.com", "email_verified": true});
     login(namesake, &[]).expect_code(0);
     let part = Service::new("shop", "cart").part(&fleet, 8101);
@@ -245,7 +244,7 @@ fn claims_determine_access_and_explain_shows_why() {
 
 #[test]
 #[ignore = "needs root"]
-fn device_flow_retries_transient_errors_and_reports_final_ones() {
+fn device_flow_retries_transient_errors_and_reports_permanent_errors() {
     let (fleet, issuer) = start_fleet_with_fake_issuer();
     let user = fleet.client_as("grace", &[1]);
     let ca = fleet.root_ca_path();
@@ -255,7 +254,7 @@ fn device_flow_retries_transient_errors_and_reports_final_ones() {
         user.run(&["login", "--ca", &ca, "--device"])
     };
 
-    // A denial and an expired device code are final.
+    // The CLI stops polling if access is denied or the device code expires.
     login(&[(400, "access_denied")]).expect_failure(EXIT_FAILED, &["access_denied"]);
     let expired = login(&[(400, "expired_token")]).expect_stderr(&["expired"]);
     assert_ne!(expired.code, Some(0));

@@ -38,14 +38,14 @@ fn admin_apply_and_rollback_keep_the_newest_parts() {
     teams.deploy(&teams.cart, NEW_PORT);
     teams.deploy(&search, NEW_PORT);
 
-    // Those part changes neither fail the admin's `--expect` nor are undone by the admin's apply.
+    // The admin's `--expect` ignores those part changes, and the admin's apply keeps them.
     let edited = stale_spec.replace(" first\n", " second\n");
     let applied = admin.apply(&edited, &["--expect", &stale_revision]);
     applied.expect_code(0);
     fleet.wait_served("second");
     teams.assert_ports(NEW_PORT, OLD_PORT);
 
-    // The newest revision is a team's, but `rollback` reverts the admin's last change.
+    // A team writes the newest revision. `rollback` skips that revision, and reverts the admin's last change.
     teams.deploy(&teams.posts, NEW_PORT);
     run(&admin, "rollback --yes").expect_code(0);
     fleet.wait_served("first");
@@ -76,13 +76,13 @@ fn team_neither_ends_a_rollout_nor_blocks_an_emergency_change() {
     let canary = fleet.wait_follower();
     let spec = |marker| fleet.spec_with_teams(marker, &TEAMS);
 
-    // The rollout's candidate removes `store.test`, which the team does not use yet, from the team's grant.
+    // The team is granted the host `store.test`, but does not use it yet. The rollout's candidate removes that grant.
     let spec_with_wider_grant = spec("first").replace("[shop.test]", "[shop.test, store.test]");
     fleet.apply_and_wait(1, &spec_with_wider_grant);
     let on_canary = ["--nodes", fleet.node(canary).id()];
     admin.apply(&spec("second"), &on_canary).expect_code(0);
 
-    // During the rollout, the team can change a part, but can neither start using that host nor abort the rollout.
+    // During the rollout, the team can change a part. It cannot start using `store.test`, and cannot abort the rollout.
     teams.deploy(&teams.cart, NEW_PORT);
     let store = Service::new("shop", "store").part(fleet, NEW_PORT);
     let rejected = shop.apply(&store.replace("shop.test", "store.test"), &[]);
@@ -95,7 +95,8 @@ fn team_neither_ends_a_rollout_nor_blocks_an_emergency_change() {
     fleet.wait_served("second");
     teams.assert_ports(NEW_PORT, OLD_PORT);
 
-    // The admin diverts the team's host, which fails the team's test.
+    // The admin routes the team's host to another backend. The apply succeeds, although it breaks the team's routing
+    // test.
     let divert = "    routes: [{host: shop.test, backend: app}]\n    default_backend:";
     let emergency = spec("second").replace("    default_backend:", divert);
     fleet.apply_and_wait(1, &emergency);

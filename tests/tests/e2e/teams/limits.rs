@@ -19,18 +19,17 @@ fn member_cannot_skip_the_admins_tests_or_the_quorum() {
 
     // `--without-tests` does not let a member skip the routing test in the admin's spec.
     let cart = teams.cart.part(fleet, NEW_PORT);
-    let takes_admin_path = cart.replace("path_prefix: /cart/", "path_prefix: /");
-    let rejected = shop.apply(&takes_admin_path, &["--without-tests"]);
+    let hijacks_admin_path = cart.replace("path_prefix: /cart/", "path_prefix: /");
+    let rejected = shop.apply(&hijacks_admin_path, &["--without-tests"]);
     rejected.expect_failure(EXIT_INVALID, &["the fleet's spec, line", "/admin/"]);
 
-    // Only operators may force a write without a quorum.
     let forced = run(
         &shop,
         "server drain shop.cart/one --yes --force-without-majority",
     );
     forced.expect_failure(EXIT_REFUSED, &["operator"]);
 
-    // Even an admin cannot change a part with a command that edits the spec.
+    // Commands that edit the spec cannot change a part, even for an admin.
     let edited = run(&fleet.client(), "server remove shop.cart/one --yes");
     edited.expect_failure(EXIT_INVALID, &["belongs to part shop/cart"]);
     teams.assert_ports(OLD_PORT, OLD_PORT);

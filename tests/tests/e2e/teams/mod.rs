@@ -16,7 +16,8 @@ const NEW_PORT: u16 = 8102;
 /// A port on which nothing listens.
 const CLOSED_PORT: u16 = 8199;
 
-/// A fleet that serves the marker `first`, and the parts `shop/cart` and `blog/posts` from [`OLD_PORT`].
+/// A fleet with the parts `shop/cart` and `blog/posts`, whose servers start on [`OLD_PORT`]. Responses carry a header
+/// that identifies the running spec, initially `first`.
 struct TeamFleet {
     fleet: Fleet,
     cart: Service,
@@ -61,7 +62,7 @@ impl TeamFleet {
         }
     }
 
-    /// Waits until the frontend's default backend receives the requests for `service`.
+    /// Waits until requests for `service` fall through to the default backend, whose responses start with `backend`.
     fn wait_removed(&self, service: &Service) {
         wait_until("the part is removed", FLEET_TIMEOUT, || {
             let numbers = self.fleet.node_numbers().into_iter();
@@ -83,7 +84,6 @@ impl TeamFleet {
     }
 }
 
-/// Runs `hafleet` with the space-separated `arguments`.
 fn run(client: &CliClient<'_>, arguments: &str) -> CommandOutput {
     client.run(&arguments.split(' ').collect::<Vec<_>>())
 }

@@ -19,10 +19,10 @@ use crate::{EXIT_INVALID, EXIT_REFUSED};
 fn member_changes_only_its_own_parts_and_servers() {
     let teams = TeamFleet::start(Fleet::builder());
     let (fleet, cart, posts) = (&teams.fleet, &teams.cart, &teams.posts);
-    // The leader must authorize the member, not the follower that forwards the calls.
+    // Call through a follower. The leader must check the member's permissions, and not those of the forwarding node.
     let shop = fleet.client_as("shop-ci", &[fleet.wait_follower()]);
 
-    // The member deploys its part and rolls it back, which keeps the other team's later change.
+    // The member deploys its part and rolls it back. The rollback keeps the other team's later change.
     let file = fleet
         .scratch()
         .file("cart.yaml", &cart.part(fleet, NEW_PORT));
@@ -34,7 +34,7 @@ fn member_changes_only_its_own_parts_and_servers() {
     run(&shop, "rollback --part shop/cart --yes").expect_code(0);
     teams.assert_ports(OLD_PORT, NEW_PORT);
 
-    // It may drain its own servers.
+    // The member may drain its own servers.
     run(&shop, "server drain shop.cart/one --yes").expect_code(0);
     wait_until("the server is drained", FLEET_TIMEOUT, || {
         cart.get(fleet, 1) == Err(RequestError::Status(503))
@@ -42,7 +42,7 @@ fn member_changes_only_its_own_parts_and_servers() {
     run(&shop, "server ready shop.cart/one").expect_code(0);
     cart.wait_served(fleet, OLD_PORT);
 
-    // It may change nothing that belongs to another team or to the fleet.
+    // The member may not change anything that belongs to another team or to the fleet.
     for command in [
         "part remove blog/posts",
         "rollback --part blog/posts --yes",
@@ -67,7 +67,8 @@ fn member_changes_only_its_own_parts_and_servers() {
     rejected.expect_failure(EXIT_INVALID, &["spec.yaml:4:", "blog.test"]);
     teams.assert_ports(OLD_PORT, NEW_PORT);
 
-    // It may remove and restore its part. In between, a plan of the old file reports that it would undo the removal.
+    // The member may remove and restore its part. While the part is removed, `plan` warns that the old file would undo
+    // the removal.
     run(&shop, "part remove shop/cart").expect_code(0);
     teams.wait_removed(cart);
     let stale = run(&fleet.client(), &format!("plan {}", file.display())).expect_code(0);
@@ -101,7 +102,7 @@ fn member_changes_only_its_own_parts_and_servers() {
 
 #[test]
 #[ignore = "needs root"]
-fn narrowed_grant_must_cover_the_parts_and_revokes_members() {
+fn grant_must_cover_existing_parts_and_removed_members_lose_access() {
     let teams = TeamFleet::start(Fleet::builder().nodes(1));
     let (fleet, cart) = (&teams.fleet, &teams.cart);
     let spec = fleet.spec_with_teams("first", &TEAMS);
@@ -115,7 +116,6 @@ fn narrowed_grant_must_cover_the_parts_and_revokes_members() {
         rejected.expect_failure(EXIT_INVALID, &["shop/cart"]);
     }
 
-    // A user who is removed from `members` loses access.
     fleet.apply(1, &spec.replace("[shop-ci]", "[successor]"));
     let former = fleet.member_of("shop");
     let part = cart.part(fleet, NEW_PORT);
@@ -127,7 +127,8 @@ fn narrowed_grant_must_cover_the_parts_and_revokes_members() {
     }
     teams.assert_ports(OLD_PORT, OLD_PORT);
 
-    // A rollback cannot restore a part that the grant no longer covers.
+    // The next spec lists the member again, but no longer grants `shop.test`. A rollback cannot restore a part that
+    // uses this host.
     run(&fleet.client(), "part remove shop/cart").expect_code(0);
     fleet.apply(1, &spec.replace("[shop.test]", "[store.test]"));
     let rejected = run(&former, "rollback --part shop/cart --yes");

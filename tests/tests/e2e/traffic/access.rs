@@ -27,10 +27,10 @@ fn team_members_see_only_their_backends_while_granted() {
             .expect_code(0);
         service.wait_served(&fleet, 8101);
     }
-    // A new HAProxy process responds before its reload has finished, and a capture misses requests until then.
+    // Wait for the reload to finish. A new HAProxy process serves requests before then, and `tail` would miss them.
     fleet.wait_converged(&fleet.spec_revision(fleet.wait_leader()));
 
-    // `blog` may watch no traffic, and `shop` may not watch all traffic.
+    // `blog` may not watch any traffic. `shop` may watch only its own backends.
     let (shop, blog) = (fleet.member_of("shop"), fleet.member_of("blog"));
     let denied = blog.run(&["tail"]);
     assert!(

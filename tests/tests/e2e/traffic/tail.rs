@@ -20,7 +20,7 @@ fn filters_select_requests_from_all_nodes() {
     let address = SocketAddr::from((fleet.outside_address(), 8101));
     let _slow =
         BackendServer::start_with_delay(fleet.outside(), address, "slow", Duration::from_secs(2));
-    // This spec takes the client's address from a header, which `send_request` sets, and denies the path `/denied`.
+    // This spec denies the path `/denied`. It reads the client's address from a header that `send_request` sets.
     let spec = fleet.spec_with_client_header("first");
     let spec = spec.replace(
         "    raw:\n",
@@ -32,7 +32,8 @@ fn filters_select_requests_from_all_nodes() {
     );
     fleet.apply_and_wait(1, &(spec + &backend));
 
-    // Each case has a filter and the paths that it must select. One `tail` per case exits after that many requests.
+    // Each case has a filter and the paths that it must select. Each case runs its own `tail`, which exits once it has
+    // printed as many requests as the case has paths.
     let cases: [(&str, &[&str]); 8] = [
         ("--host *.shop.test", &["/a/1"]),
         ("--path /a/", &["/a/1", "/a/2"]),
@@ -68,7 +69,6 @@ fn filters_select_requests_from_all_nodes() {
         assert_eq!(paths, expected, "{filter}");
     }
 
-    // An invalid filter is rejected with a message that quotes it.
     for (option, value) in [
         ("--status", "5x"),
         ("--client", "me"),
@@ -86,12 +86,12 @@ fn survives_reloads_and_reports_missing_nodes() {
     let (fleet, _) = Fleet::start_serving();
     let tail = Watcher::start(&fleet.client_for(1), "tail");
     tail.wait_status("3 of 3 nodes; not sampled; 0 lost");
-    // This host has a C1 control sequence introducer and a bidirectional override.
+    // This host name contains terminal control characters (CSI and a bidirectional override), which `tail` must escape.
     fleet.send_request(2, CLIENT, "a\u{9b}2J\u{202e}b", "/escaped");
     tail.wait_line("/escaped");
     assert!(!tail.lines().concat().contains(['\u{9b}', '\u{202e}']));
 
-    // The stream continues after a reload, and after an agent's restart. Requests repeat until one is captured.
+    // The stream continues after a reload and after an agent restart. Repeat each request until `tail` prints it.
     let wait_captured = |number, path: &str| {
         wait_until(path, FLEET_TIMEOUT, || {
             fleet.send_request(number, CLIENT, "shop.test", path);

@@ -7,9 +7,9 @@ use hafleet_tests::traffic_watch::Watcher;
 
 #[test]
 #[ignore = "needs root"]
-fn rankings_add_up_all_nodes() {
+fn rankings_sum_the_requests_of_all_nodes() {
     let fleet = Fleet::builder().nodes(2).start();
-    // This spec takes the client's address from a header, which `send_request` sets, and denies the path `/denied`.
+    // This spec denies the path `/denied`. It reads the client's address from a header that `send_request` sets.
     fleet.apply_and_wait(1, &fleet.spec_with_client_header("first"));
     let watchers = ["clients", "paths", "hosts"]
         .map(|key| Watcher::start(&fleet.client(), &format!("top {key} --output json")));
@@ -18,7 +18,7 @@ fn rankings_add_up_all_nodes() {
         watcher.wait_ranking(|ranking| ranking.seconds > 1.0);
     }
 
-    // Send five requests. IPv6 clients count by /64, hosts ignore case and port, and paths ignore the query.
+    // Send five requests. `top` groups IPv6 clients by /64. It ignores a host's case and port, and a path's query.
     for number in [1, 2] {
         fleet.send_request(
             number,
@@ -35,7 +35,7 @@ fn rankings_add_up_all_nodes() {
     }
     fleet.send_request(2, "192.0.2.1", "blog.test", "/cart");
 
-    // The rankings of clients, paths and hosts. Each row has a key, its requests and the fraction with a 4xx status.
+    // The rankings of clients, paths and hosts. A row is (key, request count, fraction of 4xx responses).
     let expected: [&[(&str, u64, f64)]; 3] = [
         &[("2001:db8::/64", 4, 0.5), ("192.0.2.1", 1, 0.0)],
         &[
@@ -62,7 +62,7 @@ fn rankings_add_up_all_nodes() {
 
 #[test]
 #[ignore = "needs root"]
-fn fails_if_no_node_captures() {
+fn fails_if_traffic_capture_is_disabled_on_all_nodes() {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_and_wait(1, &(fleet.spec("first") + "traffic_capture: false\n"));
     let output = fleet.client().run(&["top", "clients", "--for", "2s"]);

@@ -9,7 +9,6 @@ use hafleet_tests::aws::{ACCESS_KEY_ID, AwsFault, REGION};
 use super::{UpdateFixture, WEB_GROUP_ARGS, bind_free_port};
 use crate::{EXIT_INVALID, EXIT_REFUSED};
 
-/// Returns an update command with no AWS credentials in its environment.
 fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> Command {
     let mut command = fixture.command(arguments);
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
@@ -87,12 +86,13 @@ fn queries_all_regions_by_default() {
     fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
     update(&["--region", REGION]).expect_code(0);
     fixture.assert_serves_instances(&[&local_instance]);
-    // A region that the account's organization has disabled, here `ap-south-1`, is skipped.
+    // The command skips a region that the account's organization has disabled. `AsiaDenied` disables `ap-south-1`.
     fixture.cloud.proxy().set_fault(AwsFault::AsiaDenied);
     let result = update(&[]).expect_code(0);
     assert!(result.stderr.contains("ap-south-1"), "{result}");
     fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
-    // Drop the remote instance again. Otherwise the next update would fail because its region supplied servers.
+    // Remove the `us-east-1` instance from the configuration. Otherwise the next update would fail for another reason:
+    // it refuses to skip a region that has servers in the current configuration.
     fixture.cloud.clear_fault();
     update(&["--region", REGION]).expect_code(0);
 
@@ -104,7 +104,7 @@ fn queries_all_regions_by_default() {
 }
 
 #[test]
-fn region_that_supplied_servers_is_never_skipped() {
+fn denied_region_is_not_skipped_if_it_has_configured_servers() {
     let (fixture, _, local_instance) = UpdateFixture::with_instance();
     let group = fixture.cloud.add_security_group_in("ap-south-1", "web");
     let remote_instance = fixture.cloud.launch_instance_in("ap-south-1", &group, &[]);
@@ -126,7 +126,7 @@ fn region_that_supplied_servers_is_never_skipped() {
         );
         fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
     }
-    // After an update with `--region`, `ap-south-1` supplies no servers any more, so later updates may skip it.
+    // An update with `--region` removes the servers of `ap-south-1`, so later updates may skip that region.
     update(&["--region", REGION]).expect_code(0);
     update(&[]).expect_code(0);
     fixture.assert_serves_instances(&[&local_instance]);
@@ -187,8 +187,7 @@ fn uses_the_standard_aws_credential_and_region_chain() {
         .env("AWS_PROFILE", "shop");
     fixture.run(with_profile).expect_code(0);
 
-    // hafleet cannot use an `aws login` session directly, but accepts one that a `credential_process` exports (here,
-    // `cat`).
+    // hafleet cannot use an `aws login` session directly. A `credential_process` that exports the credentials works.
     let key =
         format!(r#"{{"Version": 1, "AccessKeyId": "{ACCESS_KEY_ID}", "SecretAccessKey": "s"}}"#);
     let key = fixture.scratch.file("key.json", &key);

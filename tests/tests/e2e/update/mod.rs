@@ -45,7 +45,7 @@ impl UpdateFixture {
         fixture
     }
 
-    /// Creates a fixture with one instance in the group `web`. Also returns the IDs of the group and the instance.
+    /// Creates a fixture with one instance in the security group `web`. Returns `(fixture, group_id, instance_id)`.
     fn with_instance() -> (Self, String, String) {
         let fixture = Self::new();
         let web_group = fixture.cloud.add_security_group("web");
@@ -53,7 +53,6 @@ impl UpdateFixture {
         (fixture, web_group, instance)
     }
 
-    /// Returns the path of `name` in the directory that holds the setup's files.
     fn path(&self, name: &str) -> PathBuf {
         self.scratch.path().join("etc").join(name)
     }
@@ -112,7 +111,6 @@ frontend web
         self.run(self.command(arguments))
     }
 
-    /// Asserts that an update exits with `code` and prints all `fragments` to stderr.
     #[track_caller]
     fn expect_failure(&self, arguments: &[&str], code: i32, fragments: &[&str]) {
         let failed = self.update(arguments).expect_code(code);
@@ -139,7 +137,7 @@ frontend web
         assert_eq!(self.served_ids().unwrap(), sorted(ids));
     }
 
-    /// Returns the sorted names of the setup's files, which would reveal leftover temporary files.
+    /// Returns the sorted names of the setup's files. Tests use this to detect leftover temporary files.
     fn files(&self) -> Vec<String> {
         let entries = fs::read_dir(self.path("")).unwrap().flatten();
         let mut names: Vec<_> = entries
@@ -234,7 +232,7 @@ fn failed_update_changes_nothing() {
         fixture.assert_serves_instances(&[&instance]);
     };
 
-    // AWS faults. The new instance ensures that a successful update would change the file.
+    // Inject AWS faults. Launch another instance first, so that a successful update would change the file.
     fixture.cloud.launch_instance(&web_group, &[]);
     for (fault, code, message) in [
         (AwsFault::Down, EXIT_UNREACHABLE, "is unreachable"),
@@ -294,7 +292,6 @@ fn failed_update_changes_nothing() {
         ["haproxy.cfg", "haproxy.j2", "haproxy.pid", "web.sock"]
     );
 
-    // `--allow-empty` accepts the empty group.
     fixture.write_template(&[]);
     fixture
         .update(&[&empty_group[..], &["--allow-empty"]].concat())

@@ -1,6 +1,5 @@
-//! Tests of how `hafleet update` reloads HAProxy: as a daemon, in master-worker mode and under systemd. A foreground
-//! process without a master cannot be reloaded. The command renders a template with mock EC2 instances, and HAProxy
-//! responds with their IDs.
+//! How `hafleet update` reloads an HAProxy that runs as a daemon, in master-worker mode or under systemd. The command
+//! renders a template with mock EC2 instances, and HAProxy responds with the IDs of those instances.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -28,8 +27,8 @@ const FILE_GID: u32 = 61_991;
 fn failed_reload_is_retried() {
     let (fixture, _, instance) = UpdateFixture::with_instance();
     let bind = |address| format!("bind {address}");
-    // The test uses TCP. During a reload (`-sf`) the old process releases its sockets, and it cannot rebind a Unix
-    // socket if the reload fails.
+    // Use TCP instead of the fixture's Unix socket. During a reload (`-sf`), the old process releases its sockets. If
+    // the reload fails, that process can rebind a TCP port, but not a Unix socket.
     let address = bind_free_port().local_addr().unwrap();
     let expect_served = || {
         let stream = TcpStream::connect(address).unwrap();
@@ -129,8 +128,9 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     drop(foreground);
     let _ = fs::remove_file(fixture.path("haproxy.pid"));
 
-    // In master-worker mode (`-W`), each update reloads through the same master. The array launches a third instance
-    // before the first update. The second update follows a change to the template, and verifies the instances.
+    // In master-worker mode (`-W`), each update reloads through the same master. The loop runs two updates: the first
+    // for the new instances, and the second for a changed template. The third instance is launched before either
+    // update, when the array is built, but only the second iteration checks the served instances.
     let master = SupervisedHaproxy::start(&fixture, "-W");
     let master_pid = master.0.id();
     for added in [None, Some(fixture.cloud.launch_instance(&web_group, &[]))] {
@@ -148,8 +148,8 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
         fixture.write_template(&["http-response set-header changed yes"]);
     }
 
-    // A failed reload is retried in this mode too. A new worker that cannot bind keeps trying for a while, and the old
-    // worker pauses in the meantime, so it must serve again once the command has returned.
+    // A failed reload is retried in master-worker mode too. The old worker is paused while the new worker keeps trying
+    // to bind. The old worker must be serving again by the time the command returns.
     let address = bind_free_port().local_addr().unwrap();
     let port_holder = bind_free_port();
     let [bind, occupied_bind] =
@@ -199,7 +199,7 @@ fn preserves_ownership_and_bind_mounts() {
     fixture.assert_serves_instances(&[&instance, &second_instance]);
     assert_eq!(owner(), (FILE_UID, FILE_GID));
 
-    // A bind-mounted file, as in a container, cannot be replaced by a rename.
+    // A bind-mounted file, as in a container, cannot be replaced by a rename. The command must overwrite it in place.
     let third_instance = fixture.cloud.launch_instance(&web_group, &[]);
     let inode = fs::metadata(&config).unwrap().ino();
     let update = fixture.command(&WEB_GROUP_ARGS);
@@ -248,7 +248,7 @@ fn systemd_service_is_reloaded_through_systemd() {
         "units/haproxy.service",
         &fs::read_to_string(debian_unit).unwrap(),
     );
-    // The test machine has no log socket.
+    // Debian's unit bind-mounts the log socket, which the simulated machine does not have.
     write(
         "units/haproxy.service.d/log.conf",
         "[Service]\nBindReadOnlyPaths=\n",
@@ -278,7 +278,7 @@ fn systemd_service_is_reloaded_through_systemd() {
             String::from_utf8_lossy(&printed).into_owned(),
         )
     };
-    // `request_ids` returns the words after the first, which here is only the version.
+    // `request_ids` drops the first word of the response `version N`, which leaves `N`.
     let served = || namespace.run(|| request_ids(TcpStream::connect((Ipv4Addr::LOCALHOST, 8080))?));
     for (version, extra_args) in [(1, &[][..]), (2, &["--servicename", "haproxy"])] {
         let (code, printed) = update(version, extra_args);
@@ -291,7 +291,6 @@ fn systemd_service_is_reloaded_through_systemd() {
     }
     assert_eq!(systemd.property("haproxy.service", "NRestarts"), "0");
 
-    // An unknown service name is rejected, and the old version keeps serving.
     let (code, printed) = update(3, &["--servicename", "nothing"]);
     assert_eq!(code, Some(EXIT_REFUSED), "{printed}");
     assert!(printed.contains("has no service nothing"), "{printed}");
@@ -300,11 +299,13 @@ fn systemd_service_is_reloaded_through_systemd() {
 
 #[test]
 #[ignore = "needs root"]
-fn reload_failure_before_systemctl_returns_is_detected() {
-    // A mock master. After one line of input, it reports a failed reload like HAProxy 3.0 and older.
+fn detects_a_reload_that_fails_before_systemctl_returns() {
+    // A mock HAProxy master. Once it reads a line from stdin, it records a failed reload in its environment, as HAProxy
+    // 3.0 and older do.
     const MASTER: &str = "read -r line
 exec env HAPROXY_MWORKER_WAIT_ONLY=1 'HAPROXY_PROCESSES=|type=m;failedreloads=1;' cat";
-    // Runs its arguments with a private /run and a mock `systemctl`, whose `reload` returns only after the failure.
+    // A script that runs its arguments with a private /run and a mock `systemctl`. The mock's `reload` returns only
+    // after the master has recorded the failure.
     const WITH_MOCK_SYSTEMD: &str = r#"
 mount -t tmpfs tmpfs /run
 mkdir -p /run/systemd/system /run/bin

@@ -1,5 +1,4 @@
-//! The downgrade to 0.3.0 that `docs/src/upgrading.md` describes, starting from a fleet that uses the features of
-//! 0.4.0.
+//! The procedure in `docs/src/upgrading.md` for downgrading to 0.3.0. The fleet starts out using the features of 0.4.0.
 //!
 //! The procedure converts the spec to a form that 0.3.0 accepts, checks each `agent.toml`, and then restarts the agents
 //! with the old binary. `previous` is the path of that binary.
@@ -27,7 +26,8 @@ const HOSTS: [&str; 2] = ["www.example.com", "shop.example.com"];
 /// An `agent.toml` section that 0.3.0 rejects.
 const NEW_AGENT_SECTION: &str = "[kubernetes.blue]\nkubeconfig = \"/dev/null\"";
 
-/// Returns the spec without the fields of 0.4.0. It has a VIP, an ACME certificate, a deny list and a rollout policy.
+/// Returns a spec that uses no field added in 0.4.0. It has a VIP, an ACME certificate, a deny list and a rollout
+/// policy.
 fn base_spec(acme: &AcmeFleet, marker: &str) -> String {
     let spec = acme.spec(&["names: [www.example.com]"]) + "  deny.txt: '192.0.2.1'\n";
     let access = "    access: [{deny_file: deny.txt}]\n    raw:\n";
@@ -56,7 +56,7 @@ fn new_spec(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, marker: &str) -> String 
     format!("{spec}teams: [{team}]\nsign_in: [{provider}]\ntraffic_capture: true\n")
 }
 
-/// Stores each kind of data that 0.4.0 added, and leaves a rollout of a spec with new fields in progress.
+/// Stores each kind of data that 0.4.0 added. Also starts a rollout whose candidate uses new fields.
 fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) {
     let fleet = &acme.fleet;
     let run_ok = |arguments: &str| {
@@ -64,7 +64,7 @@ fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) 
         fleet.client().run(&arguments).expect_code(0)
     };
 
-    // A team's part with a certificate, a deny list from a feed, blocks with owners, and overrides.
+    // Store a team's part with a certificate, a deny list written with `--feed`, blocks with `--owner`, and overrides.
     fleet.enable_sign_in(&new_spec(acme, oidc_issuer, "first"));
     let part = cart.part(fleet, PART_PORT) + "certificates: [{names: [shop.example.com]}]\n";
     fleet.member_of("shop").apply(&part, &[]).expect_code(0);
@@ -75,12 +75,12 @@ fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) 
     run_ok("server weight shop.cart/one 50");
     run_ok("node drain n3");
 
-    // A signed-in user, `deployer`, and revocations.
+    // The client `job` signs in as the user `deployer`, who is revoked below.
     let token = oidc_issuer.token(json!({"aud": "shop", "project_id": "42"}));
     let job = fleet.client_as("job", &[1]);
     let login = fleet.login_with_token(&job, "ci", &token, &[]);
     login.expect_code(0);
-    // Eve's certificate is permanent, so only the revocation makes 0.3.0 reject it.
+    // Also revoke `eve`. Her certificate is not from a sign-in, so 0.3.0 rejects it only if the revocation survives.
     for user in ["eve", "bob"] {
         let out = fleet.ca().directory().with_file_name(user);
         run_ok(&format!(
@@ -90,7 +90,7 @@ fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) 
     }
     run_ok("pki revoke --person deployer --person eve");
 
-    // A rollout that stays in its first wave.
+    // Start a rollout. Its 10-minute `settle` time keeps it in the first wave.
     let directory = fleet.scratch().directory("candidate");
     run_ok(&format!("spec get --into {}", directory.display()));
     edit_spec(&directory, |spec| {
@@ -104,7 +104,7 @@ fn edit_spec(directory: &Path, edit: impl FnOnce(&str) -> String) {
     fs::write(&path, edit(&fs::read_to_string(&path).unwrap())).unwrap();
 }
 
-/// Removes the fields of 0.4.0 from `spec`, and copies the contents of the team's part into it.
+/// Removes the fields added in 0.4.0 from `spec`, and adds the route, backend and certificate of the team's part.
 fn convert_spec(acme: &AcmeFleet, spec: &str) -> String {
     let new_fields = ["teams:", "sign_in:", "traffic_capture:"];
     let is_old = |line: &&str| !new_fields.iter().any(|field| line.starts_with(field));
@@ -131,7 +131,7 @@ fn apply_converted_spec(acme: &AcmeFleet, previous: &Path) {
     let directory = acme.fleet.scratch().directory("downgrade");
     let path = directory.to_str().unwrap();
     client.run(&["spec", "get", "--into", path]).expect_code(0);
-    // With an endpoint, the fleet's agents would validate the spec instead of the previous release.
+    // Check offline, so that the 0.3.0 binary validates the spec itself instead of sending it to a 0.4.0 agent.
     let mut offline = client.clone();
     offline.endpoints.clear();
     let check = || run(previous, &offline, &format!("spec check {path}/spec.yaml"));
@@ -156,7 +156,7 @@ fn check_agent_config(fleet: &Fleet, previous: &Path, extra_section: &str) -> Co
     client.run_command(command)
 }
 
-/// Makes `ca` repeat the `replaces` field of a renewal in its response, which 0.3.0 requires.
+/// Makes `ca` echo the `replaces` field of an ACME renewal order in its response. 0.3.0 requires that echo.
 fn echo_replaces_field(ca: &MockCa) {
     ca.intercept(|request, ca| {
         let replaces = request.payload.get("replaces")?;
@@ -197,7 +197,7 @@ fn documented_procedure_loses_no_requests_or_data() {
     ];
     let mut stored = read_stored(&previous, fleet, &queries);
 
-    // Follow the procedure under load. The conversion adds a revision, so the history is recorded only afterwards.
+    // Follow the procedure under load. Applying the converted spec adds a revision, so read the history afterwards.
     let load = start_load(fleet, &[VIP]);
     apply_converted_spec(&acme, &previous);
     let history = ("spec history", "/revisions");
@@ -225,7 +225,7 @@ fn documented_procedure_loses_no_requests_or_data() {
     let served = HOSTS.map(|host| acme.wait_served(host, None).pem);
     assert_eq!(served, certificates);
 
-    // The downgraded fleet renews the team's certificate with the same account, and accepts specs.
+    // The downgraded fleet renews the team's certificate with the same ACME account, and accepts a new spec.
     echo_replaces_field(&acme.ca);
     run(
         &previous,

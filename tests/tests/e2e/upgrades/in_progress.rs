@@ -1,7 +1,7 @@
-//! Work that the previous release has started continues through an upgrade: rollouts, ACME orders and VIPs.
+//! Rollouts, ACME orders and VIPs that are active under the previous release must continue through an upgrade.
 //!
-//! `previous_with` returns that release's binary if it has the given command. `switch_agents` upgrades the agents one
-//! at a time, and calls its closure after each.
+//! `previous_with` returns the previous release's binary if that binary has the given command. `switch_agents` upgrades
+//! the agents one at a time, and calls its closure after each upgrade.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{
     VIP, apply, previous_with, run, start_load, stop_load, switch_agents, wait_vip_holder, with_vip,
 };
 
-/// The minimum duration of a wave, which is longer than the upgrade takes.
+/// The minimum duration of a wave. It must be longer than the upgrade takes.
 const WAVE_DURATION: Duration = Duration::from_secs(60);
 
 fn get_rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
@@ -50,7 +50,7 @@ fn rollout_continues_and_completes() {
         fleet.assert_serves(1, "first");
         fleet.assert_serves(3, "first");
     });
-    // The new leader analyses the wave from its beginning.
+    // The new leader restarts the analysis of the first wave, so both waves may still take their full time.
     let finished = wait_for(
         "the rollout ends",
         2 * WAVE_DURATION + FLEET_TIMEOUT,
@@ -81,8 +81,8 @@ fn pending_acme_order_completes_and_nothing_is_reissued() {
     apply(&previous, fleet, &acme.spec(&certificates[..1]));
     let issued = acme.wait_served("www.example.com", None);
 
-    // The CA accepts challenge responses, but the authorization stays pending: instead of validating the challenge, the
-    // mock returns it as the authorization lists it.
+    // Keep the next order pending. When the fleet responds to a challenge, the mock CA skips the validation. It returns
+    // the still-pending challenge, copied from the authorization.
     acme.ca.intercept(|request, ca| {
         let is_challenge = request.resource == "challenge";
         is_challenge.then(|| {
@@ -103,7 +103,7 @@ fn pending_acme_order_completes_and_nothing_is_reissued() {
         acme.wait_served("www.example.com", None);
     });
     assert_eq!(acme.ca.state().issued.len(), 1);
-    // The CA completes the validation when the fleet next polls it.
+    // Let the order complete. The CA now validates the challenge when the fleet next polls the authorization.
     acme.ca.intercept(|request, ca| {
         if request.resource == "authorization" {
             ca.respond(&with_resource(request, "challenge"));
@@ -124,7 +124,7 @@ fn with_resource(request: &Request, resource: &str) -> Request {
     }
 }
 
-/// The package does not restart `hafleet-vrrp.service`, so the previous release keeps supervising keepalived.
+/// A package upgrade does not restart `hafleet-vrrp.service`, so the old binary keeps supervising keepalived.
 #[test]
 #[ignore = "needs root"]
 fn vip_stays_on_its_holder_and_still_fails_over() {

@@ -1,6 +1,6 @@
-//! Rolling upgrades from the release in `HAFLEET_PREVIOUS` while its features are in use, and the downgrade to it.
+//! Rolling upgrades of a busy fleet from the release in `HAFLEET_PREVIOUS`, and the downgrade to that release.
 //!
-//! Only `make upgrade-test` runs these tests. A test is skipped if that release lacks the feature.
+//! Only `make upgrade-test` runs these tests. A test is skipped if the previous release lacks the feature under test.
 
 mod downgrade;
 mod in_progress;
@@ -68,8 +68,8 @@ fn read_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)]) -> Vec<Va
     queries.iter().map(read).collect()
 }
 
-/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may grow: after an upgrade from 0.1.0, the
-/// leader adds a revision that assigns the fleet ID.
+/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may grow. For example, after an upgrade
+/// from 0.1.0 the leader adds a revision that assigns the fleet ID.
 fn assert_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)], expected: &[Value]) {
     let actual = read_stored(binary, fleet, queries);
     for ((query, actual), expected) in queries.iter().zip(&actual).zip(expected) {
@@ -78,8 +78,8 @@ fn assert_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)], expecte
     }
 }
 
-/// Restarts the agents with `binary` one at a time, the leader last, and calls `check` once each has
-/// configured its HAProxy.
+/// Restarts the agents with `binary` one at a time, with the leader last. After each restart, waits until the agent has
+/// configured its HAProxy, and then calls `check`.
 fn switch_agents(fleet: &Fleet, binary: &Path, check: impl Fn()) {
     let leader = fleet.wait_leader();
     for number in fleet.all_except(&[leader]).into_iter().chain([leader]) {
@@ -90,7 +90,7 @@ fn switch_agents(fleet: &Fleet, binary: &Path, check: impl Fn()) {
     }
 }
 
-/// Waits until node `number` has applied the spec or is a canary, which reports a candidate (`tries`) instead.
+/// Waits until node `number` has applied the spec or runs a candidate. A canary reports its candidate in `tries`.
 fn wait_configured(fleet: &Fleet, number: usize) {
     wait_for("the node configures HAProxy", FLEET_TIMEOUT, || {
         let mut nodes = fleet.status_of(number)?.nodes.into_iter();
@@ -102,7 +102,6 @@ fn wait_configured(fleet: &Fleet, number: usize) {
     });
 }
 
-/// Starts sending requests to every node, and to the addresses in `vips`.
 fn start_load(fleet: &Fleet, vips: &[Ipv4Addr]) -> Load {
     let nodes = fleet.node_numbers().into_iter();
     let addresses = nodes.map(|number| fleet.node(number).address());
@@ -150,7 +149,7 @@ fn with_vip(spec: &str) -> String {
 
 /// Waits until [`VIP`] responds and only the node with the highest VRRP priority holds it. Returns that node's number.
 fn wait_vip_holder(fleet: &Fleet) -> usize {
-    // The agent writes its node's priority to the file `place-VIP`, which keepalived tracks.
+    // The agent writes its node's priority to the file `place-<address>`, which keepalived tracks.
     let priority_of = |number: &usize| {
         let data_dir = fleet.node(*number).settings().data_dir();
         let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{VIP}")));

@@ -1,7 +1,8 @@
 //! An upgrade keeps the data that the previous release stored, and that release's CLI keeps working.
 //!
-//! `previous_with` returns that release's binary if it has the given command. `switch_agents` upgrades the agents one
-//! at a time, and calls its closure after each. A *query* is a command and a JSON pointer into its output.
+//! `previous_with` returns the previous release's binary if that binary has the given command. `switch_agents` upgrades
+//! the agents one at a time, and calls its closure after each upgrade. A *query* is a CLI command and a JSON pointer
+//! into its output.
 
 use hafleet_tests::Fleet;
 use hafleet_tests::backend::BackendServer;
@@ -47,7 +48,7 @@ fn specs_overrides_certificates_servers_and_revocations_are_kept() {
     run_previous_cli(&format!(
         "pki revoke --person eve --publish --authority {authority}"
     ));
-    // Without its source, the fleet can only serve the stored servers.
+    // Remove the discovery source, so that the fleet can get the servers only from its store.
     list.remove();
     let queries = [
         ("spec history", "/revisions"),

@@ -33,8 +33,7 @@ fn spec(fleet: &Fleet) -> String {
     format!("{spec}addresses: [{{ip: {ipv4_vip}}}, {{ip: '{IPV6_VIP}'}}]\n")
 }
 
-/// Waits until `address` responds and is held by exactly one node, which must be in `numbers`. Returns that node's
-/// number.
+/// Waits until `address` responds and has exactly one holder, which must be in `numbers`. Returns the holder.
 fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
     wait_for("one node holds the VIP", FLEET_TIMEOUT, || {
         let holders = fleet.holders_of(address);
@@ -54,7 +53,7 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
 /// Checks that the nodes agree on the failover order of `address`: each node has a different VRRP priority, and the
 /// node with the highest priority is the only holder.
 fn check_failover_order(fleet: &Fleet, address: IpAddr) -> Result<(), String> {
-    // The agent writes its node's priority to the file `place-VIP`, which keepalived tracks.
+    // The agent writes its node's priority to the file `place-<address>`, which keepalived tracks.
     let priority_of = |number: usize| {
         let data_dir = fleet.node(number).settings().data_dir();
         let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{address}")));
@@ -129,7 +128,6 @@ fn vip_fails_over_to_a_healthy_node() {
     ip.args(["address", "add", "fd77::100/64", "dev", "eth0", "nodad"]);
     fleet.outside().output(&mut ip);
 
-    // A node's own address cannot be a VIP.
     let conflicting_spec = fleet.spec("first") + "addresses: [{ip: 10.77.0.12}]\n";
     let rejected = fleet
         .client()
@@ -149,14 +147,15 @@ fn vip_fails_over_to_a_healthy_node() {
         is_named.then_some(()).ok_or(format!("{problems:?}"))
     });
 
-    // keepalived is not running yet: no node can take the VIPs (`address-not-served`), and none holds them.
+    // keepalived is not running yet. No node is eligible for the VIPs (`address-not-served`), and no node holds them
+    // (`address-nowhere`).
     fleet.apply_and_wait(1, &spec(&fleet));
     wait_for_problem(&fleet, "address-not-served", ProblemState::Reported);
     wait_for_problem(&fleet, "address-nowhere", ProblemState::Reported);
-    // With VRRP blocked, every node claims the VIPs.
+    // Start keepalived with VRRP traffic blocked, so that every node claims the VIPs (`address-twice`).
     fleet.network().set_vrrp_allowed(false);
     for number in fleet.node_numbers() {
-        // Simulate a reboot: the stale PID file now names an unrelated process.
+        // Leave a stale PID file that names an unrelated process, as after a reboot. keepalived must still start.
         let vrrp_dir = fleet.node(number).settings().data_dir().join("vrrp");
         wait_for("the agent has written its files", FLEET_TIMEOUT, || {
             std::fs::write(vrrp_dir.join("vrrp.pid"), "1\n").map_err(|error| error.to_string())
@@ -192,7 +191,7 @@ fn vip_fails_over_to_a_healthy_node() {
     drained.expect_code(0);
     wait_for_holder(&fleet, ipv6_vip, &others);
     let second_holder = wait_for_holder(&fleet, ipv4_vip, &others);
-    // Every node must know the new holder before the partition below stops that holder's gossip.
+    // Wait until every node reports the new holder, because the partition below blocks that holder's gossip.
     for number in fleet.node_numbers() {
         wait_for("the status gives the cause", FLEET_TIMEOUT, || {
             let reported = reported_holder(&fleet, number, ipv4_vip)?;
@@ -207,7 +206,7 @@ fn vip_fails_over_to_a_healthy_node() {
     }
     fleet.client().run(&["node", "undrain", &id]).expect_code(0);
 
-    // Partition the agents but not VRRP. No node may take the VIP from the unreachable holder.
+    // Block the agents' traffic to and from the holder, but not VRRP. No other node may take the VIP.
     fleet.partition(second_holder);
     wait_for(
         "the holder is reported as unreachable",

@@ -28,7 +28,7 @@ enum Keepalived {
     Debian13,
 }
 
-/// Declares a test of each scenario for each version of keepalived.
+/// Declares two tests per scenario, one for each version of keepalived.
 macro_rules! with_each_keepalived {
     ($($scenario:ident),* $(,)?) => {$(
         mod $scenario {
@@ -52,9 +52,9 @@ macro_rules! with_each_keepalived {
 with_each_keepalived!(
     unicast_works_without_multicast,
     joining_node_leaves_a_unicast_vip_alone,
-    holder_announces_itself_after_a_split_brain,
-    recreated_interface_leaves_one_holder,
-    id_conflict_is_reported_with_the_fix,
+    holder_sends_gratuitous_arp_after_a_split_brain,
+    vip_has_one_holder_after_its_interface_is_recreated,
+    vrrp_id_conflict_is_reported_with_a_remedy,
 );
 
 /// Prepares a dual-stack fleet of three nodes, or returns `None` if `keepalived` is not installed.
@@ -126,7 +126,6 @@ fn wait_for_stable_holder(fleet: &Fleet, address: IpAddr, duration: Duration) ->
     wait_for_holder(fleet, address, &fleet.node_numbers())
 }
 
-/// Waits until node 1 reports the problem `id`, and returns it.
 fn wait_until_reported(fleet: &Fleet, id: &str) -> Problem {
     wait_for("the problem appears", FLEET_TIMEOUT, || {
         let problems = fleet.status_of(1)?.problems;
@@ -217,13 +216,14 @@ fn joining_node_leaves_a_unicast_vip_alone(fleet: &Fleet) {
     });
     assert_holder_is_unchanged(3);
 
-    // The holder keeps advertising to a node whose agent is unreachable, even after its own agent restarts.
+    // The holder must keep sending VRRP advertisements to node 3, although node 3's agent is down. This must hold even
+    // after the holder's agent restarts. Otherwise node 3 would claim the VIP.
     fleet.kill_agent(3);
     fleet.restart_agent(holder);
     assert_holder_is_unchanged(4);
 }
 
-fn holder_announces_itself_after_a_split_brain(fleet: &Fleet) {
+fn holder_sends_gratuitous_arp_after_a_split_brain(fleet: &Fleet) {
     start(fleet, &format!("{{ip: {VIP}}}"));
     // The outcome depends on which node's advertisement arrives first, so the split-brain is repeated.
     for _ in 0..3 {
@@ -242,14 +242,14 @@ fn holder_announces_itself_after_a_split_brain(fleet: &Fleet) {
                 .then_some(())
                 .ok_or(format!("{holders:?}"))
         });
-        // Without an announcement, the client would use its stale ARP entry for at least five seconds.
+        // The holder must send a gratuitous ARP. Otherwise the client would use a stale ARP entry for at least 5 s.
         wait_for("the VIP responds", Duration::from_secs(3), || {
             request_port_80(fleet, VIP)
         });
     }
 }
 
-fn recreated_interface_leaves_one_holder(fleet: &Fleet) {
+fn vip_has_one_holder_after_its_interface_is_recreated(fleet: &Fleet) {
     let address: IpAddr = "fd78::50".parse().expect("an address");
     let creation_commands = |number: usize| {
         format!(
@@ -276,7 +276,7 @@ fn recreated_interface_leaves_one_holder(fleet: &Fleet) {
         holder,
         &format!("link delete front\n{}", creation_commands(holder)),
     );
-    // Drain the others, so that the node with the new interface has to advertise.
+    // Drain the other nodes, so that the node with the recreated interface must hold and advertise the VIP.
     for number in fleet.all_except(&[holder]) {
         fleet
             .client()
@@ -290,10 +290,10 @@ fn recreated_interface_leaves_one_holder(fleet: &Fleet) {
     );
 }
 
-fn id_conflict_is_reported_with_the_fix(fleet: &Fleet) {
+fn vrrp_id_conflict_is_reported_with_a_remedy(fleet: &Fleet) {
     start(fleet, &format!("{{ip: {VIP}}}"));
     wait_for_holder(fleet, VIP, &fleet.node_numbers());
-    // Another router uses VRRP ID 50, which is also the VIP's default ID, with a higher priority.
+    // The VIP's default VRRP ID is 50. Another router uses the same ID, with a higher priority.
     let router = fleet.add_external_host(1);
     let directory = fleet.scratch().directory("router");
     let configuration = "vrrp_instance other {\n interface eth0\n version 3\n virtual_router_id 50\n priority 250\n \
@@ -317,7 +317,8 @@ fn id_conflict_is_reported_with_the_fix(fleet: &Fleet) {
         "{problem:?}"
     );
     assert!(problem.next_step.contains("set `id`"), "{problem:?}");
-    // If the nodes have yielded to that router, the conflict is given as the cause of the missing holder.
+    // The nodes may have yielded to that router. The problem `address-nowhere` (no holder) must then name the ID
+    // conflict as its cause.
     if fleet.holders_of(VIP).is_empty() {
         let unassigned = wait_until_reported(fleet, "address-nowhere");
         assert_eq!(unassigned.cause, problem.sentence);
@@ -329,7 +330,7 @@ fn id_conflict_is_reported_with_the_fix(fleet: &Fleet) {
 
 #[test]
 #[ignore = "needs root"]
-fn addresses_in_use_are_rejected_and_other_subnets_need_an_interface() {
+fn vip_must_be_unused_and_needs_an_interface_outside_the_node_subnets() {
     let Some(fleet) = &prepare(Keepalived::System) else {
         return;
     };
@@ -384,7 +385,8 @@ fn added_vip_does_not_move_an_existing_one() {
             .then_some(())
             .ok_or(format!("{sorted:?}"))
     };
-    // Every node holds a VIP, so a node that won two of the new elections would give up its existing VIP.
+    // Each node starts with one VIP. If a node won the VRRP elections for two of the added VIPs, rebalancing could take
+    // its existing VIP away. That must not happen.
     start(fleet, &entries(existing));
     wait_for("the VIPs are spread", FLEET_TIMEOUT, || {
         one_per_node(existing)
@@ -399,7 +401,7 @@ fn added_vip_does_not_move_an_existing_one() {
         assert_eq!(holders(existing), original_holders);
         one_per_node(added)
     });
-    // Rebalancing resumes five seconds after the elections.
+    // Keep checking for 7 s, because rebalancing resumes 5 s after the VRRP elections.
     repeat_for(Instant::now(), Duration::from_secs(7), || {
         assert_eq!(holders(existing), original_holders);
     });
@@ -422,7 +424,8 @@ fn standby_that_loses_its_unicast_address_does_not_claim_the_vip() {
     start(fleet, &format!("{{ip: {address}, unicast: true}}"));
     let holder = wait_for_stable_holder(fleet, address, Duration::from_secs(3));
     let standbys = fleet.all_except(&[holder]);
-    // One standby has no agent, so only its supervisor can react.
+    // Delete the address from which each standby sends unicast VRRP. Kill one standby's agent first, so that only its
+    // supervisor can react.
     fleet.kill_agent(standbys[0]);
     for standby in standbys.into_iter().map(|number| fleet.node(number)) {
         ip(
