@@ -29,13 +29,8 @@ impl ExternalFiles {
         for file in named_files(rendered.body()) {
             collector.add(file.kind, file.name);
         }
-        // The generated `crt-list`s are among the auxiliary files, so scan all of those for certificate paths.
-        for (_, text) in rendered.aux_files() {
-            collector.add_crt_list(&text);
-        }
-        let lists = rendered.spec_files().iter();
-        for list in lists.filter(|file| file.is_certificate_list()) {
-            collector.add_crt_list(list.text());
+        for list in rendered.crt_list_texts() {
+            collector.add_crt_list(list);
         }
         collector
             .fingerprints
@@ -180,7 +175,12 @@ impl FileCollector {
 
 #[cfg(test)]
 mod tests {
+    use hafleet_model::spec::load;
+
     use super::*;
+    use crate::fixture::node;
+    use crate::render::render;
+    use crate::sandbox::Sandbox;
 
     /// Writes `text` to `path`, and backdates the modification time.
     fn write(path: &Path, text: &str, seconds_ago: u64) {
@@ -188,6 +188,19 @@ mod tests {
         let modified = SystemTime::now() - Duration::from_secs(seconds_ago);
         let file = fs::File::options().write(true).open(path).unwrap();
         file.set_modified(modified).unwrap();
+    }
+
+    #[test]
+    fn route_path_is_not_mistaken_for_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = format!(
+            "version: 1\nbackends: [{{name: app}}]\n\
+             frontends: [{{name: web, binds: [{{port: 80}}], routes: [{{path_prefix: '{}/', backend: app}}]}}]",
+            dir.path().display()
+        );
+        let rendered = render(&load(&spec).unwrap().spec, &node(), &Sandbox::none()).unwrap();
+        let files = ExternalFiles::scan(&rendered, Path::new("/managed"));
+        assert_eq!(files, ExternalFiles::default());
     }
 
     #[test]

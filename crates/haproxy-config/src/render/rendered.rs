@@ -108,6 +108,17 @@ impl RenderedConfig {
         maps.chain(files).collect()
     }
 
+    /// Returns the content of each crt-list, whether hafleet generated it or the spec's `files` contain it.
+    pub fn crt_list_texts(&self) -> impl Iterator<Item = &str> {
+        let generated = self.aux_files.iter();
+        let generated =
+            generated.filter(|file| CertificateList::is_crt_list(file.file_name.as_ref()));
+        let from_spec = self.spec_files.iter();
+        let from_spec = from_spec.filter(|file| file.is_certificate_list());
+        let generated = generated.map(|file| file.text.as_str());
+        generated.chain(from_spec.map(|file| &**file.text()))
+    }
+
     pub fn spec_files(&self) -> &[RenderedSpecFile] {
         &self.spec_files
     }
