@@ -105,6 +105,22 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
 
 #[test]
 #[ignore = "needs root"]
+fn renew_reports_that_a_new_certificate_is_not_due() {
+    let fleet = Fleet::builder().nodes(1).start();
+    fleet.create_intermediate_ca();
+    issue_user(&fleet, &fleet.client(), "eve", &[]).expect_code(0);
+    let eve = fleet.client_as("eve", &[1]);
+
+    let text = eve.run(&["pki", "renew"]).expect_code(0);
+    assert!(text.stdout.contains("not due for renewal"), "{text}");
+    let json = eve.run(&["pki", "renew", "--output", "json"]);
+    let json: Value = json.expect_code(0).json();
+    assert_eq!(json["renewed"], false);
+    assert_eq!(json["serial"], json["replaced_serial"]);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn misspelled_name_is_revoked_with_a_warning() {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.create_intermediate_ca();

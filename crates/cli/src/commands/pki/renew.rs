@@ -18,6 +18,8 @@ use crate::print::Printer;
 
 #[derive(Serialize)]
 struct RenewOutput {
+    /// False if the certificate was not due for renewal. Both serial numbers are then the same.
+    renewed: bool,
     directory: PathBuf,
     identity: String,
     serial: String,
@@ -72,6 +74,7 @@ pub(super) async fn renew(
         .as_ref()
         .map(|identity| identity.principal.to_string());
     let output = RenewOutput {
+        renewed: new.serial != old.serial,
         directory: dir,
         identity: holder.unwrap_or_default(),
         serial: new.serial.to_string(),
@@ -80,6 +83,14 @@ pub(super) async fn renew(
         replaced_not_after: old.not_after.to_string(),
     };
     printer.print(&output, |output| {
+        if !output.renewed {
+            return format!(
+                "the certificate of {} is not due for renewal until {}; to renew it earlier, use the root CA \
+                 with --authority DIR",
+                output.identity,
+                old.renewable_from()
+            );
+        }
         format!(
             "renewed the certificate of {} in {}, valid until {}; an agent that uses this directory \
              loads it immediately",
