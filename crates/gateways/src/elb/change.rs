@@ -68,15 +68,16 @@ pub(super) fn apply_action(
     }
 }
 
-/// Validates the load balancers that are new or modified in `after`, and reports the first problem.
-pub(super) fn validate_changed(
-    before: &[LoadBalancer],
-    after: &[LoadBalancer],
-) -> Result<(), ElbError> {
-    let mut changed = after.iter().filter(|balancer| !before.contains(balancer));
-    let diagnostic =
-        changed.find_map(|balancer| validate_load_balancer(balancer).into_iter().next());
-    let Some(diagnostic) = diagnostic else {
+/// Returns the load balancers that are new or modified in `after`.
+pub(super) fn changed(before: &[LoadBalancer], mut after: Vec<LoadBalancer>) -> Vec<LoadBalancer> {
+    let old_by_name = by_name(before);
+    after.retain(|new| old_by_name.get(new.name.as_str()) != Some(&new));
+    after
+}
+
+/// Validates `balancers`, and reports the first problem.
+pub(super) fn validate(balancers: &[LoadBalancer]) -> Result<(), ElbError> {
+    let Some(diagnostic) = balancers.iter().flat_map(validate_load_balancer).next() else {
         return Ok(());
     };
     let message = format!("{}: {}", diagnostic.path, diagnostic.message);
@@ -90,7 +91,7 @@ pub(super) fn validate_changed(
 /// to know these fields. Such an agent would reject this spec and all later ones.
 pub(super) fn check_agent_support(
     fleet: &FleetSnapshot,
-    after: &[LoadBalancer],
+    changed: &[LoadBalancer],
 ) -> Result<(), ElbError> {
     let has_exclusions = |balancer: &LoadBalancer| {
         let lists = [
@@ -101,7 +102,7 @@ pub(super) fn check_agent_support(
         lists.into_iter().any(|list| !list.is_empty())
     };
     let had_exclusions = fleet.spec().load_balancers.iter().any(has_exclusions);
-    let is_first_use = !had_exclusions && after.iter().any(has_exclusions);
+    let is_first_use = !had_exclusions && changed.iter().any(has_exclusions);
     if !is_first_use || fleet.outdated_nodes.is_empty() {
         return Ok(());
     }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use hafleet_haproxy::elb::instances::{AddressContext, InstanceAddressError, invalid_instances};
-use hafleet_model::Spec;
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::Instance;
 use serde_json::{Value, json};
@@ -173,17 +172,17 @@ pub(super) fn disable_zones(
 }
 
 /// Rejects a change that points an instance at a forbidden address or port, or that adds a listener on an agent's port.
-/// `balancers` are the load balancers after the change. Existing violations do not block other changes.
+/// `changed` holds the new and modified load balancers. Existing violations do not block other changes.
 pub(super) fn check_addresses(
     fleet: &FleetSnapshot,
     addresses: &AddressContext,
-    balancers: Vec<LoadBalancer>,
+    changed: Vec<LoadBalancer>,
 ) -> Result<(), ElbError> {
     let ports = |balancers: &[LoadBalancer]| -> BTreeSet<u16> {
         let listeners = balancers.iter().flat_map(|balancer| &balancer.listeners);
         listeners.map(|listener| listener.port).collect()
     };
-    let (old_ports, new_ports) = (ports(&fleet.spec().load_balancers), ports(&balancers));
+    let (old_ports, new_ports) = (ports(&fleet.spec().load_balancers), ports(&changed));
     for port in new_ports.difference(&old_ports) {
         if let Some(node) = addresses.agents.node_on_port(*port) {
             let message =
@@ -191,12 +190,13 @@ pub(super) fn check_addresses(
             return Err(ElbError::invalid_configuration(message));
         }
     }
-    let violations = |spec: &Spec| invalid_instances(spec, &fleet.endpoints, addresses);
-    let before = violations(fleet.spec());
-    let after = violations(&Spec {
-        load_balancers: balancers,
-        ..fleet.spec().clone()
-    });
+    // Expand only the changed load balancers, because the fleet may have thousands of others.
+    let mut spec = fleet.spec().clone();
+    let is_changed = |old: &LoadBalancer| changed.iter().any(|new| new.name == old.name);
+    spec.load_balancers.retain(is_changed);
+    let before = invalid_instances(&spec, &fleet.endpoints, addresses);
+    spec.load_balancers = changed;
+    let after = invalid_instances(&spec, &fleet.endpoints, addresses);
     // An instance whose hostname does not resolve is allowed, because it receives no traffic.
     let mut new_violations = after.iter().filter(|violation| {
         violation.error != InstanceAddressError::Unresolved && !before.contains(violation)

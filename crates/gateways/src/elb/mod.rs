@@ -375,10 +375,11 @@ impl ApiState {
             if edits.is_empty() {
                 return Ok(result);
             }
-            change::validate_changed(&snapshot.spec().load_balancers, &balancers)?;
-            change::check_agent_support(&snapshot, &balancers)?;
-            let addresses = self.agent.address_context(&balancers).await;
-            instances::check_addresses(&snapshot, &addresses, balancers)?;
+            let changed = change::changed(&snapshot.spec().load_balancers, balancers);
+            change::validate(&changed)?;
+            change::check_agent_support(&snapshot, &changed)?;
+            let addresses = self.agent.address_context(&changed).await;
+            instances::check_addresses(&snapshot, &addresses, changed)?;
             let comment = audit_subject(action, form);
             let is_written = self.agent.edit(edits, snapshot.revision, comment).await?;
             if is_written {

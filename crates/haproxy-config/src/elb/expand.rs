@@ -275,6 +275,12 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
     }
 }
 
+/// Returns the first server called `name` in any of the spec's backends.
+pub(super) fn find_static_server<'a>(spec: &'a Spec, name: &str) -> Option<&'a Server> {
+    let mut servers = spec.backends.iter().flat_map(|backend| &backend.servers);
+    servers.find(|server| server.name == name).map(Arc::as_ref)
+}
+
 fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
     let (balancer, listener) = position.resolve(spec);
     let instance_protocol = listener.instance_protocol();
@@ -312,8 +318,7 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             // This instance is the name of a server in another backend. Only static servers are found here.
             // `instances::sync_instances` handles discovered servers.
             Some(Instance::Named(name)) => {
-                let mut spec_servers = spec.backends.iter().flat_map(|backend| &backend.servers);
-                let existing = spec_servers.find(|existing| existing.name == name);
+                let existing = find_static_server(spec, name);
                 servers.extend(
                     existing.map(|existing| Arc::new(static_server(name, &existing.address))),
                 );

@@ -17,7 +17,7 @@ use hafleet_model::spec::load_balancer::{Instance, Listener};
 use hafleet_model::spec::{Backend, LoadBalancer, Server};
 use hafleet_model::{AddressVerdict, AgentPorts, Endpoints, Spec};
 
-use super::expand::expanded;
+use super::expand::{expanded, find_static_server};
 
 /// The runtime data that a node needs to check instance addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -73,13 +73,22 @@ impl fmt::Display for InstanceAddressError {
 
 /// Returns the instance host names that nodes must resolve.
 pub fn host_names(spec: &Spec) -> BTreeSet<String> {
-    let expanded_spec = expanded(spec);
-    let listeners = listeners_by_backend(spec);
-    let backends = expanded_spec.backends.iter();
-    let backends = backends.filter(|backend| listeners.contains_key(&backend.name));
-    let servers = backends.flat_map(|backend| &backend.servers);
-    let named = servers.filter(|server| has_host_name(server));
-    named.map(|server| server.address.clone()).collect()
+    if spec.haproxy_cfg.is_some() {
+        return BTreeSet::new();
+    }
+    let balancers = spec.load_balancers.iter();
+    let listening = balancers.filter(|balancer| !balancer.listeners.is_empty());
+    let instances = listening.flat_map(|balancer| &balancer.instances);
+    let host_name = |instance| match Instance::parse(instance)? {
+        Instance::Address(address) => address.parse::<IpAddr>().is_err().then_some(address),
+        Instance::Named(name) => {
+            let server = find_static_server(spec, name)?;
+            has_host_name(server).then_some(server.address.as_str())
+        }
+        Instance::Ec2(_) => None,
+    };
+    let names = instances.map(String::as_str).filter_map(host_name);
+    names.map(str::to_owned).collect()
 }
 
 /// Returns the instances in `spec` whose addresses an API client may not register.

@@ -142,6 +142,19 @@ fn instance_naming_a_discovered_server_cannot_use_an_agent_port() {
 }
 
 #[test]
+fn only_host_names_of_instances_need_resolving() {
+    let names = |instance: &str| {
+        let text = SPEC.replace("192.0.2.11", "web2.example");
+        let text = text.replace("PORT", "80").replace("INSTANCE", instance);
+        Vec::from_iter(host_names(&load(&text).unwrap().spec))
+    };
+    assert_eq!(names("web2"), ["web2.example"]);
+    for instance in ["web1", "192.0.2.7", "2001:db8::7", "i-0123456789abcdef0"] {
+        assert!(names(instance).is_empty(), "{instance}");
+    }
+}
+
+#[test]
 fn excluded_instances_are_removed() {
     let text = "version: 1\nload_balancers:\n- {name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, \
                 except_instances: [i-1], except_zones: [b], except_subnets: [subnet-1]}\n";
