@@ -305,8 +305,10 @@ impl Session {
         let new_versions = self
             .server_override_versions(backend, &servers, last_revision)
             .await;
-        // The change has succeeded, so a failed lookup is not an error. The undo then skips the version check.
-        let new_versions = new_versions.unwrap_or_default();
+        // Offer no undo without the versions, because it could clear another user's later override.
+        let Ok(new_versions) = new_versions else {
+            return Ok(Notice::success(message));
+        };
         undo_fields.extend(
             new_versions
                 .iter()
