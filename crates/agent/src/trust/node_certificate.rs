@@ -1,7 +1,8 @@
 //! Loads and validates the certificate that this node presents to peers and clients.
 //!
 //! There can be two certificates: one in the files that `agent.toml` names, and one that [`super::renewal`] wrote to
-//! the data directory. The newer one is used. Renewal therefore works even if the configured files are read-only.
+//! the data directory. The newer one is used. The configured files may therefore be read-only, unless the fleet has only
+//! per-node CAs: a renewal by another node replaces the files that are in use.
 
 use std::net::IpAddr;
 
