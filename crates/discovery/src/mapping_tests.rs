@@ -87,7 +87,9 @@ fn unusable_servers_are_skipped_with_a_reason() {
     let mapped = to_endpoints(&Source::Ec2(ec2_source()), "app", "ec2", &servers);
     assert_eq!(mapped.endpoints.len(), 1);
     let expected_in_reasons = ["number", "256", "no private", "out of service"];
-    for (reason, expected) in skip_reasons(&mapped).into_iter().zip(expected_in_reasons) {
+    let reasons = skip_reasons(&mapped);
+    assert_eq!(reasons.len(), expected_in_reasons.len(), "{reasons:?}");
+    for (reason, expected) in reasons.into_iter().zip(expected_in_reasons) {
         assert!(reason.contains(expected), "{reason}");
     }
 }

@@ -48,7 +48,8 @@ struct Topology {
 /// list of substrings of these names. `scale` reduces counts and durations in a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
     let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
-    let bad_runs = scale(3 * BAD.len() as u32);
+    // Even a quick run applies every bad change once, because each kind of impact has its own result.
+    let bad_runs = scale(3) * BAD.len() as u32;
     let good_runs = scale(10);
     let replays = scale(4_000);
     let recording_length = Duration::from_secs(scale(1_800).max(400).into());
