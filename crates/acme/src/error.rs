@@ -49,7 +49,6 @@ impl AcmeErrorKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcmeError {
     pub kind: AcmeErrorKind,
-    /// The description for users.
     pub message: String,
     /// The earliest time at which the CA accepts a retry, or [`Timestamp::MAX`] if a user must act first.
     pub retry_after: Option<Timestamp>,
@@ -129,7 +128,7 @@ pub(crate) fn sanitize(text: &str) -> String {
     escaped.chars().take(MAX_MESSAGE_LEN).collect()
 }
 
-/// Sanitizes and joins `names`, which a CA may have supplied. The names of a valid certificate are never truncated.
+/// Sanitizes and joins `names`, which a CA may have supplied. The limits are high enough for any valid certificate.
 fn sanitize_names(names: &[&str]) -> String {
     const MAX_NAMES: usize = 100;
     const MAX_NAME_LEN: usize = 255;

@@ -153,7 +153,8 @@ async fn edit_during_a_rollout_applies_to_the_candidate_and_survives_promotion()
     add_server(&changes).await.unwrap();
     assert!(current_spec(&changes).contains("s2") && !current_spec(&changes).contains("maxconn"));
 
-    // A canary may not have stored the edit yet, so the rollout also keeps its patch for the old spec (invariant I19).
+    // The candidate is stored as a patch to the spec. A canary may not have received the edited spec yet, so the
+    // rollout also keeps the patch for `BASE` (invariant I19).
     let (stored_rollout, edited_candidate) = changes.fleet.rollout().unwrap();
     let patch_for_base = stored_rollout
         .patch_for(Digest::of(BASE.as_bytes()))
@@ -190,7 +191,7 @@ async fn sign_in_needs_an_intermediate_ca_and_usable_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sign_in_change_needs_no_rollout_and_commit_lists_changed_rules() {
+async fn sign_in_change_skips_the_rollout_and_reports_changed_rules() {
     let (node, changes) = start_leader().await;
     node.write(DocumentKind::Spec, &with_sign_in("")).await;
     let text = with_sign_in("").replace("sub: deploy", "sub: release");
@@ -282,7 +283,7 @@ fn run_past_parse_deadline<T>(call: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn edit_and_undo_check_time_out_if_parsing_is_too_slow() {
+fn slow_parsing_times_out_in_edit_and_in_check_undo() {
     // The leader runs on this runtime. Each call under test gets a separate runtime with a paused clock.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _context = runtime.enter();

@@ -63,11 +63,11 @@ impl Failure {
     }
 }
 
-/// The prefixes of hyper and tonic errors for a connection that broke after the request was sent.
+/// The errors that hyper and tonic report if a connection breaks after the request was sent. Details may follow them.
 const CONNECTION_ERRORS: [&str; 3] = ["http2 error", "h2 protocol error", "transport error"];
 
-/// Pairs of a gRPC request field and an error prefix. Users know these fields by their command-line names, so errors
-/// show the prefix instead of the field name. The prefix is empty if the argument is positional, or if its name differs
+/// Maps a gRPC request field to the prefix of error messages about it. The prefix names the field's command-line flag,
+/// because users do not know the field. It is empty for a positional argument, and for a flag whose name differs
 /// between commands.
 const FIELD_PREFIXES: [(&str, &str); 10] = [
     ("account_key_pem", "--account-key: "),

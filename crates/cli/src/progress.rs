@@ -14,10 +14,9 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 struct Log {
     lines: HashSet<String>,
-    /// The time at which each line was last printed. The key is the line without its numbers.
+    /// When each line was last printed. Lines that differ only in their numbers share one entry.
     printed_at: HashMap<String, Instant>,
-    /// The most recently printed line.
-    last: String,
+    last_printed: String,
 }
 
 impl Log {
@@ -33,7 +32,7 @@ impl Log {
         }
         self.lines.insert(line.to_owned());
         self.printed_at.insert(without_numbers, now);
-        line.clone_into(&mut self.last);
+        line.clone_into(&mut self.last_printed);
         true
     }
 }
@@ -95,7 +94,7 @@ impl Progress {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
-        if message != self.log.last {
+        if message != self.log.last_printed {
             note(message);
         }
     }

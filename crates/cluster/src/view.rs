@@ -4,7 +4,7 @@
 //! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
 //!
 //! A node's *seeds* are the peer addresses in its `agent.toml`. A node is *new* until it founds a fleet together with
-//! most of its seeds, or a leader *admits* it as a member.
+//! most of its seeds, or a leader admits it. From then on it is an *admitted* member. New nodes are members too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -140,10 +140,10 @@ pub struct View {
     pub leadership: LeadershipStatus,
 }
 
-/// The lack of a live majority of seeds, which prevents a quorum.
+/// The state of a new node while at most half of its seeds are live. Such a node has no quorum.
 ///
-/// If a fleet forms during a partition, each side may hold a majority of the nodes that it knows. Only one side can
-/// hold a majority of the seeds.
+/// This rule stops both sides of a partition from founding a fleet. Each side may hold a majority of the nodes that it
+/// knows, but only one side can hold a majority of the seeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedShortfall {
     /// The seeds that are not live.
@@ -171,7 +171,7 @@ impl View {
         live.count()
     }
 
-    /// Returns the fleet size used for the quorum: the counted members plus the unreached seeds.
+    /// Returns the fleet size used for the quorum: the members that count towards it, plus the unreached seeds.
     pub fn known_count(&self) -> usize {
         self.counted().count() + self.unreached_seeds.len()
     }
@@ -200,7 +200,7 @@ impl View {
             && selected_admitted * 2 >= admitted
     }
 
-    /// Returns `(selected, total)` for the admitted members. A dead member counts as admitted even if its last report
+    /// Counts the admitted members, as `(selected, total)`. A dead member counts as admitted even if its last report
     /// says that it is new, because that report may be outdated.
     fn count_admitted(&self, is_selected: impl Fn(&Member) -> bool) -> (usize, usize) {
         let is_joining = |member: &Member| member.report.is_new && member.liveness.is_live();
@@ -227,8 +227,8 @@ impl View {
         self.seed_shortfall.is_none() && self.are_most_live() && !self.has_quorum()
     }
 
-    /// Returns `(live, total)` for the group of nodes that explains a missing quorum. That group is normally the whole
-    /// fleet. If most of the fleet is live, the group is either the seeds or the admitted members.
+    /// Returns the `(live, total)` node counts that explain a missing quorum. Normally these count the whole fleet. If
+    /// most of the fleet is live, they count the group that has too few live nodes: the seeds or the admitted members.
     pub fn quorum_counts(&self) -> (usize, usize) {
         match &self.seed_shortfall {
             Some(shortfall) if self.are_most_live() => (
@@ -248,8 +248,8 @@ impl View {
     /// none. A fleet gets its ID at its first unforced spec write, so this node may simply not have learned the ID yet.
     /// In that case, the member is foreign only if both of these conditions hold:
     ///
-    /// - A majority of the nodes *opposes* the member's fleet ID. A live node opposes it if that node has no fleet ID,
-    ///   or has a different ID that is the most common among the live nodes.
+    /// - A majority of the fleet *opposes* the member's fleet ID. Live nodes without a fleet ID oppose it. So do the
+    ///   live nodes with the most common fleet ID, unless the member has that ID too.
     /// - Some live node without a fleet ID has a spec, which the member's documents could overwrite.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.fleet_id;
@@ -372,7 +372,7 @@ impl View {
 #[derive(Debug, Clone)]
 pub(crate) struct PeerObservation {
     pub(crate) report: Arc<NodeReport>,
-    /// Whether the report arrived through gossip in this run, and not from the member list that an earlier run stored.
+    /// Whether the report arrived through gossip since this agent started. If not, it is from the stored member list.
     pub(crate) is_current: bool,
     pub(crate) is_alive_in_gossip: bool,
     pub(crate) has_recent_heartbeat: bool,
@@ -539,12 +539,12 @@ mod tests {
     }
 
     #[test]
-    fn refused_connection_overrides_gossip() {
+    fn refused_connection_overrides_gossip_unless_outweighed() {
         let now = Instant::now();
         let gone = observation(LinkState::Refused { since: now });
         assert_eq!(gone.presence(), Presence::Gone);
         assert!(!gone.liveness().is_live());
-        // Gossip wins only once the refusals have lasted long enough for gossip to have detected an exit.
+        // The exception: refusals have lasted longer than gossip needs to detect an exit, so gossip is trusted.
         let alive = PeerObservation {
             is_refusal_outweighed: true,
             ..gone
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_broken_connection_sets_unreachable_since() {
+    fn unreachable_since_needs_an_unreachable_link_and_a_current_report() {
         let since = Instant::now();
         let broken = observation(LinkState::Unreachable {
             since,

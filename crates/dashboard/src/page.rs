@@ -71,7 +71,6 @@ pub(crate) struct Page {
     pub(crate) fragments: LiveFragments,
 }
 
-/// The inputs from which a page is rendered.
 pub(crate) struct PageContext<'a> {
     pub(crate) session: &'a Session,
     pub(crate) snapshot: &'a Snapshot,
@@ -135,7 +134,7 @@ impl Session {
             String::new()
         };
         let status = &context.snapshot.status;
-        // The timestamp is only registered here. `layout` places it in the header.
+        // The fragment `seen` shows the time of the snapshot. It is not part of `body`; `layout` puts it in the header.
         fragments.live("seen", report_timestamp(context.snapshot));
         let body = html! {
             @if let Some(notice) = notice { (fragments.live("notice", notice::render(&notice, context.snapshot))) }
@@ -149,7 +148,6 @@ impl Session {
     }
 }
 
-/// Renders which node reported `snapshot`, and when.
 fn report_timestamp(snapshot: &Snapshot) -> Markup {
     let status = &snapshot.status;
     let unix_seconds = status.at.as_ref().map(|at| at.seconds);
@@ -217,7 +215,7 @@ pub(crate) fn layout(
             (body)
         }
     };
-    // Relative asset URLs keep the secret path prefix of the browser's session.
+    // The page's URL starts with a secret path that identifies the session. Relative asset URLs inherit that path.
     let asset_prefix = "";
     document(&title, asset_prefix, "live.js", &body)
 }
@@ -231,7 +229,7 @@ pub(crate) fn with_commands(message: &str) -> Markup {
     }
 }
 
-/// Renders an HTML document that loads the style sheet and the file `script` from the URL `asset_prefix`.
+/// Renders an HTML document that loads `style.css` and the file `script`. Both URLs start with `asset_prefix`.
 pub(crate) fn document(title: &str, asset_prefix: &str, script: &str, body: &Markup) -> String {
     let page = html! {
         (DOCTYPE)

@@ -1,4 +1,4 @@
-//! Tests of the composer's overrides and endpoints fallback, on a node with a real HAProxy binary.
+//! Tests how the composer renders overrides, and how it falls back to earlier endpoints. Uses a real HAProxy binary.
 
 use hafleet_model::DocumentKind;
 use hafleet_model::spec::{SpecPermission, check_proposal, load};
@@ -71,7 +71,7 @@ async fn overrides_are_rendered_until_they_expire() {
     assert!(composer.compose(&spec).is_ok());
     assert_eq!(composer.desired().unwrap().rendered.body(), body);
 
-    // An expiry of 2 ms after the Unix epoch has long passed.
+    // An expired override is not rendered. This override expired 2 ms after the Unix epoch.
     node.write(DocumentKind::Overrides, &overrides_json(2))
         .await;
     assert!(composer.compose(&spec).is_ok());
@@ -163,7 +163,8 @@ async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
             message.contains(&revision) && message.contains("balance"),
             "{message}"
         );
-        // The control loop clears the rejections after its backoff, so that the latest endpoints are tried again.
+        // Once the rejections are cleared, the newest endpoints are tried again. The control loop clears them after a
+        // backoff.
         composer.clear_rejections();
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s2"]);
@@ -186,7 +187,7 @@ async fn invalid_spec_is_not_blamed_on_endpoints() {
     assert_eq!(endpoints_error(&composer), "");
 }
 
-/// The spec has a port in a route's host. Current validation rejects that, but HAProxy accepts it.
+/// The stored spec has a route whose `host` includes a port. New specs may not do that, but HAProxy accepts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stored_spec_is_exempt_from_newer_validation_rules() {
     let node = Node::start().await;

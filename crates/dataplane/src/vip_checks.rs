@@ -45,8 +45,8 @@ pub(crate) fn errors(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Di
 /// Returns an error message if the network configuration in a node's `report` rules out `ip` as a VIP.
 fn conflict_on_node(report: &NodeReport, ip: IpAddr) -> Option<String> {
     let node = &report.id;
-    // There is no conflict if the node reports `ip` as a VIP. This happens if a VIP is removed from the spec and added
-    // again while the node is unreachable: the node's last report still lists that VIP.
+    // An address that the node already has is a conflict, unless the node reports it as a VIP. An unreachable node's
+    // last report may still list a VIP that was removed from the spec and is now being added again.
     if report.machine_addresses.contains(&ip) && !report.vips.contains_key(&ip) {
         return Some(format!(
             "{ip} is already configured on {node}; use an unused address, or remove it from {node} and retry \

@@ -21,8 +21,8 @@ const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// A token bucket for requests. Clones share the bucket.
 ///
 /// Other clients share the account, so the provider may throttle requests that are within this budget. After a
-/// throttling error, the budget enforces a minimum time between requests, the *spacing*. Without the spacing, each
-/// retry would send a read and then immediately a write, and the provider would throttle the write every time.
+/// throttling error, the budget enforces a minimum time between requests, the *spacing*. A retry sends a read and then
+/// a write. Without the spacing, the provider could accept the read and throttle the write on every retry.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Mutex<State>>);
 
@@ -33,7 +33,7 @@ struct State {
     full_at: Option<Instant>,
     /// The time for which the latest request was scheduled.
     last_request: Option<Instant>,
-    /// The minimum time between requests, and the time of the throttling error that set it.
+    /// The current spacing, and the time of the throttling error that set it.
     spacing: Option<(Duration, Instant)>,
 }
 

@@ -1,8 +1,8 @@
 //! Emulations of three other tools: the AWS Classic Load Balancer API ([`elb`]), the lb-agent sidecar ([`lb_agent`])
-//! and the haproxy-autoscale cron script ([`update`]). The last implements `hafleet compat update` and needs no agent.
+//! and the haproxy-autoscale cron script ([`update`]). `update` implements `hafleet compat update` and needs no agent.
 //!
-//! The first two are HTTP listeners inside the agent. Each has a section in `agent.toml` and a trait that the agent
-//! implements: [`elb::Elb`] and [`lb_agent::LbAgent`].
+//! `elb` and `lb_agent` are HTTP listeners inside the agent. Each has a section in `agent.toml` and a trait that the
+//! agent implements: [`elb::Elb`] and [`lb_agent::LbAgent`].
 //!
 //! Clients depend on status codes, error codes and the bodies of successful responses, so keep those unchanged. Error
 //! messages may be reworded, except for the phrases that are copied from AWS.

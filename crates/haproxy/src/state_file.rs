@@ -36,8 +36,8 @@ const RUNNING: &str = "2";
 /// Selects the rows of `reply` that remain valid for `desired`. `reply` is the old process's `show servers state`
 /// output. Rows that cannot be parsed are omitted.
 ///
-/// Returns the state file and the slow starts that continue in the new process. HAProxy would restart a slow start from
-/// zero, so the agent ramps up the server's weight instead. `slow_starts` lists the ramps that are already under way.
+/// Returns the state file and the slow starts that continue in the new process. HAProxy cannot resume a slow start, so
+/// the agent raises the server's weight gradually instead (a *ramp*). `slow_starts` holds the ramps already under way.
 pub(crate) fn carry_over(
     reply: &str,
     applied: &AppliedConfig,
@@ -69,7 +69,7 @@ pub(crate) fn carry_over(
         else {
             continue;
         };
-        // A server that is not in the spec's fields is either raw or was removed.
+        // `servers` lacks raw servers and removed servers. An unchanged raw server keeps its row.
         let Some(server) = servers.get(&(backend, name)) else {
             let has_requested_admin_state = raw_admin_states
                 .get(&(backend, name))
@@ -81,8 +81,8 @@ pub(crate) fn carry_over(
             }
             continue;
         };
-        // A server from the spec keeps its row if its health check, address, admin state and `fixed_options` are
-        // unchanged. The fixed options, also called the server's form, are those that cannot change at runtime.
+        // Any other server keeps its row if its health check, address, admin state and *fixed options* are unchanged.
+        // The fixed options are those that cannot change at runtime. `forms` returns them for each server of a backend.
         let applied_options = options_by_backend
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
@@ -91,7 +91,7 @@ pub(crate) fn carry_over(
         if !has_same_check || !has_same_options || !columns.matches_server(&row, server) {
             continue;
         }
-        // A slow start in progress is either a ramp of the agent, or HAProxy's own slow start. Continue both kinds.
+        // Continue the agent's ramp, if there is one. If HAProxy itself is running a slow start, turn it into a ramp.
         let mut ramp_weight = None;
         if server.can_set_weight {
             let elapsed = slow_starts
@@ -155,7 +155,7 @@ fn is_unchanged_raw_server(
 /// and has a health check. Its row makes it start as down, so that it gets no requests until a check passes.
 ///
 /// A server is new if it is missing from `reply`, the old process's `show servers state` output. `carried` is the file
-/// produced by [`carry_over`]. A backend has no pending servers unless another of its servers can take requests.
+/// produced by [`carry_over`]. If no other server of the backend can take requests, its new servers start as up.
 pub(crate) fn pending_server_rows(
     reply: &str,
     carried: &str,
@@ -221,7 +221,7 @@ fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &Rendered
         "srv_check_status" => INITIAL_CHECK.to_owned(),
         "srv_check_state" => CHECK_ENABLED.to_owned(),
         "srv_fqdn" | "srvrecord" | "srv_check_addr" | "srv_agent_addr" => "-".to_owned(),
-        // This includes `srv_op_state`, where 0 is `STOPPED`.
+        // All other columns are 0. For `srv_op_state`, that means `STOPPED`.
         _ => "0".to_owned(),
     }
 }
@@ -269,7 +269,6 @@ pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr
 struct StateRows {
     header: String,
     rows: Vec<StateRow>,
-    /// The index of the `srv_addr` column.
     address_index: usize,
 }
 
@@ -302,8 +301,8 @@ impl StateRows {
     }
 }
 
-/// Returns the desired admin state of each raw server that has or had an override, by backend and server name. A row
-/// with a different state must not be carried over, because the new process would inherit an outdated override.
+/// Returns the desired admin state of each raw server that has an override in `applied` or `desired`. The key is the
+/// backend and server name. The caller drops a row with a different state, so that an outdated override is not loaded.
 fn raw_server_admin_states<'a>(
     applied: &AppliedConfig,
     desired: &'a RenderedConfig,

@@ -57,12 +57,12 @@ pub struct NodeReport {
     /// Why the node is unable to do the leader's work; `None` if it is able.
     #[serde(rename = "unfit")]
     pub unfit_reason: Option<String>,
-    /// Whether this node can access each AWS or Kubernetes resource that the leader cannot access. The key is a digest
-    /// that identifies the resource. `None` from agents older than 0.4.0.
+    /// For each AWS or Kubernetes resource that the leader cannot access, whether this node can access it. The key is a
+    /// digest that identifies the resource. `None` from agents older than 0.4.0.
     #[serde(rename = "access", default)]
     pub aws_access: Option<BTreeMap<String, bool>>,
-    /// Whether the node is still discovering its peers, after its agent started or was frozen for a while. During this
-    /// time, the node does not replace a lost leader.
+    /// Whether the node is still discovering its peers. This phase follows the agent's start, or a period in which the
+    /// agent was frozen. During this phase, the node does not replace a lost leader.
     #[serde(default)]
     pub is_settling: bool,
     /// Whether the node's membership is still unconfirmed. It is confirmed once the node reaches a majority of its
@@ -82,8 +82,8 @@ pub struct NodeReport {
     /// Whether the agent supports `files` in specs.
     #[serde(rename = "knows_files", default)]
     pub supports_files: bool,
-    /// The agent's capabilities, except for those of 0.3.0 and earlier, which have their own `supports_*` fields.
-    /// [`Self::supports`] checks both.
+    /// The agent's capabilities that were introduced after release 0.3.0. Older capabilities have their own
+    /// `supports_*` fields. [`Self::supports`] checks both.
     #[serde(default)]
     pub capabilities: BTreeSet<Capability>,
     /// The term in which the node claims leadership.
@@ -91,14 +91,13 @@ pub struct NodeReport {
     /// The newest stored revision of each document.
     #[serde(rename = "held")]
     pub stored_revisions: BTreeMap<DocumentKind, RevisionId>,
-    /// The result of the last attempt to apply a spec to HAProxy.
     pub apply: ApplyState,
     /// Set if this node runs its own configuration instead of the fleet's spec, such as an existing haproxy.cfg after
     /// `hafleet adopt`. While this field is set, no revision of the spec counts as applied on this node.
     #[serde(rename = "own_configuration", default)]
     pub local_config: Option<LocalConfiguration>,
-    /// The candidate that the node runs, or should run, as a canary. A canary also sets `local_config`, because
-    /// older agents do not know this field.
+    /// The candidate that the node runs, or should run, as a canary. Older agents do not know `canary`, so a canary
+    /// also sets `local_config`.
     #[serde(rename = "tries", default)]
     pub canary: Option<CanaryState>,
     #[serde(rename = "knows_rollouts", default)]
@@ -114,7 +113,8 @@ pub struct NodeReport {
     /// The proxies with elevated failure rates; `None` from agents that do not report them.
     #[serde(rename = "answers", default)]
     pub traffic_failures: Option<TrafficFailures>,
-    /// The failures and latency of backends that look degraded on some node, so that nodes can compare them.
+    /// This node's failures and latency for each backend that looks degraded on any node. They show whether a problem
+    /// is specific to one node.
     #[serde(rename = "paces", default)]
     pub backend_performance: Vec<BackendPerformance>,
     /// The node's analysis of whether the running spec revision made its traffic worse.
@@ -169,12 +169,11 @@ pub struct NodeReport {
     pub conditions: BTreeMap<NodeCondition, String>,
 }
 
-/// A fault that a node reports. Every node reports faults of its own machine. The leader also reports settings in the
-/// spec that it cannot fulfil. The serialized names are released and cannot change.
+/// A fault that a node reports. Every node reports faults of its own machine. The leader also reports fleet-wide
+/// faults, such as DNS records that it cannot publish. The serialized names are released and cannot change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeCondition {
-    /// Writes to disk fail.
     #[serde(rename = "disk")]
     DiskWriteFailure,
     /// The machine no longer has the node's advertised address.
@@ -186,7 +185,6 @@ pub enum NodeCondition {
     /// The agent or HAProxy runs without one of its listeners, because another program is using the port.
     #[serde(rename = "port")]
     PortInUse,
-    /// Another machine is using the same node ID.
     #[serde(rename = "twin")]
     DuplicateNodeId,
     /// keepalived is not running, so VIPs cannot fail over to the node.
@@ -198,7 +196,6 @@ pub enum NodeCondition {
     /// DNS records differ from the spec, or omit some nodes.
     #[serde(rename = "names")]
     DnsDrift,
-    /// Discovery sources are failing.
     #[serde(rename = "sources")]
     SourcesFailing,
     /// Discovery would remove implausibly many servers, and is deferring the removals until a user approves them.
@@ -222,7 +219,6 @@ pub enum NodeCondition {
     /// Some or all Elastic IPs would be unable to fail over.
     #[serde(rename = "immovable")]
     ElasticIpsImmovable,
-    /// The spec fails its routing tests.
     #[serde(rename = "ways")]
     RoutingTestsFailing,
     /// Users listed in `lb_agent.users` do not exist on the machine.
@@ -231,7 +227,6 @@ pub enum NodeCondition {
     /// Private keys are being uploaded without TLS.
     #[serde(rename = "clear")]
     PlaintextKeyUpload,
-    /// Tokens for scraping metrics are being rejected.
     #[serde(rename = "tokens")]
     ScrapeTokensRejected,
     /// An update of an address list file was rejected, for example because the list shrank too much. The previous
@@ -272,7 +267,6 @@ impl NodeCondition {
     }
 }
 
-/// The current holder of an Elastic IP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ElasticIpPlacement {
     /// The holder; `None` if the address is not associated with any node of the fleet.
@@ -294,8 +288,8 @@ pub struct ClockOffset {
 
 impl ClockOffset {
     /// The smallest offset that is reported. Smaller offsets can be measurement errors: agents compare whole seconds,
-    /// and a busy agent responds a second or two late. NTP keeps clocks within 0.1 s. AWS signatures and TSIG fail only
-    /// at an offset of five minutes, so the report comes in time to fix the clock.
+    /// and a busy agent responds a second or two late. A clock with working NTP stays within 0.1 s. AWS signatures and
+    /// TSIG tolerate an offset of five minutes, so an operator is warned long before they fail.
     const THRESHOLD_SECS: u64 = 5;
 
     pub fn is_significant(ahead_s: i64) -> bool {
@@ -323,7 +317,6 @@ pub struct LocalConfiguration {
 /// A canary node's progress with its candidate (see [`crate::rollout`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CanaryState {
-    /// The digest of the candidate.
     #[serde(rename = "spec")]
     pub candidate: Digest,
     /// Whether HAProxy is running the candidate.
@@ -500,13 +493,11 @@ pub struct DataPlane {
     pub crash_loop: Option<CrashLoop>,
 }
 
-/// The reason why a running HAProxy process is not serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StallReason {
     /// The process was suspended by SIGSTOP, and SIGCONT would resume it.
     Stopped,
-    /// The process does not respond.
     #[serde(rename = "silent")]
     Unresponsive,
     /// The process responds but is not listening on its ports. A newer agent's unknown reason also parses as `Other`.
@@ -530,7 +521,6 @@ pub struct CrashLoop {
 pub struct DegradedBackends {
     /// The worst backends, starting with those that have no usable server.
     pub worst: Vec<DegradedBackend>,
-    /// The number of backends omitted from `worst`.
     #[serde(rename = "more")]
     pub omitted_count: u32,
 }

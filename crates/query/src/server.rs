@@ -20,10 +20,10 @@ pub enum ServerState {
     Stopping,
     /// Any form of `MAINT`: receives no traffic and no health checks.
     Maintenance,
-    /// `no check`: receives traffic, but its health is unknown.
+    /// `no check`: receives traffic, but has no health check configured.
     Unchecked,
-    /// `UP` or `DOWN`, but the first health check has not completed yet. Such a server receives traffic only if it was
-    /// added while no other server was serving.
+    /// `UP` or `DOWN`, but the first health check has not completed yet. A new server normally waits for that check. It
+    /// receives traffic earlier only if no other server was serving when it was added.
     Untested,
     /// A status that HAProxy 2.4 to 3.2 do not use.
     Unknown,

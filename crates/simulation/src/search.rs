@@ -12,7 +12,7 @@ use crate::world::run;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The totals of all simulations of a [`search`].
+/// The totals over all simulations that a [`search`] has run.
 #[derive(Debug, Clone, Default)]
 pub struct SearchSummary {
     /// The number of simulations without a violation.

@@ -75,7 +75,8 @@ impl FleetBuilder {
         self
     }
 
-    /// Modifies each agent's settings. Replaces the effect of any earlier call to this or [`Self::previous_version`].
+    /// Sets a function that modifies each agent's settings. Only the last function takes effect, and
+    /// [`Self::previous_version`] also sets one.
     pub fn settings(mut self, adjust_settings: impl Fn(&mut AgentSettings) + 'static) -> Self {
         self.adjust_settings = Box::new(adjust_settings);
         self

@@ -1,4 +1,4 @@
-//! Runs the binary under test on the files that a fleet of a past release wrote. They are archived in `tests/released`.
+//! Runs the current binary on the files of a fleet from a past release. `tests/released` holds archives of those files.
 //!
 //! The fleet runs in its own network namespace, because its addresses are fixed. It uses a fake clock, because the
 //! archived certificates would otherwise expire.
@@ -199,7 +199,7 @@ impl RestoredFleet {
         }
     }
 
-    /// Resends a recorded request to the first node's lb-agent-compatible API. Returns it with the new response.
+    /// Resends a recorded request to lb1's lb-agent-compatible API. Returns the request with its new response.
     pub fn replay(&self, request: &RecordedExchange) -> RecordedExchange {
         let RecordedExchange {
             method, path, body, ..

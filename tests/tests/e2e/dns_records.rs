@@ -97,7 +97,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
 
 #[test]
 #[ignore = "needs root"]
-fn dead_node_is_removed_but_node_without_agent_stays() {
+fn node_stays_in_dns_until_its_haproxy_dies_too() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
@@ -215,7 +215,7 @@ fn min_published_keeps_drained_and_dead_nodes_in_dns() {
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
 
-    // A node that cannot be removed from DNS is not reported as safe to stop.
+    // `min_published` keeps the drained node in DNS. The node is not safe to stop, so `node drain --wait` times out.
     let id = fleet.node(follower).id().to_owned();
     let args = ["node", "drain", &id, "--wait", "5s"];
     let timed_out = fleet.client().run(&args).expect_code(EXIT_TIMED_OUT);
@@ -231,7 +231,7 @@ fn min_published_keeps_drained_and_dead_nodes_in_dns() {
     let list = dns_fleet.wait_dns_list(leader, |list| {
         !list.has_majority && held_back_reasons(list).contains("min_published")
     });
-    // The first node may have been removed before the second one died.
+    // The leader may have removed the first dead node from DNS before the second node died.
     let remaining = list.names[0].nodes.len();
     assert!(remaining >= 2, "{list:#?}");
     assert_eq!(dns_fleet.addresses().len(), remaining);
@@ -250,7 +250,7 @@ fn assert_drain_waits_for_ttl(dns_fleet: &DnsFleet, follower: usize) {
     let id = fleet.node(follower).id().to_owned();
     let args = ["node", "drain", &id, "--wait", "80s"];
     let drained = fleet.client().run(&args).expect_code(0);
-    // The command waits one TTL after all name servers have dropped the node.
+    // The command waits one TTL (5 s) after all name servers have dropped the node.
     assert!(drained.elapsed >= Duration::from_secs(5), "{drained}");
     for expected in ["may cache it for", "is out of DNS; no connections are left"] {
         assert!(

@@ -120,7 +120,7 @@ const CHECK_CRITICAL: i32 = 2;
 /// `check` also uses this status for usage errors, because Nagios would read `EXIT_INVALID` (2) as CRITICAL.
 const CHECK_UNKNOWN: i32 = 3;
 
-/// The keys that decline a confirmation prompt.
+/// The keystrokes that decline a confirmation prompt.
 const ANSWER_NO: &str = "n\n";
 /// The argument of `DnsFleet::start` and `DnsFleet::publish` for a DNS record with default settings.
 const NO_EXTRA_RECORD_FIELDS: &str = "";

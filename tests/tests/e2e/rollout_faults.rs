@@ -89,7 +89,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader, old_version_node])[0];
         let others = fleet.all_except(&[canary]);
-        // For `duration`, asserts that only the canary may serve the candidate. All other nodes serve the current spec.
+        // Asserts throughout `duration` that the other nodes serve the current spec. The canary may serve either spec.
         let assert_only_canary_changed_for = |duration| {
             repeat_for(Instant::now(), duration, || {
                 for other in &others {
@@ -108,7 +108,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         };
         start_canary(&fleet, canary, &candidate, &[]);
 
-        // The canary keeps running the candidate after a leader change, and after its own restart during a partition.
+        // The canary keeps running the candidate after a leader change.
         fleet.kill_agent(leader);
         let new_leader = fleet.wait_leader_among(&fleet.all_except(&[leader]));
         assert_only_canary_changed_for(Duration::from_secs(1));
@@ -119,6 +119,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         );
         fleet.restart_agent(leader);
 
+        // The canary also keeps the candidate if its own agent restarts during a partition.
         fleet.partition(canary);
         fleet.restart_agent(canary);
         assert_only_canary_changed_for(Duration::from_secs(2));
@@ -128,13 +129,13 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
-        // bob's apply replaces both the current spec and the candidate. It must not become a conflict (checked below).
+        // Another admin, bob, replaces the spec and thereby ends the canary. The test finally checks that none of these
+        // writes became a conflict.
         let next = format!("next-{round}");
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        // The leader warns bob that he replaces a canary started by ada, the default user. Release 0.3.0 has an older
-        // wording of that warning.
+        // The warning names ada, the default user, who started the canary. Release 0.3.0 words it differently.
         let names_author = applied.stderr.contains("the canary of ada (admin)")
             || (fleet.wait_leader() == old_version_node
                 && applied.stderr.contains("what ada (admin) tried"));
@@ -149,8 +150,8 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     assert_eq!(history.conflicts, Vec::new());
 }
 
-/// A two-node fleet has no quorum without the canary node, so no leader can roll back. The candidate must instead
-/// expire by the canary node's own clock.
+/// A two-node fleet has no quorum without the canary node, so no leader can roll back. The canary node must instead
+/// drop the candidate by itself when its own clock passes the deadline.
 #[test]
 #[ignore = "needs root"]
 fn two_node_fleet_survives_losing_its_canary() {

@@ -14,6 +14,9 @@
 //! preflight check ─▶ place and validate ─▶ store order and key ─▶ finalize and download ─▶ store certificate
 //! ```
 //!
+//! The *preflight check* tests locally whether the CA's validation is likely to succeed. An order is *pending* from
+//! when the CA accepts it until its certificate is stored.
+//!
 //! The key is stored before finalization, so the next leader can download the certificate if this leader crashes.
 //! Each attempt uses one CA. After a failure, the certificate backs off from that CA and tries the next listed CA.
 
@@ -55,7 +58,7 @@ pub struct Scheduler {
     connections: Connections,
     /// The unfinished orders and backoffs that this leader last read from the secrets or wrote to them.
     saved: AcmeProgress,
-    /// When the oldest unwritten change was noticed.
+    /// Since when the scheduler has had changes that are not yet written to the secrets.
     unsaved_since: Option<Timestamp>,
 }
 
@@ -133,17 +136,18 @@ impl Scheduler {
         }
     }
 
-    /// Cancels the backoffs of the certificate `name`, because a user has requested its renewal. With `revoke`, a
-    /// certificate that is currently being issued is treated as compromised too.
+    /// Cancels the backoffs of the certificate `name`, because a user has requested its renewal. With `revoke`, also
+    /// marks the key of any unfinished order as compromised.
     ///
-    /// The request itself is stored in the certificate's `IssuanceRecord`, and takes effect through [`Self::sync`].
+    /// This method does not make the certificate due. The user's request is stored in the certificate's
+    /// `IssuanceRecord` in the secrets, where [`Self::sync`] finds it.
     pub fn expedite(&mut self, name: &CertificateName, revoke: bool, now: Timestamp) {
         if let Some(certificate) = self.certificates.get_mut(name) {
             certificate.expedite(&mut self.connections, revoke, now);
         }
     }
 
-    /// Returns whether a certificate is due or a change is unwritten. If so, the caller should run the next round soon.
+    /// Returns whether a certificate is due or there are unsaved changes. If so, the next round should run soon.
     pub fn has_work(&self, now: Timestamp) -> bool {
         self.unsaved_since.is_some()
             || self
@@ -157,7 +161,7 @@ impl Scheduler {
         Some(self.certificates.get(name)?.status(&self.connections, now))
     }
 
-    /// Starts the checks that are due, longest overdue first.
+    /// Starts the checks that are due, beginning with the most overdue.
     fn start_preflight_checks(&mut self, now: Timestamp) -> Vec<Task> {
         let running = self
             .certificates
@@ -197,7 +201,7 @@ impl Scheduler {
             claims.add(certificate);
             let is_queued = certificate.is_due(now) && certificate.running.is_none();
             if is_queued {
-                // A certificate keeps its position for as long as it waits.
+                // Keep an existing `queued_at`, so that the certificate keeps its position in the queue.
                 certificate.queued_at.get_or_insert(now);
             } else {
                 certificate.queued_at = None;
@@ -251,7 +255,7 @@ impl Scheduler {
     }
 }
 
-/// The names for which orders are in progress.
+/// The domain names for which orders are in progress. Another order may have to wait for them:
 ///
 /// - A CA shares authorizations between an account's orders, so two running tasks must not have a name in common.
 /// - A CA reuses a pending order for the same set of names, so a new order for that set must wait for it to finish.
@@ -280,7 +284,7 @@ impl NameClaims {
         if !self.in_running_tasks.is_disjoint(names) {
             return true;
         }
-        // A pending order must not conflict with its own claim.
+        // Only a new order has to wait for a pending order. Otherwise a pending order would wait for itself.
         let is_new_order = certificate.progress.pending.is_none();
         is_new_order
             && self

@@ -29,7 +29,6 @@ pub(crate) enum PartAction {
     Restore(Option<Revision>),
 }
 
-/// A caller's request to change one part.
 pub(crate) struct PartChange {
     pub(crate) caller: Caller,
     pub(crate) id: PartId,
@@ -38,7 +37,7 @@ pub(crate) struct PartChange {
     pub(crate) skip_team_tests: bool,
 }
 
-/// The precondition of a part change.
+/// The state in which a part must be for a change to succeed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExpectPart {
     Any,
@@ -46,7 +45,7 @@ pub(crate) enum ExpectPart {
     Digest(Digest),
 }
 
-/// Blocks part changes while an admin's write is prepared.
+/// Blocks part changes while an admin's change to the spec is validated and committed.
 pub(crate) struct PartsGuard<'w> {
     _lock: MutexGuard<'w, ()>,
     /// The newest spec when the lock was acquired.
@@ -175,10 +174,11 @@ impl SpecWriter {
         Some(PartsGuard { _lock: lock, base })
     }
 
-    /// Commits `spec` in place of the revision `expected`.
+    /// Replaces the current spec with `spec`. If `expected` is set, it must be the current revision.
     ///
-    /// Without `expected`, the write still fails with a conflict if the parts have changed since `guard` was acquired.
-    /// The lock cannot prevent every such change: a new leader may receive the newest revision only during this write.
+    /// If only `guard` is set, the write fails with a conflict if the parts have changed since `guard` was acquired.
+    /// The guard only blocks part changes on this node. A new leader may still receive its predecessor's last part
+    /// change during this write.
     pub(crate) async fn replace(
         &self,
         spec: ValidatedSpec<'_>,
@@ -195,7 +195,7 @@ impl SpecWriter {
                     .await;
             }
         };
-        // Without `edit_lock`, a concurrent edit would cause a conflict.
+        // Block edits to the spec. An edit would change the revision that is read below, and cause a conflict.
         let _lock = self.edit_lock.lock().await;
         let current = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let (_, current_parts_digest) = split_parts(current.body());

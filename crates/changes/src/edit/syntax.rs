@@ -236,7 +236,7 @@ impl<'t> TreeBuilder<'t> {
         let properties_end = anchor_end.max(tag_end).unwrap_or(self.cursor);
         self.cursor = properties_end;
         let kind = self.content(event, byte_range(span))?;
-        // An omitted value consumes no token, so `start` may be past the cursor. Its range is then empty.
+        // An omitted value, as in `key:`, has no token. `start` is then past the cursor, so make the range empty.
         Ok(Node {
             range: start.min(self.cursor)..self.cursor,
             properties_end,
@@ -275,7 +275,7 @@ impl<'t> TreeBuilder<'t> {
         }
     }
 
-    /// Moves the cursor past the token of `event`, which is a scalar, an alias or an opening bracket.
+    /// Moves the cursor past the scalar, alias or opening bracket that `event` stands for.
     fn consume_first_token(&mut self, event: &Event<'_>, style: Style, range: Range<usize>) {
         match event {
             Event::Scalar(_, ScalarStyle::Literal | ScalarStyle::Folded, ..) => {
@@ -289,8 +289,8 @@ impl<'t> TreeBuilder<'t> {
 
     /// Returns the end of the last line of the block scalar (`|` or `>`) at the cursor.
     ///
-    /// The parser's `reported_end` is usually on the line after the scalar, so this method moves back from there.
-    /// Trailing empty lines belong to the scalar only if its header has a `+`.
+    /// `reported_end` is the end according to the parser. It is usually on the line after the scalar, so this method
+    /// moves back from there. Trailing empty lines belong to the scalar only if its header has a `+`, as in `|+`.
     fn block_scalar_end(&self, reported_end: usize) -> usize {
         let source = self.source;
         if !source.starts_line(reported_end) {

@@ -67,8 +67,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Adds to the `result` of `hafleet check dns` how many DNS names have the desired records. The count is based on the
-/// leader's last read from the DNS provider.
+/// Counts the DNS names that have the desired records, and adds that count to the `result` of `hafleet check dns`. The
+/// count is based on the leader's last read from the DNS provider.
 pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckResult) {
     let request = client.request(v1::ListDnsRequest {});
     let names = match into_message(client.admin.list_dns(request).await) {
@@ -89,8 +89,8 @@ pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckRes
         .filter_map(|name| name.read_at)
         .min_by_key(|time| time.seconds);
     let Some(oldest_read) = oldest_read else {
-        // No name has a read time. That is harmless if the spec has no names, or if the leader is too old to report
-        // read times. A name without records, however, means that the leader has not read the records yet.
+        // No name has a read time. That is harmless if the spec has no names, or if the leader runs an older version
+        // that reports only the records. If a name has no records either, the leader has not read it yet.
         let has_unread_name = names.iter().any(|name| name.published.is_empty());
         if has_unread_name && result.standing() == CheckStatus::Ok {
             result.set_standing(CheckStatus::Unknown);
@@ -108,8 +108,8 @@ pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckRes
         names.len(),
         format_age(&oldest_read, now)
     );
-    // `result` is based on the fleet's health problems, which report a mismatch only after several seconds.
-    // Warn about a mismatch immediately.
+    // So far, `result` reflects only the problems that the agent reports. The agent reports a mismatch only after
+    // several seconds, but this check warns immediately.
     if in_sync_count < names.len() && result.standing() == CheckStatus::Ok {
         result.set_standing(CheckStatus::Warning);
         result.summary = read_summary;

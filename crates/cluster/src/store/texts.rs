@@ -12,8 +12,8 @@ use redb::{
 use super::documents::{BODIES, CONFLICTS, Conflict, HISTORY, HistoryRecord};
 use super::{Store, StoreError, TransactionError};
 
-/// Digest in hexadecimal → content. The table is created on first use, so a store without files stays compatible with
-/// older releases.
+/// Digest in hexadecimal → content. The table is created on first use, so a store without attachments stays compatible
+/// with older releases.
 pub(super) const ATTACHMENTS: TableDefinition<'_, &str, &str> = TableDefinition::new("texts");
 
 pub(super) fn is_attachments_table(table: &UntypedTableHandle) -> bool {
@@ -63,7 +63,7 @@ pub(super) fn put(
     let mut table = transaction.open_table(ATTACHMENTS)?;
     for (digest, content) in [first].into_iter().chain(unstored) {
         let digest = digest.to_string();
-        // The file may already be stored for an older revision. Checking for that is cheaper than writing it again.
+        // An older revision may have the same attachment. Checking for that is cheaper than writing it again.
         let exists = table.get(digest.as_str())?.is_some();
         if !exists {
             table.insert(digest.as_str(), &**content)?;
@@ -72,7 +72,8 @@ pub(super) fn put(
     Ok(())
 }
 
-/// Deletes the unreferenced attachments among `candidates`. A reference counts only if the revision's body is stored.
+/// Deletes the attachments among `candidates` that no revision refers to. Revisions whose body is no longer stored are
+/// ignored.
 pub(super) fn sweep(
     transaction: &WriteTransaction,
     mut candidates: BTreeSet<Digest>,

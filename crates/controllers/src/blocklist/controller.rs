@@ -92,7 +92,7 @@ impl Reconcile for BlocklistController {
             status.lacks_deny_rule = matches!(result, Err(BlockError::NoBlockRule));
         });
         if !active.networks.is_empty() {
-            // Called for its side effect: it saves HAProxy's counters of rejected requests, which a reload would reset.
+            // Reading HAProxy's counters of rejected requests also saves them, so that they survive a reload.
             self.blocker.counts().await;
         }
         match (result, problem) {

@@ -1,8 +1,8 @@
 //! The leader task that maintains the membership: it readmits nodes that return, and removes those that are permanently
 //! gone.
 //!
-//! A node that joins is *new* until a leader with a quorum has confirmed it as an *established* member. New nodes alone
-//! cannot form a quorum. *Readmitting* a removed node deletes the record of its removal from the overrides.
+//! A node that joins is *new* until a leader with a quorum has confirmed it as an *established* member. A quorum must
+//! include at least half of the established members. *Readmitting* a node deletes its removal from the overrides.
 //!
 //! A removal needs a quorum. Otherwise each side of a partition could remove the other side. There is one exception: if
 //! most machines were replaced by new nodes, no quorum can form. The leader then still removes the members that EC2
@@ -24,7 +24,8 @@ use tokio::time::Instant;
 use super::instances::TerminationTracker;
 use super::plan::{self, MembershipChange};
 
-/// View changes wake the task. The timer serves to poll EC2 and to notice nodes that have been dead for too long.
+/// The task runs whenever the cluster view changes. It also runs on this schedule, to poll EC2 and to notice nodes that
+/// have been dead for too long.
 pub const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(2_000, 30_000);
 
 /// The retry delay while the last change is not known to be stored by a quorum.
@@ -60,7 +61,7 @@ impl MembersController {
         self.clock_jumps.record_reading(now, now_ms());
         let is_clock_stable = self.clock_jumps.is_stable_for(self.retention, now);
         let is_clock_in_sync = !clocks::skews(&view).contains_key(&self.fleet.node);
-        // A node *expires* when it has been dead for `retention`. With an unreliable clock, no node may expire.
+        // Nodes are removed after being dead for `retention`. If the clock is unreliable, disable these removals.
         let retention = match is_clock_stable && is_clock_in_sync {
             true => self.retention,
             false => Duration::MAX,
@@ -129,8 +130,8 @@ impl LeaderTask for MembersController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        // Read the view again instead of using the argument. The argument was read before `observe` marked the view as
-        // seen, so it could lack a change that will not wake this task again.
+        // The `View` argument may be stale, so read the view again. If the view changed just before `observe` marked it
+        // as seen, the argument lacks that change, and the change does not wake this task either.
         let view = self.fleet.view();
         if view.lacks_established_quorum() {
             // Most members are live, but too many of them are new to form a quorum.

@@ -12,16 +12,14 @@ use tokio::time::Instant;
 
 use crate::instance::Ec2Instance;
 
-/// The interval between queries while any node is dead. AWS rate-limits API calls.
+/// The interval between queries while any node is dead. It is long because AWS rate-limits API calls.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The timeout for querying all regions.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Tracks which dead nodes EC2 reports as terminated.
-///
-/// Only an explicit `terminated` state counts. An error, or an instance that is missing from the response, proves
-/// nothing.
+/// Tracks which dead nodes EC2 reports as terminated. Only an explicit `terminated` state counts. An error, or an
+/// instance that is missing from the response, proves nothing.
 pub(super) struct TerminationTracker {
     ec2: Arc<dyn Ec2Api>,
     /// The earliest time at which the last query may be repeated, and the instances that the query covered.
@@ -43,8 +41,7 @@ impl TerminationTracker {
         }
     }
 
-    /// Returns the nodes in `dead` whose instances are terminated. First queries EC2, unless `dead` is empty or the
-    /// same instances were queried recently.
+    /// Returns the nodes in `dead` whose instances are terminated. Reuses a recent query for the same instances.
     pub(super) async fn poll_terminated(
         &mut self,
         dead: BTreeMap<Ec2Instance, NodeId>,

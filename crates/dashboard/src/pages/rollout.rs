@@ -15,7 +15,6 @@ use crate::page::{Confirmation, PageContext};
 /// How long a page waits for the leader's traffic analysis.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The current rollout, and the confirmation dialogs for the actions that the user may take.
 pub(super) struct RolloutPanel {
     response: v1::GetRolloutResponse,
     pub(super) confirmations: Vec<Confirmation>,
@@ -171,7 +170,7 @@ fn wave_progress(rollout: &v1::Rollout) -> String {
     format!("Wave {} of {total} ({waves}).{outlook}", rollout.wave)
 }
 
-/// Returns each metric's name, canary value and baseline value.
+/// Returns the table's rows, as `(metric name, canary value, baseline value)`.
 fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
     let canary = comparison.nodes.unwrap_or_default();
     let baseline = comparison.others.unwrap_or_default();

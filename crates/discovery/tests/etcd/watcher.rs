@@ -68,7 +68,6 @@ impl SourceWatcher {
         .await
     }
 
-    /// Waits for a response that includes this server.
     pub(crate) async fn wait_for_server(&mut self, expected: &str) -> SourceUpdate {
         let includes_server = |response: &SourceResponse| {
             format_servers(response)

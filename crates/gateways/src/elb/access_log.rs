@@ -45,7 +45,7 @@ struct LogRecord {
     sent: u64,
     cipher: String,
     tls: String,
-    /// The HTTP fields, or `None` for a TCP connection.
+    /// `None` for a TCP connection.
     #[serde(flatten)]
     http: Option<HttpFields>,
 }
@@ -100,8 +100,8 @@ impl LogRecord {
         self.connect >= 0
     }
 
-    /// Returns ELB's request, backend and response processing times, in seconds. If HAProxy has no matching timer, the
-    /// time is 0. All three times are -1 if the request reached no server.
+    /// Returns ELB's request, backend and response processing times, in seconds. A time that HAProxy does not measure
+    /// is 0. All three times are -1 if the request reached no server.
     fn processing_times(&self) -> [String; 3] {
         let sum_as_seconds = |timers: &[i64]| {
             if !self.reached_server() || timers.iter().any(|timer| *timer < 0) {
@@ -236,7 +236,7 @@ impl AccessLogs {
             )]
             let write_task = tokio::task::spawn_blocking(move || {
                 append_to_files(&text_by_file)?;
-                // The checkpoint needs no fsync. It refers to HAProxy's log buffer, which a reboot clears anyway.
+                // The checkpoint needs no fsync. It points into HAProxy's log buffer, and a reboot clears that buffer.
                 file::open_or_create(&checkpoint_file, file::PRIVATE)?
                     .write_all_at(last_timestamp.as_bytes(), 0)
             });

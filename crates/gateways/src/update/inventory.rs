@@ -18,7 +18,6 @@ use super::{Settings, UpdateError, UpdateErrorKind};
 /// The region whose endpoint is asked to list all regions. Any region of the same AWS partition would work.
 const BOOTSTRAP_REGION: &str = "us-east-1";
 
-/// The instances that an update renders into the template.
 #[derive(Debug)]
 pub(super) struct Inventory {
     /// All instances, sorted by ID.
@@ -46,8 +45,8 @@ impl Inventory {
     }
 }
 
-/// Queries EC2 for the instances of all groups. `previous_regions` are the regions that supplied servers in the last
-/// update. Fails if such a region can no longer be queried, because skipping it would remove its servers.
+/// Queries EC2 for the instances of all security groups. Fails if any of `previous_regions` can no longer be queried.
+/// Those regions supplied servers in the last update, so skipping one of them would remove its servers.
 pub(super) async fn instances(
     settings: &Settings,
     previous_regions: &BTreeSet<String>,
@@ -262,7 +261,8 @@ mod tests {
         ] {
             assert!(last_32_seconds.contains(value), "{last_32_seconds:?}");
         }
-        // EC2 allows 200 filter values. They suffice for 29 days and 1 second, and `--delay` is at most 28 days.
+        // EC2 allows 200 filter values. Test a delay of 29 days and 1 second, which exceeds the maximum `--delay` of
+        // 28 days.
         assert!(filter_values(30 * 24 * 3600 - 86_399).len() <= 200);
         assert!(filter_values(90).contains("2026-02-28T23:59:*"));
     }

@@ -36,7 +36,8 @@ fn inventory(instances: Vec<Instance>) -> Inventory {
     }
 }
 
-/// Renders `text`, ignoring warnings. The file is always named `x.j2`, because Mako is detected by content.
+/// Renders `text`, ignoring warnings. Mako templates also get the Jinja file name `x.j2`, because the template language
+/// is detected from the content.
 fn render(text: &str, instances: Vec<Instance>) -> Result<String, UpdateError> {
     Template::new(Path::new("x.j2"), text.to_owned()).render(
         &inventory(instances),
@@ -172,7 +173,7 @@ fn built_in_template_has_one_server_per_address() {
             "    server i-2 10.0.0.2:80 check"
         ]
     );
-    // Without `maxconn`, HAProxy derives the limit from the open file limit.
+    // The template omits `maxconn`, so that HAProxy derives it from the open file limit.
     assert!(!text.contains("maxconn"), "{text}");
 }
 
@@ -199,7 +200,7 @@ fn built_in_template_needs_a_private_ipv4_address() {
     let built_in = Template::built_in();
     assert!(built_in.would_have_no_servers(&inventory(vec![ipv6_only.clone()])));
     assert!(!built_in.would_have_no_servers(&inventory(vec![ipv6_only.clone(), instance(2, &[])])));
-    // A custom template may use other addresses, so it is not checked.
+    // The check does not apply to a custom template, which may use public or IPv6 addresses.
     let custom = Template::new(Path::new("x.j2"), String::new());
     assert!(!custom.would_have_no_servers(&inventory(vec![ipv6_only])));
 }

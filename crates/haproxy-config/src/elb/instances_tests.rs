@@ -1,6 +1,6 @@
-//! Tests of which instances registered with an ELB load balancer become servers. An instance is an IP address, a host
-//! name, or the name of a backend's server. Invalid instances are reported. They are also removed, except for literal
-//! loopback addresses.
+//! Tests how the instances of an ELB load balancer become servers. An instance is given as an IP address, a host name,
+//! or the name of a backend's server. An invalid instance is reported and removed. The exception is a literal loopback
+//! address, which is reported but kept.
 
 use hafleet_model::spec::load;
 
@@ -21,7 +21,7 @@ fn spec(instance: &str, port: u16) -> Spec {
     load(&text.replace("INSTANCE", instance)).unwrap().spec
 }
 
-/// Returns a context in which the agent of lb1 listens on 192.0.2.11:6666.
+/// Returns a context with fixed DNS results, in which the agent of lb1 listens on 192.0.2.11:6666.
 fn address_context() -> AddressContext {
     let agent = ("lb1".parse().unwrap(), "192.0.2.11:6666".parse().unwrap());
     let names = [

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-/// The lines that have no spec field. A comment is kept only if the line that follows it is kept, so comments are
-/// buffered until then.
+/// The lines that have no spec field. A comment is kept only if the line that follows it is kept. `comments` buffers
+/// the comments until that line is reached.
 #[derive(Debug, Default)]
 pub(super) struct RawLines {
     lines: Vec<String>,
@@ -11,13 +11,13 @@ pub(super) struct RawLines {
 }
 
 impl RawLines {
-    /// Appends a line that is not in the original, and discards the buffered comments.
+    /// Appends a line that the importer has generated, and discards the buffered comments.
     pub(super) fn add(&mut self, line: String) {
         self.comments.clear();
         self.lines.push(line);
     }
 
-    /// Appends a line of the original, together with the comments that precede it. Blank lines are dropped.
+    /// Appends a line of the imported file, together with the comments that precede it. Blank lines are dropped.
     pub(super) fn keep(&mut self, line: &str) {
         let line = line.trim();
         match line.chars().next() {

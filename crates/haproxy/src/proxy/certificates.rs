@@ -9,8 +9,8 @@ use crate::runtime::RuntimeSocket;
 impl Proxy {
     /// Replaces the fleet's certificates in the running process with their newest versions, and returns their names.
     ///
-    /// [`Self::apply`] does this too, but cannot run if the spec is rejected. Without this method, HAProxy would then
-    /// miss renewals and eventually serve an expired certificate.
+    /// [`Self::apply`] also replaces certificates, but it does not run while the spec is rejected. This method keeps
+    /// installing renewals during that time, so that HAProxy does not serve an expired certificate.
     ///
     /// # Errors
     /// Fails if HAProxy does not respond or rejects a certificate, or if the applied state cannot be written.

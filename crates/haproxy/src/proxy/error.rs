@@ -22,8 +22,8 @@ pub enum OpenError {
     /// The `process` setting, which selects how HAProxy is run, is invalid or incomplete.
     #[error("process = \"{mode}\": {reason}")]
     Process { mode: &'static str, reason: String },
-    /// [`super::Settings::settle`] is too long. It is the time that a reload waits for TCP handshakes to complete. New
-    /// connections may be blocked during that wait, so it is limited.
+    /// [`super::Settings::settle`], the time that a reload waits for TCP handshakes to complete, is too long. The
+    /// setting has a maximum because new connections may be blocked during that wait.
     #[error("settle is {} ms, but the maximum is {} ms", configured.as_millis(), limit.as_millis())]
     SettleTooLong {
         configured: Duration,
@@ -49,7 +49,6 @@ pub enum ApplyError {
     Files(#[from] FileError),
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The new process started but failed verification, and was stopped.
     #[error("the new HAProxy process was not serving and was stopped")]
     Verify(#[from] VerifyError),
     /// The HAProxy binary has changed since the agent started and is no longer usable.

@@ -1,8 +1,8 @@
 //! Transfers server state, such as health and weight, from the old process to the new one during a reload. The agent
 //! queries the old process and writes a *server state file*, which the new process loads at startup.
 //!
-//! The new process would restart each unfinished slow start from zero. The agent therefore continues these slow starts
-//! itself, by raising the servers' weights step by step.
+//! HAProxy cannot resume an unfinished slow start after a reload; it would begin again from zero. The agent therefore
+//! continues these slow starts itself, by raising the servers' weights step by step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use crate::state_file;
 /// How long a reload waits for the host names of servers to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The servers that still need the agent's attention after a reload.
+/// The servers that the agent must keep updating after a reload.
 #[derive(Debug, Default)]
 pub(super) struct CarriedState {
     /// The servers whose slow start continues ([`Proxy::advance_slow_starts`]).
@@ -40,7 +40,8 @@ impl Proxy {
     pub(super) async fn save_server_state(&self, rendered: &RenderedConfig) -> CarriedState {
         let nothing_carried = CarriedState::default();
         let current = self.inspector.live_process();
-        // Read the state from the active process. During a takeover, read it from the unmanaged HAProxy instead.
+        // Read the state from the active process. There is none yet while the agent takes over from an HAProxy that it
+        // did not start. In that case, read the state from that unmanaged HAProxy.
         let (applied, socket, previous_slow_starts) = match current {
             Some(current) => (
                 current.applied,

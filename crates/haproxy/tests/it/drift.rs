@@ -1,5 +1,5 @@
-//! Limits and checks changed directly through the Runtime API are *drift*, which is detected, reported and repaired.
-//! Server states that operators set through hafleet are not drift.
+//! *Drift* is a change that bypasses hafleet, such as a limit or health check set through the Runtime API. Drift is
+//! detected, reported and repaired. Server states that operators set through hafleet are not drift.
 
 use hafleet_haproxy::runtime::{AdminState, Command};
 use hafleet_haproxy::{Proxy, RuntimeSocket};
@@ -140,12 +140,14 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
 
-        // A reload preserves both states. A manual start keeps only `maint`, because haproxy.cfg has no drain keyword.
+        // A reload preserves both states. The new client timeout forces the reload.
         let desired = render_with_states(&proxy, AdminState::Maint, 31);
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert_eq!(admin_state(2, "app", "a").await, AdminState::Drain);
         assert_eq!(admin_state(2, "other", "b").await, AdminState::Maint);
+
+        // If a user starts HAProxy manually, only `maint` is preserved, because haproxy.cfg has no drain keyword.
         kill(applied.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(applied.pid)).await;
         let mut start = std::process::Command::new("haproxy");

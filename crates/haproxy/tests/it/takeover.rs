@@ -33,8 +33,8 @@ fn spec(client_timeout_secs: u16) -> String {
     )
 }
 
-/// Records manually set server states, then applies the spec, as the data plane does. Changing `client_timeout_secs`
-/// forces a reload.
+/// Does what the data plane does in each round: records manually set server states, then applies the spec as revision
+/// `sequence`. Changing `client_timeout_secs` forces a reload.
 async fn reconcile(proxy: &mut Proxy, client_timeout_secs: u16, sequence: u64) -> ApplyMethod {
     proxy.sync_manual_states().await;
     let desired = render_spec(proxy, &spec(client_timeout_secs));
@@ -75,7 +75,7 @@ fn server_state_set_while_agent_is_down_persists_until_cleared() {
         assert_eq!(admin_state(&socket(3), "one").await, AdminState::Maint);
         assert_eq!(admin_state(&socket(3), "two").await, AdminState::Drain);
 
-        // The state can be cleared through HAProxy or through hafleet.
+        // A manual state can be cleared through HAProxy (server `one`) or through hafleet (server `two`).
         run_command(&socket(3), "set server app/one state ready").await;
         reconcile(&mut proxy, 102, 3).await;
         assert_eq!(admin_state(&socket(3), "one").await, AdminState::Ready);
@@ -118,6 +118,7 @@ fn create_existing_service(home: &Home) -> Settings {
 #[ignore = "needs root"]
 fn adoption_keeps_servers_in_maintenance() {
     sandboxed_as_root(async || {
+        // `keeps_running` selects whether the service's HAProxy is still running when the agent adopts it.
         for keeps_running in [true, false] {
             let home = Home::new();
             let settings = create_existing_service(&home);

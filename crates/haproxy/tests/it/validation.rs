@@ -13,7 +13,8 @@ async fn check_errors(proxy: &Proxy, spec: &str) -> Vec<Diagnostic> {
     }
 }
 
-/// Builds a spec with extra fields in its one frontend and one backend. Each argument is empty or starts with a comma.
+/// Builds a spec with one frontend and one backend, and appends the given YAML fields to them. Each argument is empty
+/// or starts with a comma.
 fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend_fields}}}\n\

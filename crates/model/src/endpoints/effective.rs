@@ -30,7 +30,7 @@ pub fn effective_spec(
     add_services(&mut spec, &endpoints.services);
     let mut backends = std::mem::take(&mut spec.backends);
     for (index, backend) in backends.iter_mut().enumerate() {
-        // `add_services` appended one backend per service.
+        // `add_services` appended one backend per service, after the spec's own backends.
         let is_service = index >= static_backend_count;
         let discovered = match is_service || !backend.sources.is_empty() {
             true => endpoints.for_backend(&backend.name),
@@ -93,8 +93,8 @@ fn locality_of(server_zone: Option<&str>, own_zone: &str) -> Locality {
     }
 }
 
-/// Turns the servers outside `zone` into backups, provided that `zone` has a server. A discovered server without a zone
-/// counts as outside, but a static server without a zone is left unchanged.
+/// Turns the servers outside `zone` into backups. Does nothing if no server is in `zone`. A discovered server with an
+/// unknown zone becomes a backup too. A static server with no zone is left unchanged.
 ///
 /// `backend.servers` must end with the servers for `discovered`, in the same order.
 fn demote_other_zones(backend: &mut Backend, discovered: &[&Endpoint], zone: &str) {
@@ -132,7 +132,7 @@ impl Endpoint {
             port: self.port,
             weight: self.weight,
             backup: false,
-            // A discovered zone is unvalidated external text, which must not reach templates.
+            // The endpoint's zone is not copied. It is unvalidated external text, which must not reach templates.
             zone: None,
             is_zone_backup: false,
             maxconn: settings.maxconn,

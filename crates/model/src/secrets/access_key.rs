@@ -24,7 +24,7 @@ struct StoredKey<T> {
 }
 
 impl AccessKey {
-    /// Parses the output of [`Self::encode`]. Returns `None` for any other text, such as a certificate.
+    /// Parses the output of [`Self::encode`]. Returns `None` for any other secret, such as a PEM file.
     pub fn parse(text: &str) -> Option<Self> {
         if !text.starts_with('{') {
             return None;

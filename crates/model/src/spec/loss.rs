@@ -121,8 +121,8 @@ fn server_address(server: &Server) -> (&str, u16) {
     (&server.address, server.port)
 }
 
-/// Returns the servers that `after` removes without replacement. A backend that loses all its servers is left to
-/// [`service_losses`].
+/// Returns the servers that `after` removes without replacement. Skips backends that lose all their servers, because
+/// [`service_losses`] covers those.
 pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
     let new_backends: HashMap<_, _> = after
         .backends

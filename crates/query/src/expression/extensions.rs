@@ -42,7 +42,7 @@ pub(super) fn call(
                 Value::Float(fraction) => *fraction,
                 Value::Int(0) => 0.0,
                 Value::Int(1) => 1.0,
-                // Any other value is invalid. NaN makes `Percentage::new` report that.
+                // Any other value is invalid. Pass NaN, so that `Percentage::new` returns its error.
                 _ => f64::NAN,
             };
             let min_up =
@@ -132,8 +132,8 @@ fn run_check(
     let answer = check.answer(&gathered, u32::MAX);
     match answer.standing() {
         CheckStatus::Ok => Ok(Value::Bool(true)),
-        // A warning counts as true: a degraded backend, for example, is still up. The exception is `converged`, where a
-        // warning means that a node has an outdated revision.
+        // A warning counts as true. For example, a degraded backend is still up. For `converged`, a warning counts as
+        // false, because it means that a node has an outdated revision.
         CheckStatus::Warning => Ok(Value::Bool(!matches!(check, Check::Converged(_)))),
         CheckStatus::Critical => Ok(Value::Bool(false)),
         CheckStatus::Unknown | CheckStatus::Unspecified => Err(EvalError::failed(answer.summary)),

@@ -17,7 +17,7 @@ const STATS_CSV: &str = "# pxname,svname,scur,slim,status,weight,act,bck,type,qc
     app,s1,4,,UP,1,1,0,2,0,\napp,s2,2,,UP,1,1,0,2,1,\napp,s3,0,,DOWN,1,1,0,2,0,\napp,b1,0,,UP,1,0,1,2,0,\n\
     app,BACKEND,6,10,UP,2,2,1,1,1,\nsolo,s9,1,,no check,1,1,0,2,0,\nsolo,BACKEND,1,10,UP,1,1,0,1,0,\n";
 
-/// Returns all data that node `id` has read from its HAProxy. `Future` is a field that this binary does not know.
+/// Returns all data that node `id` has read from its HAProxy. `Future` stands for a field of a later HAProxy version.
 fn reading(id: &str) -> NodeReading {
     NodeReading {
         node: NodePart {
@@ -196,7 +196,7 @@ fn only_referenced_data_is_requested() {
         columns("lbs.map(lb, lb.servers.filter(s, s.state == 'up').size())"),
         ["bck", "check_status", "status", "weight"]
     );
-    // Records that are part of the result need all columns.
+    // If the result contains whole rows, such as servers, all columns are requested.
     assert_eq!(columns("lbs.map(lb, lb.servers)"), ["all"]);
     assert_eq!(
         columns("lbs.map(lb, lb.servers.filter(s, s.scur > 5))"),
@@ -251,7 +251,7 @@ fn evaluation_fails_on_a_missing_node_unless_allowed() {
 
 #[test]
 fn renamed_fields_work_under_both_names() {
-    // `Splicded` is how some HAProxy versions spell the field.
+    // Some HAProxy versions misspell the field as `Splicded`. Both spellings read the same value, so the sum is 2 × 21.
     let expression =
         Expression::compile("lbs[0].info.TotalSplicdedBytesOut + lbs[0].info.TotalSplicedBytesOut")
             .unwrap();
@@ -319,7 +319,8 @@ fn expensive_expressions_exhaust_the_budget() {
         nested_loops("all", "true"),
         nested_loops("map", "1"),
         nested_loops("exists", "lbs[9].leader"),
-        // Values that double in size at each step. Sharing can make them cheap to build, but not to compare or output.
+        // Values that double in size at each step. Reference counting can make such a value cheap to build, but it is
+        // expensive to compare or output.
         lists.clone(),
         format!("{lists} == {lists}"),
         format!("{lists} in [{lists}]"),
@@ -354,7 +355,8 @@ fn ordinary_expressions_fit_a_small_budget() {
     let numbers = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
     let source = "lbs.all(lb, lb.servers.all(s, s.scur < 5 && s.state != 'maint'))";
     assert_eq!(eval_with_small_budget(source), Ok(json!(true)));
-    // This fits only because the memory of each temporary list is refunded after the comparison.
+    // The innermost loop builds a temporary list in each iteration. The expression fits only because the budget
+    // refunds that list's memory after each comparison.
     let compared = format!(
         "{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,'up' in ['up','drain']))))"
     );
@@ -419,7 +421,7 @@ fn type_size_and_result_depth_are_bounded() {
 
 #[test]
 fn longest_and_deepest_expressions_terminate() {
-    let fits = |text: &str| text.len() <= MAX_BYTES;
+    let is_within_limit = |text: &str| text.len() <= MAX_BYTES;
     let chain = vec!["1"; 2_000].join("+");
     let field_accesses = format!("lbs{}", ".a".repeat(2_000));
     let ands = vec!["true"; 680].join("&&");
@@ -427,7 +429,7 @@ fn longest_and_deepest_expressions_terminate() {
     let lists = format!("{}1{}", "[".repeat(45), "]".repeat(45));
     let minus = format!("{}1", "- ".repeat(2_000));
     for text in [&chain, &field_accesses, &ands, &parentheses, &lists, &minus] {
-        assert!(fits(text), "{}", text.len());
+        assert!(is_within_limit(text), "{}", text.len());
     }
     assert_eq!(eval(&chain), Ok(json!(2_000)));
     assert_eq!(eval(&ands), Ok(json!(true)));

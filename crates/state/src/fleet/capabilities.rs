@@ -30,8 +30,8 @@ impl Fleet {
 
     /// Fails if the spec `text` uses a feature that some agent does not support. `text` must be a valid spec.
     pub fn require_for_spec(&self, text: &str) -> Result<(), Failure> {
-        // Check the newest capability first. A node that lacks any capability also lacks all newer ones, so the error
-        // then names every node that needs an upgrade.
+        // Check the newest capability first, so that the error names every node that needs an upgrade. This works
+        // because a node that lacks an older capability also lacks all newer capabilities.
         for &(capability, _) in Capability::SPEC_FIELDS.iter().rev() {
             if let Err(outdated) = self.require(capability) {
                 let raw_spec = block_in_place(|| spec::parse_yaml(text, MAX_SPEC_VALUES));

@@ -1,8 +1,8 @@
 //! Runs hafleet's benchmarks, prints a table, and writes `bench-results.json`.
 //!
-//! Each benchmark group is a module whose `measure` function returns [`Measurement`]s. The function's `scale` argument
-//! divides a number of rounds by `--divide`. If a result misses its limit, the run continues and finally exits with
-//! status 1. `docs/contributing/benchmarks.md` describes the groups and lists current results.
+//! Each benchmark group is a module whose `measure` function returns [`Measurement`]s. Most groups take a closure,
+//! `scale`, that divides their number of rounds by `--divide`. If a result misses its limit, the run continues and
+//! finally exits with status 1. `docs/contributing/benchmarks.md` describes the groups and lists current results.
 
 #![allow(
     clippy::expect_used,

@@ -70,7 +70,7 @@ fn write_conflicting_specs<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
 /// Scenarios for a fleet whose reloads are delayed by `reload_min_interval`.
 pub(crate) const LAGGING_NODE: &[Scenario] = &[scenario("node-behind", |fixture| {
     fixture.apply(&fixture.spec.replace("first", "second"));
-    // The lag is reported only after a minute, so skip 100 s.
+    // The lag is reported only after a minute, so advance the clocks by 100 s.
     let undo = advance_clocks(fixture, 100);
     Box::new(|| {
         undo();
@@ -119,7 +119,7 @@ fn is_unresolvable(fixture: &Fixture<'_>, name: &str) -> bool {
     with_knot(fixture, |knot| knot.addresses(name)).is_empty()
 }
 
-/// Longer than the default timeout, because the leader reports a DNS problem only once it has lasted 10 s.
+/// This exceeds a scenario's default timeout, because the leader waits 10 s before it reports a DNS problem.
 const DNS_REPORT_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(crate) const DNS: &[Scenario] = &[

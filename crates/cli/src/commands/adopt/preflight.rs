@@ -63,7 +63,7 @@ pub(super) fn detect_process_mode(
 
 /// Returns whether a reload starts the new process as root, even if the current process has dropped its privileges.
 pub(super) fn starts_as_root(instance: &HaproxyInstance, process_mode: &ProcessMode) -> bool {
-    // A master process starts the new worker itself, so the service manager's user does not matter.
+    // If there is a master process, it starts the new worker as its own user. Otherwise the service manager does.
     !instance.has_master
         && match process_mode {
             ProcessMode::Systemd { unit } => {

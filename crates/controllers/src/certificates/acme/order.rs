@@ -1,8 +1,8 @@
 //! Runs one step of an ACME certificate order, as chosen by the scheduler.
 //!
-//! `Place` creates the order and runs its challenges. `Resume` finalizes the order and downloads the certificate.
-//! `Place` may first run the challenges against the CA's *staging* (test) environment, where a failure does not count
-//! against the production rate limits.
+//! There are two steps. `Place` creates the order and runs its challenges. `Resume` finalizes the order and downloads
+//! the certificate. `Place` may first run the challenges against the CA's *staging* (test) environment, where a failure
+//! does not count against the production rate limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,8 +123,8 @@ impl OrderJob {
         }
     }
 
-    /// Advances the order at `url`, and removes its challenge records unless the CA may still query them.
-    /// Without the certificate's `key`, the order is not finalized.
+    /// Advances the order at `url`. Without the certificate's `key`, the order is not finalized. Then removes the
+    /// order's DNS-01 challenge records, unless the order is still waiting for the CA, which may query those records.
     async fn advance(
         &self,
         client: &CaClient,

@@ -31,7 +31,7 @@ pub(crate) enum RenewError {
 
 impl TaskHandle<RenewRequest, v1::ListCertificateOrdersResponse> {
     /// Requests an immediate renewal of the certificates `names`. With `revoke`, the current certificates are revoked
-    /// once replaced. Returns the certificates that cannot be revoked because the fleet did not order them.
+    /// once replaced. Returns the names of any certificates that the fleet did not order, and therefore cannot revoke.
     pub(crate) async fn renew(
         &self,
         names: Vec<String>,

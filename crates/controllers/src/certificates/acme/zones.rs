@@ -24,8 +24,8 @@ use tokio::time::{sleep, timeout};
 /// How long to wait for challenge records to reach all name servers.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of orders that may concurrently write to one zone and wait for propagation. All Route 53 zones share one
-/// such limit, because Route 53 allows only five requests per second in total, including those for DNS failover.
+/// The number of orders that may concurrently write to one zone and wait for propagation. All Route 53 zones count as
+/// one zone here. Route 53 allows only five requests per second in total, and DNS failover needs some of them.
 const MAX_CONCURRENT_WRITERS: usize = 4;
 const MAX_CNAME_DEPTH: usize = 8;
 
@@ -69,7 +69,8 @@ impl ChallengeZones {
         }
     }
 
-    /// Opens `zone` and removes earlier leaders' challenge records. After a failure, the zone's first order retries.
+    /// Opens `zone` and removes earlier leaders' challenge records. If this fails, the next order that needs the zone
+    /// tries again.
     pub(super) async fn sweep(&self, zone: &WritableZone) {
         if let Err(error) = self.get_or_open(zone).await {
             tracing::warn!(
@@ -102,8 +103,8 @@ impl ChallengeZones {
         if !failures.is_empty() {
             return PreflightOutcome::from_failures(&failures);
         }
-        // Check that each zone is delegated in public DNS. A missing delegation is only inconclusive: the zone may be
-        // new, or this node's resolver may not see the delegation.
+        // Check that public DNS has an NS delegation for each zone. A missing delegation is not a failure, because the
+        // zone may be new, or this node's resolver may not see the delegation.
         let resolver = Resolver::system();
         let lookups = resolver
             .iter()
@@ -130,7 +131,8 @@ impl ChallengeZones {
             let values = digests.entry(record_name(&record.domain)).or_default();
             values.insert(record.value.clone());
         }
-        // The error kind `ChallengeFailed` makes the scheduler retry as soon as the preflight check detects a fix.
+        // Report a name outside the writable zones as `ChallengeFailed`. The scheduler then retries as soon as the
+        // preflight check finds that the DNS setup has been fixed.
         let by_zone = self.group_by_zone(digests, writable).await;
         let by_zone =
             by_zone.map_err(|reason| AcmeError::new(AcmeErrorKind::ChallengeFailed, reason))?;
@@ -237,7 +239,7 @@ impl ChallengeZones {
         writable: &[WritableZone],
     ) -> Result<(Arc<OpenZone>, String), String> {
         for _ in 0..MAX_CNAME_DEPTH {
-            // A zone that cannot be opened is an error only if no CNAME leads elsewhere.
+            // If a zone cannot be opened, keep the error. It is returned only if `name` has no CNAME to follow.
             let open_error = match self.zone_containing(&name, writable).await {
                 Ok(Some(zone)) => return Ok((zone, name)),
                 Ok(None) => None,
@@ -261,7 +263,7 @@ impl ChallengeZones {
         name: &str,
         writable: &[WritableZone],
     ) -> Result<Option<Arc<OpenZone>>, String> {
-        // The name of a zone that is given by ID is known only once the zone is open.
+        // If the spec gives a zone by ID, its name is unknown until it is opened. Such a zone may contain any name.
         let possible_zones = writable
             .iter()
             .filter(|zone| zone.name().is_none_or(|apex| is_in_zone(name, &apex)));

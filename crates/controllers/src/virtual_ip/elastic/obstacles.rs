@@ -1,8 +1,8 @@
 //! Explains why an Elastic IP is unreachable, and what would prevent a failover. The module performs no I/O.
 //!
-//! A *target* is a secondary private IP with which an Elastic IP can be associated, and the *holder* is the node that
-//! currently has the Elastic IP. A *dry run* is an EC2 call that only tests the permission for a move. A node is
-//! *configured* for a target if its operating system has that IP and HAProxy listens on it.
+//! A *target* is a secondary private IP with which an Elastic IP (`address`) can be associated. The *holder* is the
+//! node that currently has the Elastic IP. A *dry run* is an EC2 call that only tests the permission for a move. A node
+//! is *configured* for a target if its operating system has that IP and HAProxy listens on it.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -67,8 +67,7 @@ impl<'a> Planner<'a> {
             Some((id.to_string(), reason))
         });
         let mut obstacles: Vec<_> = missing_addresses.chain(node_obstacles).collect();
-        // Also warn about checks that could not be performed, but only if there is no real fault. `hafleet status`
-        // shows only one reason.
+        // `hafleet status` shows only one reason, so a warning about a skipped check must not hide a real obstacle.
         if obstacles.is_empty() {
             let skipped = live().filter_map(|(id, node)| Some((id, self.skipped_check(node)?)));
             obstacles.extend(skipped.map(|(id, reason)| (id.to_string(), reason)));
@@ -132,14 +131,16 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Reports that the spec's `private_ips` restrict several Elastic IPs to too few of a node's `targets`.
+    /// Reports Elastic IPs that compete for too few of a node's `targets`. For example, the spec's `private_ips` may
+    /// restrict two Elastic IPs to the same single target.
     fn target_shortage(&self, targets: &[&PrivateAddress]) -> Option<String> {
         let addresses = || self.snapshot.addresses.values();
         let pools: Vec<_> = addresses()
             .map(|address| self.allowed_pool(address, targets))
             .collect();
         for (address, pool) in addresses().zip(&pools) {
-            // A pool is the set of targets that one address may use. Count the addresses confined to this pool.
+            // A pool is the set of targets that one Elastic IP may use. Count the Elastic IPs that may use no target
+            // outside this pool. Each of them needs its own target in the pool.
             let needed = pools.iter().filter(|other| other.is_subset(pool)).count();
             if needed > pool.len() {
                 return Some(format!(
@@ -178,8 +179,8 @@ impl<'a> Planner<'a> {
         let failure = self.history.failure(address, target);
         let denial = self.history.denial(address, target);
         let association = address.association.as_ref();
-        // An association without an instance suggests that an AWS service owns the address. EC2 then denies the move
-        // with the same error code as for invalid credentials, so add a hint.
+        // If the Elastic IP is associated with something other than an instance, an AWS service may own it. EC2 denies
+        // such a move with the same error code as for invalid credentials, so add a hint.
         if let Some(denial) = denial
             && association.is_some_and(|association| association.instance.is_none())
         {
@@ -191,11 +192,11 @@ impl<'a> Planner<'a> {
         Some(error.to_string())
     }
 
-    /// Returns a warning if the planner cannot check whether HAProxy listens on the node's targets, or whether the
-    /// targets are in the right network border group.
+    /// Returns a warning if the planner has skipped one of two checks: that HAProxy listens on the node's targets, or
+    /// that the targets are in the right network border group.
     fn skipped_check(&self, node: &'a Node) -> Option<String> {
         if !self.checks_listeners {
-            // The check is skipped because no target has a listener, so report that.
+            // The planner skips this check if HAProxy listens on no target of any node. Report the missing listener.
             return self.targets(node).next().map(missing_listener);
         }
         let Some(Err(denial)) = &self.snapshot.border_groups else {

@@ -12,7 +12,7 @@ pub struct RequestRecord {
     pub started_at_us: u64,
     /// The time from the request headers to the response headers.
     pub duration: Duration,
-    /// The sampling rate when this request was captured. The record stands for this many requests.
+    /// The sampling rate at the time of capture. A value of 8 means that one request in 8 was captured.
     pub one_in: u32,
     /// The address after any `set-src` rule, or `None` on a UNIX socket.
     pub client: Option<IpAddr>,
@@ -48,7 +48,7 @@ pub(super) fn parse_lines(lines: &[u8]) -> (Vec<RequestRecord>, u64) {
     (records, lost)
 }
 
-/// Parses `N events dropped`.
+/// Parses the line `N events dropped`, with which HAProxy reports lost records. Returns `N`.
 fn parse_dropped(line: &str) -> Option<u32> {
     line.split_once(" event")?.0.parse().ok()
 }

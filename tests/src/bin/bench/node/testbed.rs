@@ -16,8 +16,8 @@ use super::protocol::{Helper, HelperRequest, HelperResponse};
 /// The port on which HAProxy listens, on all addresses.
 pub(crate) const TRAFFIC_PORT: u16 = 8080;
 pub(crate) const APPLICATION_ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 9001);
-/// The last octets of the load balancer's addresses. With several destination addresses, the clients do not run out of source ports
-/// when they open a new connection per request.
+/// The last octets of the load balancer's addresses. With several destination addresses, the clients do not run out of
+/// source ports when they open a new connection per request.
 const HOST_OCTETS: [u8; 4] = [11, 12, 13, 14];
 
 /// The namespaces of one load balancer and its clients. Dropping it removes them.

@@ -56,7 +56,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let earlier_waves = WAVES - 1;
     let margin_secs = 5;
     let time_limit = f64::from(earlier_waves * SETTLE_SECS + margin_secs);
-    // The limit is exclusive, so this allows one write per wave.
+    // Allow one write per wave. Add 1, because the result must be strictly below the limit.
     let write_limit = f64::from(WAVES + 1);
     vec![
         Measurement::must_be_below(
