@@ -7,7 +7,7 @@ use crate::protobuf::bytes_field;
 /// The header of a SYN-ACK message: chitchat's magic number, protocol version and message type. A SYN-ACK lists nodes
 /// and their key-value pairs.
 const SYN_ACK: [u8; 4] = [0x53, 0xb0, 0, 1];
-/// The number of heartbeats to send. The failure detector does not consider a node alive after only one.
+/// The number of heartbeats to send. The failure detector needs more than one heartbeat to consider a node alive.
 const HEARTBEATS: u64 = 3;
 
 // Tags in a *delta*, the part of a message that carries key-value pairs.
@@ -32,7 +32,7 @@ struct Entry {
 }
 
 impl ForgedGossip {
-    /// Creates a message without entries about one generation of the node `id`, whose gossip address is `address`.
+    /// Creates an empty message about one generation of the node `id`. `address` is that node's gossip address.
     ///
     /// # Panics
     /// Panics if `address` is not `IP:PORT`.

@@ -40,7 +40,6 @@ pub struct Load {
 
 #[derive(Debug, Clone)]
 pub struct LoadStats {
-    /// The number of requests started.
     pub sent: u64,
     pub errors: BTreeMap<RequestError, u64>,
     /// The latency of successful requests in microseconds, from the scheduled time to the end of the response.

@@ -35,8 +35,8 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// Boots a machine in `namespace`. `directory/files` is overlaid on the root, and `directory/files/units` contains
-    /// the units.
+    /// Boots a machine in `namespace`. The files in `<directory>/files` appear in the machine's root file system, and
+    /// `<directory>/files/units` contains its systemd units.
     ///
     /// If this host cannot boot systemd, prints a skip notice and returns `None`, so that the test can return early.
     ///
@@ -124,7 +124,6 @@ impl Systemd {
         nsenter_command(&self.init, program)
     }
 
-    /// Runs `systemctl` on the machine and asserts that it succeeds.
     #[track_caller]
     pub fn systemctl_checked(&self, arguments: &[&str]) {
         let output = self.systemctl(arguments);
@@ -194,7 +193,7 @@ fn cgroup2_mount() -> Option<PathBuf> {
     mount.get(1).map(PathBuf::from)
 }
 
-/// Returns the machine's PID 1, the child of `parent`. Returns `None` while that child still runs the boot script.
+/// Returns the machine's PID 1, the child of `parent`. Returns `None` until the boot script has executed systemd.
 fn find_init(parent: u32) -> Option<Process> {
     let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
     let pid = children.split_whitespace().next()?.parse().ok()?;

@@ -72,8 +72,8 @@ impl Resolver {
 
     /// Returns the records in the response, including any CNAME chain, or `None` if the lookup fails.
     pub(crate) async fn lookup(&self, name: &str, record_type: RecordType) -> Option<Vec<Record>> {
-        // A trailing dot disables the search domains. Omit the dot for a single-label name: private CAs accept such
-        // names, and they resolve only through the search domains.
+        // Append a dot, which disables the search domains. Single-label names are the exception, because they resolve
+        // only through the search domains. Private CAs accept such names.
         let root = if name.contains('.') { "." } else { "" };
         let lookup = self.0.lookup(format!("{name}{root}"), record_type);
         match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok()? {

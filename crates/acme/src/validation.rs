@@ -110,7 +110,6 @@ impl CaClient {
         combine_problems(&authorizations).map_or(Ok(state), Err)
     }
 
-    /// Starts the challenge of each pending authorization. For DNS-01, first publishes all their records.
     async fn start_challenges(
         &self,
         authorizations: &[Authorization],
@@ -162,7 +161,7 @@ impl CaClient {
         }
     }
 
-    /// Returns the combined errors of the authorizations at `urls`. Returns `None` if fetching them fails.
+    /// Returns the combined errors of the authorizations at `urls`, or `None` if they have none or cannot be fetched.
     pub(crate) async fn validation_error(&self, urls: &[String]) -> Option<AcmeError> {
         combine_problems(&self.fetch_authorizations(urls).await.ok()?)
     }
@@ -214,7 +213,7 @@ impl CaClient {
         let Err(error) = self.session.post(&offered.url, &json!({})).await else {
             return Ok(());
         };
-        // The rejection may only mean that the authorization is no longer pending. That is not an error.
+        // The CA may have rejected the request because the authorization is no longer pending. That is not an error.
         if error.kind == AcmeErrorKind::Rejected {
             let current = self.fetch_authorization(&authorization.url).await?;
             if !current.is_pending() {

@@ -10,7 +10,6 @@ use aws_sdk_sts::error::{ConnectorError, ProvideErrorMetadata, SdkError};
 use aws_sdk_sts::operation::assume_role::AssumeRoleError;
 use aws_sdk_sts::operation::assume_role_with_web_identity::AssumeRoleWithWebIdentityError;
 
-/// The maximum length of an explanation, in characters.
 const MAX_MESSAGE_CHARS: usize = 4000;
 
 /// The prefix that the SDK repeats for each provider without credentials.
@@ -107,7 +106,7 @@ pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     truncate(&text)
 }
 
-/// Returns the likely cause and remedy of a credentials error, whose formatted text is `details`.
+/// Returns the likely cause and remedy of `error`. `details` is the error's formatted text.
 fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
     imds_hint(error)
         .or_else(|| sts_hint(error))
@@ -162,7 +161,7 @@ fn sts_hint(error: &CredentialsError) -> Option<&'static str> {
 
 /// Returns the hint for a problem with the AWS profile. Such problems can be recognized only from the error's text.
 fn profile_hint(details: &str) -> Option<&'static str> {
-    // The SDK's error names a Cargo feature that this binary does not enable.
+    // For an `aws login` session, the SDK's error names the Cargo feature that this binary would need.
     if details.contains("credentials-login") {
         return Some(
             "the profile uses an `aws login` session, which hafleet does not support. Export it \

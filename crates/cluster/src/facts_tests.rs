@@ -327,7 +327,7 @@ fn stale_revision_keys_are_ignored_after_a_fleet_switch() {
 #[test]
 fn unknown_keys_are_ignored() {
     let mut values = to_gossip(&full_facts());
-    // `held.` is the prefix of the keys for each document's newest revision.
+    // A key `held.<kind>` holds the node's newest revision of that kind of document.
     values.insert("held.unknown_kind".into(), "?".into());
     values.insert("unknown_key".into(), "good".into());
     assert_eq!(decode(&values).unwrap(), full_facts());
@@ -336,7 +336,7 @@ fn unknown_keys_are_ignored() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Decodes real gossip keys with arbitrary text or digits as their values.
+    /// The keys are real gossip keys, and the values are arbitrary text or digits.
     #[test]
     fn decoding_never_panics(values in prop::collection::btree_map("(data_address|addresses|moving|elastic_ips|weight|zone|witness|instance|settling|sealing_key|claim|apply|own_configuration|tries|endpoints|data_plane|backends|served|answers|analysis|paces|certificate|revocations|join|ports|machine|clock|held.spec|lost.spec|left)", "\\PC*|[0-9]{0,30}", 0..8)) {
         let _ = decode(&values);

@@ -1,8 +1,9 @@
 //! Browser authentication and protection against cross-site requests.
 //!
 //! Any website can make a browser send requests here, and any local program can connect on loopback. A browser must
-//! therefore present a client certificate or use a login link. A login link grants a secret path prefix and a cookie,
-//! and each request needs both. A cookie alone could leak, because browsers send it to every port on the host.
+//! therefore present a client certificate or use a login link. A login link starts a [`BrowserSession`], which has a
+//! secret path prefix and a cookie. Each request needs both, because a cookie alone could leak: browsers send it to
+//! every port on the host. All browsers of one user share that user's [`Session`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::session::Session;
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The lifetime of a session started by a login link.
+/// The lifetime of a browser session that was started by a login link.
 const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 /// Maximum number of signed-in browsers. Beyond it, the oldest is signed out.
 const MAX_BROWSERS: usize = 1_000;
@@ -127,7 +128,6 @@ impl Authenticator {
 
     /// Starts a browser session. The response sets the session's cookie and redirects to its secret path prefix.
     fn sign_in(&self, session: Arc<Session>) -> Response {
-        // The separate digests are not needed, because `session_key` hashes both secrets together.
         let (path_secret, _) = new_secret();
         let (cookie_secret, _) = new_secret();
         let expires_at = Instant::now() + SESSION_TTL;
@@ -206,7 +206,7 @@ impl Authenticator {
             ));
         }
 
-        // Other paths are `/in/{path_secret}/{page}`. A client certificate needs no such prefix.
+        // Other paths are `/in/{path_secret}/{page}`. A browser with a client certificate may omit the prefix.
         let rest = path.strip_prefix(SESSION_PREFIX);
         let (path_secret, page) = rest.and_then(|path| path.split_once('/')).unzip();
         let by_certificate = || self.certificate_browser(request.extensions().get());
@@ -261,7 +261,6 @@ impl Authenticator {
     }
 }
 
-/// Returns the digest that identifies a browser session.
 fn session_key(path_secret: &str, cookie: &str) -> Digest {
     Digest::of(format!("{path_secret}/{cookie}").as_bytes())
 }
@@ -275,7 +274,7 @@ fn message_page(status: StatusCode, title: &str, message: &str) -> Response {
     let body = html! {
         main { h1 { (title) } p { (with_commands(message)) } }
     };
-    // These pages appear under several path prefixes, so they load the `PUBLIC_PATHS` by absolute URL.
+    // This page can appear under any path, so it loads its assets (`PUBLIC_PATHS`) relative to `/`.
     (status, Html(document("hafleet", "/", "door.js", &body))).into_response()
 }
 

@@ -94,8 +94,8 @@ impl HostResolver {
     }
 }
 
-/// Stores the `results` of lookups. A name that failed to resolve keeps its previous address. If the cache has no such
-/// address, as after an agent restart, the address that HAProxy uses is taken from `running_addresses`.
+/// Stores the `results` of lookups. A name that failed to resolve keeps its previous address. After an agent restart,
+/// the cache is empty, so the previous address comes from the running HAProxy (`running_addresses`).
 async fn update_cache(
     cache: &watch::Sender<HostAddresses>,
     results: Vec<(String, Vec<IpAddr>)>,
@@ -114,8 +114,8 @@ async fn update_cache(
         for (name, addresses) in results {
             let previous = cache.get(&name).copied().flatten();
             let previous = previous.or_else(|| addresses_in_haproxy.get(&name).copied());
-            // Keep the previous address if the lookup failed or still returns it. All addresses of a name are
-            // equivalent, so switching would gain nothing.
+            // Keep the previous address if the lookup failed, or if the address is still among the results. All
+            // addresses of a name are equivalent, so switching would gain nothing.
             let retained =
                 previous.filter(|previous| addresses.is_empty() || addresses.contains(previous));
             let address = retained.or_else(|| addresses.first().copied());
@@ -195,7 +195,7 @@ mod tests {
         };
         let reports = [
             report("new", "192.0.2.1:7440", Some(&[7440, 7000])),
-            // An old agent reports no ports. It is assumed to listen on 7450 and on the default ports, such as 7443.
+            // An old agent reports no ports, so the port of its address and the default ports (such as 7443) count.
             report("old", "192.0.2.2:7450", None),
         ];
         let ports = AgentPorts::from_reports(&reports);
@@ -204,7 +204,6 @@ mod tests {
                 .node_at(socket_address.parse().unwrap())
                 .map(ToString::to_string)
         };
-        // Each row is a socket address and the node whose agent is expected to listen there.
         for (socket_address, node) in [
             ("192.0.2.1:7000", Some("new")),
             ("192.0.2.99:7000", Some("new")),

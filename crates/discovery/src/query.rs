@@ -84,7 +84,6 @@ impl Query {
         }
     }
 
-    /// Returns the query for etcd services, if the spec enables them.
     pub fn for_services(spec: &Spec) -> Option<Self> {
         let source = spec.discovery.services.as_ref()?;
         Some(Self::Services(EtcdQuery {

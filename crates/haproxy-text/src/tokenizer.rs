@@ -68,7 +68,6 @@ pub fn split(line: &str) -> Vec<String> {
     raw_words(line).map(unescape).collect()
 }
 
-/// Removes the quotes around `word` if its content does not need them.
 pub(super) fn strip_redundant_quotes(word: &str) -> &str {
     let inner = ['"', '\''].into_iter().find_map(|quote| {
         let inner = word.strip_prefix(quote)?.strip_suffix(quote)?;

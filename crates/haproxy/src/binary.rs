@@ -86,8 +86,8 @@ impl Binary {
 /// From this version on, every release supports all options that hafleet renders, so no probe is needed.
 const MIN_VERSION_WITH_ALL_OPTIONS: Version = Version::new(2, 6, 0);
 
-/// Checks whether the binary at `path` accepts `option` in a `defaults` section. Only an explicit rejection counts,
-/// so the result is `true` if the probe cannot be run.
+/// Checks whether the binary at `path` accepts `option` in a `defaults` section. Assumes that it does if the probe
+/// cannot be run.
 async fn supports_option(path: &Path, option: &str) -> bool {
     let Ok(mut file) = tempfile::NamedTempFile::new() else {
         return true;
@@ -104,7 +104,6 @@ async fn supports_option(path: &Path, option: &str) -> bool {
     }
 }
 
-/// Returns the candidate paths of the program `name`, in search order.
 pub(crate) fn search_paths(name: &str) -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let sbin_dirs = ["/usr/sbin", "/usr/local/sbin", "/sbin"].map(PathBuf::from);
@@ -235,7 +234,7 @@ mod tests {
         let other = script("other", "busybox");
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
         // `find` probes a 2.4 binary for `IDLE_CLOSE`. These fake binaries print the version to stdout and the probe's
-        // result to stderr. Their `output` contains a `'`, which ends the first `echo` so that a second one can follow.
+        // result to stderr. The `'` characters in `output` inject the second `echo` command into the script.
         let version_without_all_options = "HAProxy version 2.4.8 2021/11/03";
         let [lacks_option, has_option] = ["unknown option", "valid"].map(|check_result| {
             script(

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// The maximum length of a runtime socket path, in bytes.
 ///
 /// A UNIX socket address holds 107 bytes and a NUL. HAProxy first binds to the path with a `.PID.tmp` suffix, and then
-/// renames the socket. This limit leaves room for a 7-digit PID. HAProxy's own limit, 97, assumes a 5-digit PID.
+/// renames the socket. This constant leaves room for a 7-digit PID. HAProxy's own limit of 97 bytes assumes 5 digits.
 pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 
 /// The number of digits that a socket path reserves for the *generation*. In this module, a generation is the sequence
@@ -40,7 +40,6 @@ pub enum FileError {
     #[error("the path {} is {excess} bytes too long for runtime sockets; set runtime_dir to a shorter \
          path, such as /run/hafleet", path.display())]
     SocketPathTooLong { path: PathBuf, excess: usize },
-    /// Another agent has locked the directory.
     #[error("{} is in use by another agent; each agent needs its own data directory", path.display())]
     InUse { path: PathBuf },
 }
@@ -153,7 +152,7 @@ impl Files {
         self.dir.join("applied.json")
     }
 
-    /// Returns the path of a marker file. It names each firewall that may still contain rules from a reload.
+    /// Returns the path of the file that lists the firewalls in which a reload may have left rules.
     pub(crate) fn firewall_marker(&self) -> PathBuf {
         self.dir.join("drop-syn")
     }
@@ -304,7 +303,8 @@ impl UnsyncedFiles {
 }
 
 impl Drop for UnsyncedFiles {
-    /// Syncs the files even if the apply failed, because a retry would find them up to date and never sync them.
+    /// Syncs the files even if applying the configuration failed. A retry would find the files up to date, and would
+    /// never sync them.
     fn drop(&mut self) {
         let _ = self.sync();
     }

@@ -201,7 +201,7 @@ fn save_never_overwrites_and_load_rejects_the_wrong_ca() {
         "existing files must not be overwritten"
     );
     assert!(load(shop.fleet(), intermediate_dir.path()).is_ok());
-    // A prefix of the fleet name must not match.
+    // Loading fails for another fleet, even if that fleet's name is a prefix of `shop`.
     let result = load(&FleetName::new("sho").unwrap(), intermediate_dir.path());
     assert!(
         matches!(result, Err(CaError::NotAnIntermediateCa { .. })),

@@ -1,7 +1,8 @@
-//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes. The node that has an address is its *holder*.
+//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes. The node that has an address is its *holder*, and
+//! the nodes that would take over are its *standbys*.
 //!
 //! [`plan`] spreads the addresses evenly, so that the nodes' address counts differ by at most one. An address leaves a
-//! healthy holder only to restore that balance. A fleet's only address therefore never fails back automatically.
+//! healthy holder only to restore that balance. A fleet with a single address therefore has no automatic failback.
 
 mod fence;
 
@@ -82,8 +83,8 @@ impl fmt::Display for MoveReason {
 
 /// Computes the failover order of each address, given the current `holders`.
 ///
-/// Each standby is the node that this function would choose if all earlier nodes in the order failed. A failover to the
-/// standby therefore agrees with the next plan.
+/// Each standby is the holder that this function would choose if all earlier nodes in the order failed. After a
+/// failover, the next plan therefore leaves the address on that standby.
 pub fn plan<A: Ord + Clone>(
     hosts: &BTreeMap<NodeId, FailoverHost<A>>,
     holders: &BTreeMap<A, NodeId>,
@@ -157,7 +158,7 @@ impl<A: Ord + Clone> AssignmentCache<'_, A> {
         nodes
     }
 
-    /// Returns the new assignment after the `failed` nodes fail, starting from `holders`. The cache key is `failed`
+    /// Returns the assignment that follows `holders` if the `failed` nodes are excluded. The cache key is `failed`
     /// alone, so a later call with the same `failed` ignores `holders`.
     fn excluding(&mut self, failed: &BTreeSet<NodeId>, holders: &Holders<A>) -> Holders<A> {
         if let Some(cached) = self.by_failed_nodes.get(failed) {
@@ -232,7 +233,7 @@ impl<'h, A: Ord + Clone> Assigner<'h, A> {
     }
 
     /// Returns the nodes that can take `address` and are below their capacity. `Failing` nodes are considered only if
-    /// no `InService` node could ever hold the address. An `InService` node that is merely full still excludes them.
+    /// the address is assignable to no `InService` node. If the `InService` nodes are merely full, the result is empty.
     fn available_hosts(&self, address: &A) -> Vec<&'h NodeId> {
         let eligible = self.hosts.iter().filter(|(id, host)| {
             !self.failed.contains(*id)

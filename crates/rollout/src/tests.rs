@@ -1,5 +1,7 @@
 //! Tests of the traffic analysis with a simulated HAProxy, whose counters use the column names of `show stat`. The
 //! separate benchmark `make bench ONLY=rollout` replays counters recorded from real processes.
+//!
+//! An *incident* is a period in which a proxy (a frontend or backend) fails more requests than usual.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -164,8 +166,8 @@ impl Node {
     /// Runs a rollout on this node alone. The node gets the traffic `old` while it runs the old spec, and `new` while
     /// it runs the candidate. Proxies named in `accept` are not analysed.
     ///
-    /// Returns the verdict, and the seconds until the first rollback, if any. A canary can still pass after a rollback,
-    /// because it retries the candidate to rule out a coincidence.
+    /// Returns the verdict, and the seconds until the first rollback, if any. A rollback is not final: the canary may
+    /// retry the candidate to rule out a coincidence, and can then pass.
     fn run_canary(
         &mut self,
         scope: Scope,
@@ -215,7 +217,7 @@ impl Node {
         canary
     }
 
-    /// Applies a revision without a canary, and returns its verdict.
+    /// Applies a revision by a reload, without a canary. Returns the monitor's verdict on the `traffic` that follows.
     fn apply(&mut self, scope: Scope, accept: &[&str], traffic: Traffic) -> Conclusion {
         self.reload();
         self.apply_at_runtime(scope, accept, |_| traffic)
@@ -330,7 +332,7 @@ fn blue_green_swap_passes_with_the_usual_error_rate() {
 fn slow_responses_fail_the_canary() {
     let slow: Traffic = |haproxy| {
         normal(haproxy);
-        // Slow responses show as many requests in progress (`scur`).
+        // Slow responses increase the number of requests in progress (`scur`).
         haproxy
             .rows
             .get_mut(&(BACKEND, "big"))
@@ -368,7 +370,7 @@ fn canary_is_inconclusive_without_enough_data() {
         Node::after_a_minute_of(normal).run_canary(new_route, &[], normal, normal);
     assert_verdict(&conclusion, Verdict::Inconclusive, "backend green had 0");
 
-    // Errors that began before the change are tolerated, but the lack of successful requests prevents a pass.
+    // All requests were denied even before the change. The candidate is not blamed, but a pass needs successes.
     let (conclusion, _) =
         Node::after_a_minute_of(denied).run_canary(frontend_change(), &[], denied, denied);
     assert_eq!(conclusion.verdict, Verdict::Inconclusive);
@@ -416,7 +418,7 @@ fn backends_of_an_accepted_frontend_may_lose_their_traffic() {
 }
 
 #[test]
-fn change_without_canary_fails_on_errors_or_lost_traffic_but_not_on_4xx() {
+fn change_without_canary_fails_on_5xx_or_lost_traffic_but_not_on_some_4xx() {
     let apply = |traffic| Node::after_a_minute_of(normal).apply(frontend_change(), &[], traffic);
     assert_verdict(&apply(normal), Verdict::Passed, "requests succeeded");
     assert_verdict(&apply(failing), Verdict::Failed, "backend big");
@@ -456,7 +458,7 @@ fn change_fails_on_errors_at_two_nodes_or_an_outage_at_one() {
         let reports = nodes
             .each_ref()
             .map(|node| (&node.id, node.monitor.change_report()));
-        // `apply` uses the HAProxy process number as the revision's sequence number. Its reload made that number 2.
+        // `apply` uses the HAProxy process number as the revision's sequence number. Both nodes now run process 2.
         match combine(Revision::new(Term(1), 2), &reports, |_| false) {
             Assessment::Done(conclusion) => conclusion.verdict,
             pending @ Assessment::Pending(_) => panic!("{pending:?}"),
@@ -496,7 +498,8 @@ fn runtime_change_is_not_blamed_for_retries_of_earlier_requests() {
             }
         })
     };
-    // By default, HAProxy retries for 3 s if the server rejects connections, and for 20 s if it does not respond.
+    // Requests from before the change keep retrying after it. By default, HAProxy retries for 3 s if the server rejects
+    // connections, and for 20 s if it does not respond.
     assert_verdict(&verdict(retrying, 4), Verdict::Passed, "succeeded");
     assert_verdict(&verdict(retrying, 20), Verdict::Passed, "succeeded");
     assert_verdict(
@@ -536,12 +539,12 @@ fn incident_keeps_its_failure_count_across_an_agent_restart() {
     node.monitor = Monitor::default();
     node.monitor.restore(&saved);
     node.run(5, one_error_per_second);
-    // The report still counts the failures from before the restart, not only the last five.
+    // The report counts the failures from before the restart, and not only the five since then.
     assert!(node.monitor.report().server_errors[0].failed_requests >= 50);
 }
 
 #[test]
-fn unrouted_requests_are_reported_only_after_a_change() {
+fn unrouted_requests_are_reported_only_if_they_start_with_a_change() {
     let half_unrouted: Traffic = |haproxy| {
         normal(haproxy);
         haproxy.respond(None, "hrsp_5xx", 100);
@@ -584,11 +587,11 @@ fn steadily_failing_connections_are_gossiped() {
         haproxy.add(BACKEND, "big", &["wretr"], 5);
     };
     let mut node = Node::after_a_minute_of(normal);
-    // Ten seconds of retries are too short to be reported. A backend that the caller requests is always reported.
+    // Ten seconds of retries are not enough for a report. A backend that is passed by name is always reported.
     node.run(10, retried);
     assert_eq!(node.monitor.backend_reports(&BTreeSet::new()), []);
     assert_eq!(node.monitor.backend_reports(&["small"].into()).len(), 1);
-    // After 30 seconds, the report has all 5 retries of each second.
+    // After 30 seconds in total, the backend is reported with all its retries: 30 × 5.
     node.run(20, retried);
     assert_eq!(
         node.monitor.backend_reports(&BTreeSet::new())[0].failed_attempts,
@@ -603,7 +606,7 @@ fn busy_node_has_more_coverage_than_a_node_with_only_health_probes() {
         let baseline = Node::after_a_minute_of(traffic).monitor.baseline();
         (NodeId::new(name).unwrap(), baseline)
     });
-    // A node's coverage measures how much of the affected proxies' traffic it serves. Index 0 is `active`.
+    // Coverage measures how much of the change a node's traffic exercises. Index 0 is `active`, and 1 is `passive`.
     let coverage = Vec::from_iter(frontend_change().coverage(&baselines.into()).into_values());
     assert!(coverage[0] > 0 && coverage[1] == 0, "{coverage:?}");
 }

@@ -32,13 +32,13 @@ impl Scope {
     /// Scores each node by how much of the change its traffic exercises.
     ///
     /// The score is the total weight of the proxies (frontends and backends) that are *busy* on the node. A proxy is
-    /// busy if its rate on this node is over a quarter of its highest rate on any node. A passive node that gets only
-    /// health probes therefore scores nothing.
+    /// busy if its request rate on this node exceeds a quarter of its highest rate on any node. A passive node that
+    /// gets only health probes therefore scores nothing.
     ///
-    /// With n proxies in total, the following weights make one proxy outweigh all proxies of a lower weight:
+    /// The weights depend on n, the number of proxies, so that one proxy outweighs all proxies of the next lower class:
     ///
-    /// - n² for a proxy that changed or lost a route;
-    /// - n for any other affected proxy;
+    /// - n² for a proxy that was changed, was removed or lost a route;
+    /// - n for any other proxy that the change affects;
     /// - 1 for an unaffected proxy.
     pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
         let mut max_rate_by_proxy = BTreeMap::new();
@@ -49,7 +49,7 @@ impl Scope {
         let weight = |proxy| match self.changed.contains(proxy) || self.donors.contains(proxy) {
             true => max_rate_by_proxy.len() * max_rate_by_proxy.len(),
             false if self.covers(proxy) => max_rate_by_proxy.len(),
-            // Unaffected proxies break ties in favour of busy nodes. A new proxy is likely to get its traffic there.
+            // Unaffected proxies break ties in favour of busy nodes, where a new proxy is most likely to get traffic.
             false => 1,
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
@@ -74,8 +74,8 @@ pub enum NextWave {
     All,
 }
 
-/// Returns the first wave at or after index `from` that adds nodes to the `current` canaries. The last wave is always
-/// [`NextWave::All`]; until then, at least one node keeps the old spec.
+/// Returns the next wave, starting at index `from`. Skips waves that would add no node to the `current` canaries.
+/// The last wave is always [`NextWave::All`]. In every earlier wave, at least one node keeps the old spec.
 pub fn next_wave(
     waves: &[Wave],
     from: usize,
@@ -180,7 +180,7 @@ mod tests {
         names.map(|name| NodeId::new(name).unwrap()).collect()
     }
 
-    /// Returns the canaries of each wave before the last, in a fleet of `nodes`.
+    /// Runs the `planned` waves in a fleet of `nodes` nodes. Returns the canaries of each wave except the last.
     fn waves(planned: &[Wave], nodes: usize) -> Vec<String> {
         let (eligible, mut canaries, mut from) = (fleet(nodes), BTreeSet::new(), 0);
         let mut waves = Vec::new();

@@ -4,7 +4,7 @@
 use crate::plan::{Action, Millis};
 use crate::rng::Rng;
 
-/// One in this many random seeds has host faults.
+/// Only the simulation seeds that are multiples of this number have host faults.
 const HOST_FAULTS_EVERY: u64 = 4;
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 

@@ -26,7 +26,6 @@ impl Cells {
             .extend(ranges.map(|range| saturating_u32(start + range.end)));
     }
 
-    /// Returns the value at `index`, in insertion order.
     pub(crate) fn get(&self, index: usize) -> Option<&str> {
         let start = match index.checked_sub(1) {
             Some(previous) => *self.ends.get(previous)?,

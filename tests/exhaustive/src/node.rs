@@ -26,7 +26,7 @@ pub(crate) struct Node {
     fingerprint: u64,
     /// `None` unless this node considers itself the leader.
     pub(crate) leader_term: Option<Term>,
-    /// The term for which this node has already collected a quorum's *heads* (newest revisions).
+    /// The term in which this node, as leader, has collected the *head* (newest revision) of each node in a quorum.
     pub(crate) prepared_term: Option<Term>,
 }
 
@@ -99,7 +99,6 @@ impl Node {
         self.disk.highest_term().unwrap_or_default()
     }
 
-    /// Returns the ID of the newest revision.
     pub(crate) fn head(&self) -> Option<RevisionId> {
         self.inspect(|documents| documents.newest(KIND).map(|newest| newest.revision_id()))?
     }
@@ -126,8 +125,8 @@ impl Node {
         lineage.unwrap_or_default()
     }
 
-    /// Fetches one revision from `other`, or returns `None` if nothing is fetched. `index` is this node's index, and
-    /// `peer` is the index of `other`.
+    /// Runs one repair step, which fetches a revision from `other`. Returns `None` if nothing is fetched. `index` is
+    /// this node's index, and `peer` is the index of `other`.
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
         let leader_term = None;
         let view = view_of(index, leader_term, [(peer, other.head())])?;

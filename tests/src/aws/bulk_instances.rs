@@ -41,7 +41,7 @@ impl BulkInstanceServer {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let (shutdown, shutdown_receiver) = mpsc::channel::<()>();
         let stop_flag = is_stopped.clone();
-        // After shutdown, this thread connects once to unblock `accept`. `drop` cannot do that itself, because it may
+        // After shutdown, the following thread connects once to unblock `accept`. `drop` cannot connect, because it may
         // run in another network namespace.
         std::thread::spawn(move || {
             let _ = shutdown_receiver.recv();
@@ -83,7 +83,7 @@ impl Drop for BulkInstanceServer {
     }
 }
 
-/// Serves one connection until the peer closes it. Even a normal close may result in an error.
+/// Serves one connection until the peer closes it. May return an error even if the peer closes it normally.
 fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
     let mut requests = BufReader::new(connection.try_clone()?);
     while let Some(request) = Message::read(&mut requests)? {
@@ -104,7 +104,7 @@ fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the XML pages that list `count` copies of the instance in `template`. All pages but the last have a `nextToken`.
+/// Returns XML pages that list `count` copies of the instance in `template`. All but the last page have a `nextToken`.
 fn render_pages(count: usize, template: &str) -> Vec<String> {
     let (before, rest) = template
         .split_once("<reservationSet>")

@@ -70,8 +70,8 @@ fn converting_a_merged_spec_warns_about_lost_settings() {
     }
     client.run(&["rollback", &merged_revision]).expect_code(0);
 
-    // The manual's procedure causes no warning. `--settle 1=n2` chooses n2's variant of the first (and only)
-    // difference. The merged spec can then be imported.
+    // Follow the manual instead: resolve the differences, then import the merged spec. This causes no warning.
+    // `--settle 1=n2` chooses n2's variant of the first (and only) difference.
     client.run(&["adopt", "--settle", "1=n2"]).expect_code(0);
     let converted = import_fleet_spec().expect_code(0).stdout;
     assert!(converted.contains("shop.test"), "{converted}");

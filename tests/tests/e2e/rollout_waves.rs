@@ -11,8 +11,8 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::{EXIT_FAILED, EXIT_REFUSED};
 
-/// Adds a two-wave rollout policy to `spec`. Each wave is observed for `settle_seconds` (`settle`), and waits at most
-/// as long for enough traffic (`patience`).
+/// Adds a two-wave rollout policy to `spec`. `settle_seconds` is both the time for which each wave is observed
+/// (`settle`), and the longest wait for enough traffic (`patience`).
 fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
     format!(
         "{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n"
@@ -63,7 +63,8 @@ fn change_reaches_one_node_before_the_others() {
     assert_eq!(count_serving(&fleet, "second"), 1);
     let active = rollout(&fleet).rollout.unwrap_or_default();
     assert_eq!((active.wave, active.waves.len()), (1, 2));
-    // Applying the same spec again does nothing. Another spec has to wait for the rollout to finish.
+    // Applying the candidate again does nothing. A different spec is rejected during the rollout. With `--wait`, the
+    // command instead waits for the rollout to finish.
     fleet.client().apply(&second, &[]).expect_code(0);
     let third = with_rollout_policy(&fleet.spec("third"), settle_seconds);
     let rejected = fleet.client().apply(&third, &[]).expect_code(EXIT_REFUSED);
@@ -115,7 +116,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     run(&["rollout", "resume"]);
     run(&["rollout", "promote", "--all"]);
     fleet.wait_served("second");
-    // Every audit record names the document that the call wrote. This includes the records of forwarding nodes.
+    // Every audit record names the document that the call wrote, even on a node that only forwarded the call.
     let audit = run(&["audit"]).stdout;
     for (action, document) in [
         ("ApplySpec rollout from spec ", " overrides "),
@@ -127,6 +128,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
         assert!(records.all(|line| line.contains(document)), "{audit}");
     }
 
+    // `--now` commits a spec without a rollout.
     let first = with_rollout_policy(&fleet.spec("first"), settle_seconds);
     fleet
         .client()
@@ -134,7 +136,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
         .expect_code(0);
     fleet.wait_served("first");
 
-    // Applying the current spec again aborts the rollout.
+    // Start a rollout of `second`. Applying the committed spec (`first`) then aborts that rollout.
     fleet.client().apply(&second, &[]).expect_code(0);
     assert_eq!(count_serving(&fleet, "second"), 1);
     fleet

@@ -44,7 +44,7 @@ fn bundle_is_complete_and_contains_no_secrets() {
     let spec = fleet.spec("first").replace("    raw:\n", secrets);
     assert!(spec.contains("hunter2"), "{spec}");
     let revision = fleet.apply_and_wait(1, &spec);
-    // Apply a secret line with an unclosed quote. HAProxy's error repeats the secret, and ends up in the audit log.
+    // Remove the closing quote from a secret. HAProxy's error then repeats the secret, and reaches the audit log.
     let with_typo = spec.replace("hunter2-basic\"", "hunter2-refused");
     fleet
         .client()
@@ -96,7 +96,7 @@ fn bundle_is_complete_and_contains_no_secrets() {
         assert!(!text.contains("PRIVATE KEY"), "{name}: {text}");
     }
 
-    // Without the local agent, the bundle still has the machine's files, and states what is missing.
+    // If the local agent is down, the bundle still contains the machine's files and states what is missing.
     fleet.kill_agent(1);
     let (result, files) = write_bundle(1, "no-agent.tar.gz");
     result.expect_stderr(&[

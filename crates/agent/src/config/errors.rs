@@ -41,7 +41,7 @@ fn format_source(path: &Path, error: &figment::Error) -> String {
     };
     match &metadata.source {
         Some(figment::Source::File(file)) => file.display().to_string(),
-        // Defaults derived from the host or from other keys are attributed to the file.
+        // Any other source is a default, derived from the host or from other keys. Report it under the file's path.
         Some(_) => path.display().to_string(),
         // Figment's environment provider sets no source, unlike files and defaults.
         None => "environment".to_owned(),
@@ -116,8 +116,8 @@ fn find_section(name: &str) -> Option<String> {
     Some(format!("[{section}]"))
 }
 
-/// Probes whether `section` knows `key`. The dummy value 1 may have the wrong type, so an error does not always mean
-/// that the key is unknown.
+/// Returns whether `key` is valid in `section`, by deserializing `section = { key = 1 }`. The dummy value 1 may have
+/// the wrong type, so an error does not always mean that the key is unknown.
 fn accepts_key(section: &str, key: &str) -> bool {
     let Some(error) = probe_error(&format!("{section} = {{ {key:?} = 1 }}")) else {
         return true;
@@ -126,8 +126,8 @@ fn accepts_key(section: &str, key: &str) -> bool {
         Kind::UnknownField(..) => false,
         // A different, required key is missing, so `key` itself was recognised.
         Kind::MissingField(_) => true,
-        // A path of length 1 means that `section` is a plain setting, not a section. A longer path means that `key`
-        // is known, and only the dummy value was rejected.
+        // If the error is about `section` itself (a path of length 1), then `section` is a setting and has no keys.
+        // If the error is about `section.key`, then `key` is known, and only the dummy value was rejected.
         _ => error.path.len() != 1,
     }
 }

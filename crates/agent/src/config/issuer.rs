@@ -42,7 +42,6 @@ impl IssuerConfig {
         Duration::from_secs(u64::from(self.valid_days) * SECONDS_PER_DAY)
     }
 
-    /// Validates the section. The join listener must not use `agent_port`.
     pub(super) fn check(&self, agent_port: u16, errors: &mut Vec<String>) {
         if self.port == 0 || self.port == agent_port {
             errors.push(format!(

@@ -1,7 +1,7 @@
-//! The RPC handlers that check, render, apply, edit and read specs.
+//! The RPC handlers that check, render, apply, edit, roll back and read specs.
 //!
-//! A *feed* is a job that replaces one of the spec's files regularly. By default, a rollback keeps the newest content
-//! of feeds and of the teams' parts.
+//! By default, a rollback keeps the newest content of the teams' parts and of *feeds*. A feed is a job that regularly
+//! replaces one of the spec's files.
 
 use std::sync::Arc;
 
@@ -51,13 +51,14 @@ pub async fn check(
         .files
         .resolve_proposal(&spec, files, permit.as_ref())
         .await?;
-    // Resolving the files moves lines. `shift` maps line numbers in diagnostics back to the submitted text.
+    // `resolved.text` refers to the files by digest, so its line numbers can differ from those of the submitted text.
+    // `shift` converts the line numbers in diagnostics back.
     let shift = resolved.shift;
     let rendered_spec = changes.local.renderer.read(&resolved.text, origin);
     let mut rendered_spec = rendered_spec.map_err(|failure| shift.failure(failure))?;
     rendered_spec.enforces_tests = !without_tests;
 
-    // `this_node_only` means that another agent wants only this node's HAProxy check. That agent does the other checks.
+    // Another agent sets `this_node_only` to check a spec with this node's HAProxy. That agent runs the other checks.
     let report = match this_node_only {
         true => {
             changes
@@ -155,7 +156,7 @@ pub async fn apply(
     let intent = intent.with_preparation_time(request.spent);
     Ok(match changes.apply(proposal, intent).await? {
         Applied::Committed(written) => written.into_response(&audit),
-        // Starting a rollout writes the overrides and not the spec, so audit that revision.
+        // A rollout has started. This wrote the overrides instead of the spec, so audit the revision of the overrides.
         Applied::Staged {
             response,
             overrides_revision,
@@ -297,7 +298,7 @@ pub async fn diff(
         feeds: !request.keep_feeds,
         parts: !request.keep_parts,
     };
-    // The `keep_` flags request a rollback preview. Compare with the text that the rollback would commit.
+    // The `keep_` flags request a preview of a rollback to `to`. Compare with the text that this rollback would commit.
     let new = match request.keep_feeds || request.keep_parts {
         true => restored_text(&changes.fleet, &to, scope)?,
         false => to.body().to_owned(),
@@ -325,7 +326,7 @@ pub async fn files(
     let document = fleet.revision(optional("revision", &revision)?)?;
     let loaded = fleet.specs.read(&document);
     let loaded = loaded.map_err(Failure::InvalidSpec)?;
-    // `loaded` has the content of each file, but does not show which files are attachments. Read that from the text.
+    // `loaded` has the content of each file, but only the spec text shows which files are attachments.
     let entries = match loaded.spec.files.is_empty() {
         true => FileEntries::new(),
         false => parse_entries(document.body())?,

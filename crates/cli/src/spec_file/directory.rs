@@ -65,7 +65,7 @@ pub(super) fn find_spec(directory: &Path) -> Result<Option<PathBuf>, Failure> {
     spec_path(directory).map(Some)
 }
 
-/// Returns the possible local paths of the `files` that the spec at `path` lists. The set is empty for an invalid spec.
+/// Reads the spec at `path`, and returns the possible local paths of its `files`. The set is empty for an invalid spec.
 fn referenced_paths(directory: &Path, path: &Path) -> BTreeSet<PathBuf> {
     let Ok(source) = SourceFile::read(path) else {
         return BTreeSet::new();

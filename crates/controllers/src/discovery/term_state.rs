@@ -1,5 +1,5 @@
 //! The discovery state that lasts for one leadership term. The leader polls most sources itself, but each node reports
-//! the *containers* of its own Docker engine.
+//! the containers of its own Docker daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::fitness::rule::JobFault;
 /// The kinds of source that depend on the node's own credentials.
 const KINDS_WITH_CREDENTIALS: [&str; 2] = ["ec2", kubernetes::KIND];
 
-/// The discovery engine and the specs that it is configured with. Dropped when the node steps down.
+/// The discovery [`Engine`] and the specs that it is configured with. Dropped when this node stops being the leader.
 pub(super) struct TermState {
     pub(super) term: Term,
     pub(super) engine: Engine,
@@ -68,8 +68,8 @@ impl TermState {
         self.engine.publish(node, result);
     }
 
-    /// Approves the server removals that discovery deferred for `backend` because they looked implausible. Returns the
-    /// names of those servers. A non-empty `expected` must list exactly those servers, or the approval fails.
+    /// Approves the deferred server removals of `backend`, and returns the servers' names. Discovery defers removals
+    /// that look implausible. Fails if `expected` is not empty and lists a different set of servers.
     pub(super) fn confirm(
         &mut self,
         backend: &str,

@@ -22,7 +22,6 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Reads the draft from the editor's form, and asks an agent to validate and plan it.
     pub(super) async fn plan_from_form(fields: &Fields, session: &Session) -> Self {
         let text = fields.text("spec").replace("\r\n", "\n");
         let request = v1::PlanSpecRequest {

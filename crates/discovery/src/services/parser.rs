@@ -132,8 +132,10 @@ impl<'a> ServiceParser<'a> {
         }
     }
 
-    /// Returns the valid upstreams, and records a warning for each invalid upstream. Records an error if all upstreams
-    /// are invalid. Otherwise the service would have no upstreams, and its name would be resolved in DNS instead.
+    /// Returns the valid upstreams, and records a warning for each invalid upstream.
+    ///
+    /// Records an error if all upstreams are invalid. An empty list would have another meaning: a service without
+    /// upstreams gets its servers by resolving its name in DNS.
     fn parse_upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
         let mut upstreams = Vec::new();
         for (key, value) in &self.raw.upstreams {
@@ -165,7 +167,6 @@ pub trait CertificateStore: fmt::Debug + Send + Sync + 'static {
     fn contains(&self, name: &CertificateName) -> bool;
 }
 
-/// The certificate that a service's `cert` key resolves to.
 #[derive(Debug)]
 struct ServiceCertificate {
     name: CertificateName,

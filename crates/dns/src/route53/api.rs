@@ -91,7 +91,7 @@ where
 fn classify_error(code: &str, error: SourceError) -> ProviderError {
     match error {
         SourceError::Unconfigured { what, reason } => match code {
-            // There is no error code if the SDK could not construct the request, and therefore never sent it.
+            // The code is empty if the SDK could not construct the request. Such a request was never sent.
             "" => ProviderError::Denied { what, reason },
             "NoSuchHostedZone" => ProviderError::InvalidZone { what, reason },
             "PriorRequestNotComplete" => ProviderError::Throttled { what, reason },

@@ -89,8 +89,8 @@ fn certificate_blocks(pem: &str) -> impl Iterator<Item = &str> {
         })
 }
 
-/// Rewrites a `DeleteConflict` error to name the load balancer that uses the certificate. Keep the wording: Terraform
-/// matches it to decide whether to retry.
+/// Rewrites a `DeleteConflict` error to name the load balancer that uses the certificate. Do not change the new
+/// message: Terraform matches its wording to decide whether to retry.
 fn explain_conflict(fleet: &FleetSnapshot, name: &str, error: ElbError) -> ElbError {
     let mut balancers = fleet.spec().load_balancers.iter();
     let balancer = balancers.find(|balancer| {

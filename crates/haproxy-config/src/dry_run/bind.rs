@@ -1,5 +1,5 @@
-//! Rewrites `bind` lines for a dry run, which must not listen on the real ports. Each `bind` gets a numbered socket
-//! that HAProxy inherits, and [`DryRun::socket_for`] selects the socket that a client would connect to.
+//! Rewrites `bind` lines for a *dry run*, a temporary HAProxy that must not listen on the real ports. Each `bind` gets
+//! a numbered socket that HAProxy inherits. [`DryRun::socket_for`] selects the socket that a client would connect to.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,14 +12,14 @@ use super::{DryRun, SOCKET_VAR_PREFIX};
 use crate::render::{Listener, MAPS_DIR_VAR, SPEC_FILES_DIR, listeners_by_line};
 use crate::text::{Bind, plain_words};
 
-/// The lowest HAProxy `id` given to binds that expect the PROXY protocol in production. In a dry run, every bind
-/// expects that protocol. Rules that depend on it are therefore rewritten to compare the bind's ID (`so_id`) with this
-/// value.
+/// Binds that expect the PROXY protocol in production get IDs from this value up. In a dry run, every bind expects
+/// that protocol. A rule that tests for the protocol is therefore rewritten to test the bind's ID (`so_id`) instead.
 pub(super) const FIRST_PROXIED_ID: usize = 1_000_000;
 
-/// The `bind` options with a value that a dry run keeps. They determine the protocol, or rules can read them.
+/// The `bind` options that a dry run keeps, because they determine the protocol or because rules can read them.
+/// Each of these options takes a value.
 const KEPT_OPTIONS: [&str; 5] = ["alpn", "name", "proto", "ssl-max-ver", "ssl-min-ver"];
-/// The `bind` options without a value that a dry run keeps.
+/// Like [`KEPT_OPTIONS`], for options that take no value.
 const KEPT_FLAGS: [&str; 5] = [
     "force-tlsv12",
     "force-tlsv13",
@@ -39,7 +39,7 @@ pub struct DryRunBind {
 }
 
 impl DryRunBind {
-    /// Returns the bind's address on `port`. Returns `None` unless there is exactly one, and it is not a wildcard.
+    /// Returns the bind's address on `port`, if it has exactly one such address and that address is not a wildcard.
     pub fn sole_address(&self, port: u16) -> Option<IpAddr> {
         let mut listeners = self
             .listeners
@@ -177,7 +177,7 @@ fn possible_ports(address: &str) -> Option<RangeInclusive<u16>> {
 }
 
 impl DryRun {
-    /// Returns the number of the socket that would accept a connection to `port` at the optional address `to`.
+    /// Returns the number of the socket that would accept a connection to `port`. `to` is the destination IP, if known.
     ///
     /// As in the kernel, a bind on exactly `to` wins over a wildcard bind. A bind on `::` matches only if the client
     /// uses IPv6 (`is_ipv6`). If `to` is `None` and no wildcard bind matches, the first bind on `port` is used.

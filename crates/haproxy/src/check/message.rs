@@ -42,7 +42,7 @@ pub(crate) fn parse_diagnostics(
     kept.into_iter()
         .map(|(severity, message)| {
             let diagnostic = to_diagnostic(&message, &file, rendered, &lines);
-            // For an error inside one of the spec's files, report that file's line, not the line that loads the file.
+            // If the error is inside a list or script from the spec's `files`, report the line in that list or script.
             let in_spec_file = locate_in_spec_file(&diagnostic.message, rendered);
             (severity, in_spec_file.unwrap_or(diagnostic))
         })
@@ -111,9 +111,14 @@ fn without_pid(rest: &str) -> &str {
     }
 }
 
-/// Converts the message `text` into a diagnostic. Derives the spec path from the message's line number in `file`. If
-/// there is no line number, uses the section that the message names. `lines` are the lines of the body of `rendered`.
-fn to_diagnostic(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> Diagnostic {
+/// Converts the HAProxy message `text` into a diagnostic. The spec path is the origin of the line that the message
+/// cites in `file`. If the message cites no line, the path is that of the section that it names.
+fn to_diagnostic(
+    text: &str,
+    file: &str,
+    rendered: &RenderedConfig,
+    body_lines: &[&str],
+) -> Diagnostic {
     let marker = format!("[{file}:");
     let located = text.split_once(&marker).and_then(|(before, rest)| {
         let (number, after) = rest.split_once(']')?;
@@ -133,7 +138,7 @@ fn to_diagnostic(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&st
         .trim_start_matches("Parsing ");
     let after = after.trim_start_matches([' ', ':']);
     let mut message = translate_line_references(&format!("{before}{after}"), file, rendered);
-    let source_line = lines.get(body_line.saturating_sub(1));
+    let source_line = body_lines.get(body_line.saturating_sub(1));
     if let Some(hint) = source_line.and_then(|source_line| paste_artifact_hint(source_line)) {
         message = format!("{hint} ({message})");
     }
@@ -193,9 +198,9 @@ fn paste_artifact_hint(line: &str) -> Option<String> {
     ))
 }
 
-/// Returns a diagnostic for one of the spec's files, if `message` refers to a line in that file. The formats are
-/// `… at line 3 of file 'a.lst'` for a list, and `a.lua:3: …` for a Lua script. When one script loads another, the
-/// message names both, and the error is in the script that it names last.
+/// Returns a diagnostic if `message` cites a line in one of the spec's `files`. The formats are
+/// `… at line 3 of file 'a.lst'` for a list, and `a.lua:3: …` for a Lua script. If one script loads another, the
+/// message names both, and the error is in the script that is named last.
 fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagnostic> {
     let mentions = rendered.file_names().filter_map(|name| {
         let (before, from_line_number) = match message.split_once(&format!(" of file '{name}'")) {

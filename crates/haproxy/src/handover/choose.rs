@@ -58,7 +58,7 @@ pub(crate) fn choose(
         strategy,
         reason,
         stops_old_first: strategy != Strategy::PassFds && obstacles.reuse_port.is_some(),
-        // `PassFds` does not protect sockets that the new process does not reuse. `auto` adds migration for them.
+        // `PassFds` protects only the sockets that the new process reuses. `Auto` adds migration for the other sockets.
         migrates: strategy == Strategy::Migrate
             || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds

@@ -40,7 +40,7 @@ const MAX_HELD_PACKETS: u32 = 65_536;
 /// Space for the notifications of a full queue, in bytes. The kernel may grant less.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
-/// The number of consecutive queue numbers to try, because other programs may have bound some of them.
+/// How many consecutive queue numbers to try, because other programs may have bound some of them.
 const MAX_BIND_ATTEMPTS: u16 = 16;
 
 /// A bound NFQUEUE. Dropping it releases the held packets.

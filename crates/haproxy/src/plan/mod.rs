@@ -58,7 +58,7 @@ pub struct RuntimeState {
     pub lowered_maxconn: Option<u64>,
     /// The servers whose weight the agent is ramping up.
     pub(crate) slow_starts: SlowStarts,
-    /// The SHA-1 fingerprints of the queried certificates, by path. `None` means that HAProxy has not loaded it.
+    /// The SHA-1 fingerprint of each queried certificate, by path. `None` if HAProxy has not loaded the certificate.
     pub certificates: BTreeMap<String, Option<String>>,
     /// The certificate lists that can be changed at runtime, by bind name.
     pub certificate_lists: BTreeMap<String, RunningCrtList>,
@@ -132,7 +132,7 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// A user-facing explanation of why this kind of change is needed.
     pub reason: String,
-    /// User-facing descriptions of the external changes that were detected.
+    /// User-facing descriptions of the detected drift.
     pub drift: Vec<String>,
 }
 
@@ -253,7 +253,7 @@ impl PlanBuilder {
                 "HAProxy is already in the desired state".to_owned(),
             ),
             (steps, _) => {
-                // An override, such as a drain, can add steps to an unchanged configuration, but is not drift.
+                // An unchanged configuration can have steps without drift, because of an override such as a drain.
                 let is_drift = is_unchanged && !self.drift.is_empty();
                 (ApplyMethod::Runtime, summarize(steps, is_drift))
             }
@@ -276,8 +276,8 @@ pub fn plan(running: Option<&RuntimeState>, desired: &RenderedConfig) -> Plan {
         return Plan::without_steps(ApplyMethod::Reload, "the running configuration is unknown");
     };
     let is_unchanged = desired.digest() == applied.digest;
-    // A reload signature summarizes the settings that only a reload can change. Compare signatures only if the
-    // configuration has changed, because an older agent may have computed a different one for the same configuration.
+    // `reload_reason` compares signatures of the settings that only a reload can change. Skip it for an unchanged
+    // configuration: an older agent may have computed its signature differently, which would cause a needless reload.
     if !is_unchanged
         && let Some(reason) = backends::reload_reason(applied, desired, running.version)
     {

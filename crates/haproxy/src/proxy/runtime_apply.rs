@@ -32,8 +32,8 @@ struct Removals {
 }
 
 impl Proxy {
-    /// Executes `plan` without a reload, and returns it on success. Otherwise returns the plan that the caller must
-    /// execute instead: a reload if a step failed, or a start if HAProxy is not running.
+    /// Executes `plan` without a reload. On success, returns `plan` itself. Otherwise returns a fallback plan for the
+    /// caller to execute: a reload if a step failed, or a start if HAProxy is not running.
     ///
     /// `haproxy.cfg` is written before the commands are sent. If the agent dies in between, the file does not match the
     /// applied configuration, so the agent restores the previous file when it restarts.
@@ -135,12 +135,13 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        // If a backend already has servers, a new server is held back (marked down) until it passes a health check.
+        // These new servers are held back (marked down) until they pass a health check. Other servers in their backend
+        // serve the traffic meanwhile.
         let awaiting_first_check =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let mut removed = Removals::default();
         let maps_root = self.inspector.files().maps_root();
-        // These new backends are *published* (made available to routes) only after their servers' first health checks.
+        // These new backends need a first health check before they are *published* (made available to routes).
         let mut backends_to_check = pending_servers::backends_to_check(steps);
         for step in steps {
             if matches!(step, Step::PublishBackend(_)) {
@@ -229,8 +230,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Plans again, and describes the first change that has not taken effect yet. `expected` is the active process
-    /// with its applied configuration already updated to `rendered`.
+    /// Queries HAProxy, computes a new plan, and describes the first change that has not taken effect yet. `expected`
+    /// is the active process, with its applied configuration already updated to `rendered`.
     async fn first_outstanding_change(
         &self,
         expected: &ActiveProcess,
@@ -272,9 +273,10 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 
 /// Returns whether `rendered` is known to be valid, so that a runtime change can skip `haproxy -c`.
 ///
-/// `rendered` may differ from the running configuration only in its servers, and in values that the Runtime API
-/// validates. HAProxy must also have accepted each server's health check and *form* before, in the same backend or an
-/// equivalent one. A server's form consists of the options that cannot change at runtime.
+/// A server's *form* is the set of its options that cannot change at runtime. Two conditions must hold:
+///
+/// - `rendered` differs from the applied configuration only in servers and in values that the Runtime API validates.
+/// - HAProxy has already accepted each server's form and health check, in the same backend or an equivalent backend.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
     let Some(applied) = &current.applied else {
         return false;

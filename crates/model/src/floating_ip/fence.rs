@@ -6,10 +6,10 @@
 //! - With a quorum, it waits briefly before it moves that address.
 //! - Without a quorum, it moves no address until it regains a quorum.
 //!
-//! The leader that manages DNS renews *ownership records* there, which act as leases. Even if it has seen no such move,
-//! a leader without a quorum may move an address only if all of these conditions hold:
+//! DNS gives a second sign of a rival leader. The leader that manages DNS keeps renewing its *ownership records*, which
+//! act as leases. A leader without a quorum may move an address only if all of the following are also true:
 //!
-//! - It holds every ownership record.
+//! - It owns every ownership record.
 //! - It lost its quorum at least one lease TTL ago.
 //! - The address last changed at least one lease TTL ago.
 
@@ -58,7 +58,7 @@ enum Mover<A> {
 pub enum HoldReason {
     #[error("another client has just moved it")]
     RecentlyMoved,
-    /// This leader does not hold all DNS ownership records, so another leader may be active and renewing them.
+    /// This leader does not own all DNS ownership records, so another leader may be active and renewing them.
     #[error("the leader has no quorum, and does not hold the DNS ownership records")]
     DnsNotHeld,
     #[error("the leader has no quorum, and another leader is moving addresses")]
@@ -131,7 +131,7 @@ impl<A: Clone + Eq> Fence<A> {
 
     /// Returns why the address `id` must not move at `now`, or `None` if it may move.
     ///
-    /// `holds_dns` is whether this leader holds every DNS ownership record, which shows that no rival is renewing them.
+    /// `holds_dns` is whether this leader owns every DNS ownership record, which shows that no rival is renewing them.
     pub fn hold_reason(
         &self,
         id: &str,
@@ -160,8 +160,8 @@ impl<A: Clone + Eq> Fence<A> {
 }
 
 impl<A: Eq> Observation<A> {
-    /// Returns whether `reported` may be an outdated view of this leader's recent move. Such a view shows either the
-    /// previous association, or no association, as between the move's two API calls.
+    /// Returns whether `reported` may predate this leader's recent move. A stale report shows the previous association,
+    /// or no association, which is the state between the move's two API calls.
     fn is_stale(&self, reported: Option<&A>, now: Instant) -> bool {
         let Mover::ThisLeader { previous } = &self.mover else {
             return false;

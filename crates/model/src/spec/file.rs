@@ -72,7 +72,6 @@ impl SpecFile {
         })
     }
 
-    /// Returns a message if `content` is too large, is binary, or contains a private key.
     pub fn content_error(content: &str) -> Option<String> {
         if content.len() > Self::MAX_BYTES {
             return Some(format!(

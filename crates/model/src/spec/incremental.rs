@@ -49,7 +49,7 @@ pub fn server_line_range(
         line.trim() == "servers:" && indent_of(line) == key_indent
     })?;
     let first = find_item(&lines, key_line + 1..backend_range.end, servers.start)?;
-    // The second search starts at `first`, so its index is relative to `first`.
+    // This search starts at the first selected server, so it counts items from there.
     let last = find_item(
         &lines,
         first.start..backend_range.end,
@@ -108,7 +108,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     let new: Vec<_> = text.lines().collect();
     let changed = ChangedItems::between(&old, &new)?;
 
-    // Parse the old lines too. If they yield the previous spec's servers, the right servers have been located.
+    // Parse the old lines too, as a check. They must yield the servers that the previous spec has at that position.
     let server_list = ServerList::containing(&old, changed.start, changed.indent)?;
     let (old_servers, _) = parse_servers(old.get(changed.start..changed.old_end)?, changed.indent)?;
     let (new_servers, added_values) =
@@ -124,8 +124,8 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     }
     backend_servers.splice(old_range, new_servers);
 
-    // Leave invalid servers to the full parse, because it reports line numbers. An empty list is invalid too: a
-    // `servers:` key without items parses as null.
+    // Leave errors to the full parse, because it reports line numbers. Removing the last server is such an error,
+    // because a `servers:` key without items parses as null.
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
@@ -168,7 +168,7 @@ impl ChangedItems {
             indent = indent_of(old.get(start)?);
         }
         if start == old_end {
-            // A pure insertion has no old lines. Include the preceding item, which locates the insertion in the list.
+            // A pure insertion has no old lines. Include the preceding item, so that the caller can locate the change.
             let starts_sibling = |line_index: &usize| {
                 old.get(*line_index)
                     .is_some_and(|line| starts_item(line) && indent_of(line) == indent)
@@ -219,9 +219,10 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
     Some((serde_json::from_value(value).ok()?, value_count))
 }
 
+/// The name of the dummy backend that stands in for unchanged backends.
 const PLACEHOLDER: &str = "(left out)";
 
-/// An item of the `backends` list in the reduced text that [`with_reused_backends`] parses.
+/// An item of the `backends` list after [`with_reused_backends`] has replaced the unchanged backends with placeholders.
 enum ReducedItem<'b> {
     Changed,
     Placeholder { unchanged: Vec<&'b Backend> },
@@ -234,7 +235,7 @@ enum ReducedItem<'b> {
 /// appear in the parsed list. This proves that no edit, such as an unclosed quote, has turned the replaced lines into
 /// part of another value.
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
-    // Without anchors, a backend's meaning does not depend on other lines.
+    // Reject YAML anchors (`&`), because an alias would make a backend's meaning depend on other lines.
     let is_supported =
         |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
     if text.len() > MAX_SPEC_BYTES || !is_supported(text) || !is_supported(&previous.text) {
@@ -248,7 +249,6 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     }
     let previous_backends: HashMap<_, _> = old.items.into_iter().zip(old_backends).collect();
 
-    // Build a copy of `text` with placeholders instead of the unchanged backends.
     let mut reduced_text = new.before.to_owned();
     let mut reduced_items = Vec::new();
     for item in new.items {
@@ -270,7 +270,7 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     reduced_text.push_str(new.after);
 
     let value = parse_yaml(&reduced_text, MAX_SPEC_VALUES).ok()?;
-    // This sum grows with every incremental load. Cap it at two values per byte, which no YAML text can exceed.
+    // The sum overestimates the count, and would grow with every load. Cap it: YAML has at most two values per byte.
     let value_count = (previous.value_count + count_values(&value)).min(2 * text.len());
     let mut spec: Spec = serde_json::from_value(value).ok()?;
     let parsed = std::mem::take(&mut spec.backends);
@@ -376,7 +376,8 @@ impl ServerList {
     }
 }
 
-/// Scans `range` backwards from its end. Returns `(number of list items at indent, line index of the list's key)`.
+/// Scans `range` backwards to the key of the enclosing list, whose dashes are at `indent`. Returns the number of items
+/// passed, and the line index of the key.
 fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(usize, usize)> {
     let mut items = 0;
     for line_index in range.rev() {

@@ -52,7 +52,7 @@ impl NodeProcess {
                 succession.on_leader_response(peer, Ok(injector.reported_leader(leader)))
             }
             Ok(_) => succession.on_leader_response(peer, Err(unexpected_response())),
-            // If the succession has a term, it is in its second phase, so the failed request was for a promise.
+            // The succession has a term only once it requests promises, so the failed request was for a promise.
             Err(_) if succession.term().is_some() => succession.on_promise(peer, false),
             Err(error) => succession.on_leader_response(peer, Err(error)),
         };

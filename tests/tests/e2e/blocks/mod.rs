@@ -60,7 +60,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
 
-    // A block applies to the running nodes, with a warning about the stopped one. Other clients are still served.
+    // Stop one agent. A block then applies to the other nodes, and prints a warning. Other clients are still served.
     fleet.kill_agent(stopped);
     // Wait until the leader considers the stopped node dead. Until then, `block` would fail instead of warning.
     let leader = fleet.wait_leader();
@@ -311,7 +311,7 @@ fn third_party_deny_lists_are_normalized_and_cause_no_lockout() {
     let spec = fleet
         .spec("first")
         .replacen("default_backend:", deny_rule, 1);
-    // Applies a spec with `entry` as the value of `feed.txt`. An offline `spec check` must exit with the same status.
+    // Applies a spec with `entry` as the value of `feed.txt`. Asserts that an offline `spec check` has the same result.
     let check_and_apply = |entry: &str| {
         let spec = format!("{spec}files:\n  feed.txt: {entry}\n");
         let file = fleet
@@ -355,13 +355,14 @@ fn third_party_deny_lists_are_normalized_and_cause_no_lockout() {
     check_and_apply(r#""192.0.2.1\n192.0.2.300\n""#)
         .expect_failure(EXIT_INVALID, &["files.feed.txt", "line 2"]);
 
-    // Entries that would lock out all clients or a node are skipped, unless `--force` is given.
+    // `file put` skips entries that would lock out all clients or a node, unless `--force` is given.
     let feed = format!("{{\"cidr\": \"::ffff:{ATTACKER}\"}}\n0.0.0.0/0\n10.77.0.0/16\n");
     put(&feed, &[]).expect_stderr(&["line 2 (0.0.0.0/0) is skipped", "load balancer n1"]);
     assert_blocked(&fleet, &attacker, &[1]);
     assert_served(&fleet, &other_client, &[1]);
     put(&feed, &["--force"]);
     assert_blocked(&fleet, &other_client, &[1]);
+    // `apply` accepts a very wide entry in an inline list, but warns about it.
     check_and_apply(r#""128.0.0.0/1\n""#)
         .expect_code(0)
         .expect_stderr(&["128.0.0.0/1 is denied"]);
@@ -393,7 +394,7 @@ fn move_leadership_to_one_of(fleet: &Fleet, numbers: &[usize]) {
     }
 }
 
-/// Node 1 runs the old binary that `HAFLEET_PREVIOUS` names, if the variable is set. It has the lowest ID, so it wins
+/// If `HAFLEET_PREVIOUS` is set, node 1 runs the old binary that it names. Node 1 has the lowest ID, so it wins
 /// elections. If the old binary does not support blocks, no block can be added while node 1 leads. Nodes 2 and 3 must
 /// still enforce the existing blocks.
 #[test]
@@ -437,7 +438,7 @@ fn blocks_survive_a_leader_of_the_previous_version() {
         Some(if lacks_blocks { EXIT_REFUSED } else { 0 }),
         "{output}"
     );
-    // A leader that predates `--owner` must reject the request instead of removing another owner's block.
+    // The block's owner is not `waf`, so the block must remain. A leader that predates `--owner` must reject the call.
     let remove_own = ["block", "remove", ATTACKER, "--owner", "waf"];
     let output = fleet.client_for(2).run(&remove_own);
     assert!(

@@ -105,8 +105,8 @@ impl CounterTracker {
         let is_first_occurrence = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
 
-        // If the process started before this agent, an earlier run of the agent has already sent its counts. In that
-        // case, the first sample only sets the baseline.
+        // If the process is older than this run of the agent, an earlier run has already sent its counts. Its first
+        // totals are then only recorded, as the starting point for later deltas.
         let was_sent_by_previous_agent =
             !self.previous_by_pid.contains_key(&pid) && uptime > self.started_at.elapsed();
 

@@ -2,7 +2,8 @@
 //!
 //! That command merges the nodes' haproxy.cfg files into one template. Wherever the files disagree, the template has a
 //! *difference*: a conditional with one [`Variant`] for each group of nodes. If a user later imports one node's
-//! original file, the new spec lacks these differences. It also lacks the sections that a haproxy.cfg cannot express.
+//! original file, the new spec lacks these differences. It also lacks spec sections such as `dns` and `tests`, which a
+//! haproxy.cfg cannot express.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,7 @@ pub(crate) fn warnings(current: &Spec, proposed: &Spec) -> Vec<String> {
     warnings.into_iter().flatten().collect()
 }
 
-/// Returns a warning that quotes the differences that `after` no longer has. Edited differences are not reported.
+/// Returns a warning that quotes each difference that `after` removes. A difference that is only edited is omitted.
 fn discarded_differences(before: &MergedTemplate, after: &MergedTemplate) -> Option<String> {
     // The fleet's nodes are unknown here, so each `else` branch is labelled "other nodes".
     let all_nodes = BTreeSet::new();
@@ -65,8 +66,8 @@ fn is_removed(difference: &[Variant], before: &MergedTemplate, after: &MergedTem
     {
         return false;
     }
-    // The difference was either edited or removed. Editing changes its text, but not how it groups the nodes.
-    // It was therefore removed only if `after` has fewer differences with that grouping.
+    // The difference was either edited or removed. An edited difference still groups the nodes in the same way, so
+    // count the differences with that grouping. If `after` has fewer, the difference was removed.
     let count_with_same_nodes = |template: &MergedTemplate| {
         template
             .differences()
@@ -96,7 +97,7 @@ fn affects_haproxy(variants: &[Variant]) -> bool {
 
 /// Returns a warning that lists the per-node variables that `before` uses and `after` does not.
 fn discarded_variables(before: &MergedTemplate, after: &str) -> Option<String> {
-    // Search only the common text. Every difference uses `node.id`, and `discarded_differences` already reports those.
+    // Skip the differences. Their conditions always use `node.id`, and `discarded_differences` already reports them.
     let common_texts = before.0.iter().filter_map(|segment| match segment {
         Segment::Common(text) => Some(text.as_str()),
         Segment::Difference(_) => None,
@@ -117,8 +118,8 @@ fn discarded_variables(before: &MergedTemplate, after: &str) -> Option<String> {
     })
 }
 
-/// Returns a warning that lists the spec sections and files that a conversion loses. In a conversion, `current` has a
-/// `template` or `haproxy_cfg` field, and `proposed` no longer has that field.
+/// Returns a warning that lists the spec sections and files that `proposed` loses. Warns only for a *conversion*: a
+/// change that removes the `template` or `haproxy_cfg` field.
 fn discarded_sections(current: &Spec, proposed: &Spec) -> Option<String> {
     let is_conversion = (current.template.is_some() && proposed.template.is_none())
         || (current.haproxy_cfg.is_some() && proposed.haproxy_cfg.is_none());

@@ -1,5 +1,5 @@
 //! Chooses the directory for the maps and certificates that hafleet writes. The default is the agent's data directory.
-//! An adopted HAProxy may be unable to read it if HAProxy is unprivileged, confined by SELinux or in a container.
+//! An adopted HAProxy needs another directory if it is unprivileged, is confined by SELinux or runs in a container.
 
 use std::fs;
 use std::path::{Path, PathBuf};

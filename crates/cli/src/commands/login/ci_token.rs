@@ -131,7 +131,6 @@ async fn request_token(
     Err(failure(exit, format!("HTTP status {status}: {body}")))
 }
 
-/// Returns the trimmed value of the environment variable `name`, or `None` if it is unset or blank.
 fn variable(name: &str) -> Option<String> {
     let value = std::env::var(name).ok()?;
     Some(value.trim().to_owned()).filter(|value| !value.is_empty())

@@ -118,7 +118,6 @@ fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
     print_issued(&principal, &issued, &args.out, printer)
 }
 
-/// Prints where a new certificate was written. For a user, also states whether the certificate will be renewed.
 fn print_issued(
     principal: &Principal,
     issued: &IssuedCertificate,
@@ -173,16 +172,16 @@ fn replace_identity(
     Ok(issued.replace(files)?)
 }
 
-/// Issues a certificate with the root CA, and records it in the [`ledger`] in `directory`, the CA's directory. Returns
-/// the CA's CRLs and the new certificate.
+/// Issues a certificate with the root CA, and records it in the CA's [`ledger`] of issued certificates. `directory` is
+/// the CA's directory. Returns the CA's CRLs and the new certificate.
 pub(crate) fn issue_and_record(
     root_ca: &RootCa,
     directory: &Path,
     request: IssueRequest,
 ) -> Result<(Revocations, IssuedCertificate), Failure> {
     let revocations = crl_files::load(root_ca, directory)?;
-    // If the holder was revoked earlier, the new certificate's validity must start after that revocation. Otherwise the
-    // revocation would also cover the new certificate.
+    // Revoking a *holder* (a node or user) covers all its certificates that started before that time. If this holder
+    // was revoked, the new certificate must therefore start after the revocation.
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request

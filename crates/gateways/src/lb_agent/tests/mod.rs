@@ -142,7 +142,7 @@ impl Fixture {
         path
     }
 
-    /// Returns a configuration in which loopback callers act as a user with `role`.
+    /// Returns authentication settings under which loopback callers act as a user with `role`.
     fn loopback_auth(&self, role: Role) -> AuthConfig {
         let certificate = self.write_private_file("local.pem", &self.issue_certificate(role));
         AuthConfig {
@@ -152,7 +152,7 @@ impl Fixture {
         }
     }
 
-    /// Returns a configuration in which [`TOKEN`] represents a user with `role`.
+    /// Returns authentication settings under which [`TOKEN`] represents a user with `role`.
     fn token_auth(&self, role: Role) -> AuthConfig {
         let token = TokenFiles {
             file: self.write_private_file("token", &format!("{TOKEN}\n")),
@@ -311,7 +311,7 @@ async fn invalid_body_is_rejected_with_reason() {
     }
     assert_eq!(fixture.accepted_configs(), []);
 
-    // The form content type is accepted if the newlines are intact.
+    // The form request above lost its newlines, as with `curl --data`. A form request with newlines is accepted.
     let body = form_request("global\n  maxconn 5\n").unwrap();
     assert_eq!(
         fixture
@@ -390,7 +390,7 @@ async fn token_has_role_of_its_user() {
 async fn token_with_invalid_certificate_is_rejected() {
     let fixture = Fixture::new(MockAgent::default());
     let auth_config = fixture.token_auth(Role::Admin);
-    // The certificate is from another CA, although the fleet's name matches.
+    // Replace the token's certificate with one from another CA that uses the same fleet name.
     let foreign_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let name = UserName::new("mallory").unwrap();
     let mallory = IssueRequest::new(Principal::User {
@@ -482,7 +482,8 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         users: LocalUsers::resolve(&["deploy".to_owned()], &accounts).0,
         ..fixture.loopback_auth(Role::Admin)
     };
-    // Three callers are denied: an unlisted user, a user from another user namespace (65534), and an unknown user.
+    // Three callers are denied: an unlisted user, a user from another user namespace (seen as UID 65534), and a caller
+    // whose UID is unknown.
     for (uid, expected_message) in [
         (
             Some(1002),

@@ -1,6 +1,7 @@
-//! The iptables rules that drop or queue SYNs during a reload. They match only while a list of the `recent` module has
-//! a fresh entry (iptables-extensions(8)). *Arming* activates the rules by writing that entry to `/proc/net/xt_recent`,
-//! which takes microseconds.
+//! The iptables rules that drop or queue SYNs during a reload.
+//!
+//! The `recent` module keeps *lists* of timestamped addresses (iptables-extensions(8)). The rules match only while
+//! their list has a fresh entry. *Arming* writes that entry through `/proc/net/xt_recent`, which takes microseconds.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -56,7 +57,7 @@ impl RecentRules {
         sockets: &[SocketAddr],
     ) -> Result<Self, FirewallError> {
         if !Self::remove(programs, chain).await {
-            // `remove` does not report why it failed. Try to create the chain, to obtain iptables' error message.
+            // `remove` does not report why it failed. Creating the chain should fail too, and yields iptables' message.
             let [ipv4, _] = both_families(programs);
             ipv4.run(&["-N", chain]).await?;
         }
@@ -142,9 +143,11 @@ impl Family {
         PathBuf::from("/proc/net/xt_recent").join(self.list_name(chain))
     }
 
-    /// Returns the destination address and port of this family's rule for `socket`. An address of `None` matches any
-    /// address. There is no rule if the socket belongs to the other family. A wildcard IPv6 socket belongs to both
-    /// families, because it accepts IPv4 by default. If it does not, the extra rule is harmless.
+    /// Returns the address and port that this family's rule for `socket` must match, or `None` if the socket belongs to
+    /// the other family. The address is omitted for a wildcard socket.
+    ///
+    /// A wildcard IPv6 socket accepts IPv4 by default, so it gets a rule in both families. If the socket is IPv6-only,
+    /// the IPv4 rule is harmless.
     fn destination(self, socket: SocketAddr) -> Option<(Option<IpAddr>, u16)> {
         let address = socket.ip();
         let is_wildcard = address.is_unspecified();

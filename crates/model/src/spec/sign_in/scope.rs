@@ -1,12 +1,11 @@
 //! Detects sign-in rules that admit more callers than their author intends.
 //!
 //! A *shared issuer*, such as GitHub Actions, serves many customers, and each customer can request a token for any
-//! audience. Only the rules keep other customers out. In this module, a *claim* is a field of an ID token.
+//! audience. Only the spec's rules keep other customers out. In this module, a *claim* is a field of an ID token.
 
 use super::{SignInProvider, SignInRole, SignInRule};
 use crate::spec::{Diagnostic, Spec};
 
-/// The issuer of GitHub Actions tokens.
 pub const GITHUB_ISSUER: &str = "https://token.actions.githubusercontent.com";
 
 /// Claims that do not identify a project, because a CI job in any other project can have the same values.
@@ -47,8 +46,8 @@ const BRANCH_CLAIMS: [&str; 7] = [
     "workflow_ref",
 ];
 
-/// Returns the claims that identify a customer of a shared issuer, or `None` for any other issuer. For CI jobs, only
-/// IDs qualify, because another customer can register a repository name after its owner has released it.
+/// Returns the claims that identify a customer of a shared issuer, or `None` for any other issuer. For CI jobs, these
+/// claims are IDs and never names, because another customer can register a name that its owner has released.
 fn customer_claims(provider: &SignInProvider) -> Option<&'static [&'static str]> {
     Some(match provider.issuer.trim_end_matches('/') {
         GITHUB_ISSUER => &["repository_id", "repository_owner_id"],

@@ -90,7 +90,7 @@ impl Validator<'_> {
     }
 
     fn check_sign_in_rule(&mut self, path: &str, provider: &SignInProvider, rule: &SignInRule) {
-        // `scope_error` detects a rule whose claims are too general to identify the intended callers.
+        // Reject a rule whose claims are too general to identify the intended callers.
         if let Some(message) = scope_error(provider, rule) {
             self.error(format!("{path}.claims"), message);
         }

@@ -83,7 +83,7 @@ struct HostGrant<'a> {
 #[derive(Default)]
 struct GrantedHosts<'a> {
     by_host: HashMap<String, HostGrant<'a>>,
-    /// Indexes each granted host under every wildcard that would cover it. Only a wildcard's first host is kept.
+    /// For each wildcard, the first granted host that it would cover. For example, `*.com` may map to `example.com`.
     by_covering_wildcard: HashMap<String, HostGrant<'a>>,
 }
 

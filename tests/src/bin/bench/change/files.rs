@@ -47,7 +47,7 @@ fn build_map(entries: usize) -> String {
     map
 }
 
-/// Returns a spec with `servers` servers that sets the `x-known` response header from a map.
+/// Returns a spec with `servers` servers. Its frontend sets the `x-known` response header from a map.
 fn spec_with_map(fleet: &Fleet, servers: usize) -> String {
     let raw = "    raw: ['http-after-response set-header x-known %[capture.req.uri,map(known.map,none)]']\n";
     let text = spec(fleet, servers, NO_SERVICES);

@@ -1,8 +1,8 @@
 //! The time from an EC2 change until all three nodes serve it, excluding the poll interval.
 //!
-//! The operator chooses the poll interval, so the wait for the next poll does not count. The clock starts when the
-//! first poll after the change reaches EC2, and stops when the new instance responds through the last node's HAProxy.
-//! Each change is made directly after a poll completes, so that it cannot race with a poll in flight.
+//! The change is the launch of an instance. The operator chooses the poll interval, so the wait for the next poll does
+//! not count. The clock starts when EC2 receives that poll, and stops when the instance has responded through every
+//! node's HAProxy. Each launch directly follows a completed poll, so that it cannot race with a poll in flight.
 
 use std::time::{Duration, Instant};
 
@@ -43,11 +43,11 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
 }
 
 struct ChangeTiming {
-    /// The time from the next poll until all nodes serve the instance.
+    /// The time from the first poll after the launch until all nodes serve the instance.
     since_poll: Duration,
     /// EC2's response time for that poll.
     ec2_response: Duration,
-    /// The time from the change until all nodes serve the instance.
+    /// The time from the launch until all nodes serve the instance.
     since_change: Duration,
 }
 
@@ -112,7 +112,6 @@ fn launch_instance(fleet: &Fleet, cloud: &MockAws, group: &str, port: u16) -> St
     fleet.outside().run(|| cloud.launch_instance(group, &tags))
 }
 
-/// Waits until the next poll completes.
 fn wait_for_poll(proxy: &FaultProxy) {
     let before = polls(proxy).len();
     wait_for("EC2 is polled", FLEET_TIMEOUT, || {

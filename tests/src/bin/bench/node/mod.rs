@@ -1,7 +1,7 @@
 //! Reloads and runtime changes on a single node.
 //!
-//! Most of these benchmarks run no agent, so that they measure only one HAProxy. Instead, a helper process in HAProxy's
-//! network namespace calls `hafleet_haproxy::Proxy` as the agent would. Alternatives, such as a runtime change and a
+//! Most of these benchmarks run no agent, so that they measure only HAProxy. A helper process in HAProxy's network
+//! namespace replaces the agent, and calls `hafleet_haproxy::Proxy`. Alternatives, such as a runtime change and a
 //! reload, are compared within a single run.
 
 mod certificates;
@@ -19,15 +19,18 @@ pub(crate) use helper::run as run_helper;
 /// The argument that runs this binary as the [`helper`] process.
 pub(crate) const HELPER_ARGUMENT: &str = "node-helper";
 
-/// Runs the benchmarks whose names contain `part`. A full run has a `rounds_percent` of 100; `--reloads` sets it.
-pub(crate) fn measure(rounds_percent: u32, part: &str) -> Vec<Measurement> {
+/// Runs the benchmarks whose names contain `name_filter`. `rounds_percent` comes from `--reloads`, and scales the
+/// number of rounds: 100 is a full run.
+pub(crate) fn measure(rounds_percent: u32, name_filter: &str) -> Vec<Measurement> {
     let scale = |full: u32| (full * rounds_percent / 100).clamp(1, full);
-    let parts: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
+    let benchmarks: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
         ("servers", &|| servers::measure(scale(50), scale(20))),
         ("certificates", &|| certificates::measure(scale(100))),
         ("services", &services::measure),
         ("drain", &drain::measure),
     ];
-    let selected = parts.into_iter().filter(|(name, _)| name.contains(part));
+    let selected = benchmarks
+        .into_iter()
+        .filter(|(name, _)| name.contains(name_filter));
     selected.flat_map(|(_, measure)| measure()).collect()
 }
