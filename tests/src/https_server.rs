@@ -48,7 +48,6 @@ impl HttpRequest {
     }
 }
 
-/// Formats an HTTP/1.1 response with `Connection: close`.
 pub fn format_response(status: u16, headers: &[(&str, String)], body: &str) -> String {
     let headers = headers
         .iter()

@@ -14,7 +14,6 @@ pub fn marked_spec(marker: &str, servers: &[SocketAddr]) -> String {
     marked_spec_on_ports(marker, &[TRAFFIC_PORT], servers)
 }
 
-/// Like [`marked_spec`], but binds `ports`.
 pub fn marked_spec_on_ports(marker: &str, ports: &[u16], servers: &[SocketAddr]) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n    binds:\n");
     for port in ports {

@@ -41,7 +41,6 @@ pub(crate) fn require_gate(request: Request<()>) -> Result<Request<()>, Status> 
     }
 }
 
-/// Wraps `admin` as a server that rejects requests that have not passed a [`crate::Gate`].
 pub fn server<A: Admin>(admin: A) -> RequiresGate<AdminServer<A>> {
     InterceptedService::new(ungated_server(admin), require_gate as GateInterceptor)
 }

@@ -36,8 +36,8 @@ impl<T> Default for Reloadable<T> {
 }
 
 impl<T: Clone> Reloadable<T> {
-    /// Returns the cached value. Awaits `load` first if no value is cached, or if AWS has rejected the value and the
-    /// backoff has passed.
+    /// Returns the cached value. The first call awaits `load` to obtain the value. A later call awaits `load` only if
+    /// AWS has rejected the value and the backoff has passed.
     pub async fn get(&self, load: impl Future<Output = T>) -> T {
         let mut loaded = self.loaded.lock().await;
         let now = Instant::now();

@@ -1,7 +1,7 @@
 //! Decides which fleet's documents a node keeps when nodes from several fleets meet.
 //!
-//! A fleet's ID is stored in its spec. The ID is *committed* once a quorum has stored that spec. Each node records the
-//! committed ID as soon as it has that fleet's documents.
+//! A fleet's ID is stored in its spec. The ID is *committed* once a quorum has stored that spec. A node records the
+//! committed ID as soon as the node has that fleet's documents.
 //!
 //! Fleets meet if, for example, a node first runs standalone and then joins other nodes. The fleet with a majority of
 //! the nodes wins. The other nodes *switch*: they turn their own documents into conflicts and fetch the winner's. If
@@ -57,7 +57,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         self.peers.len() + 1 == self.member_count
     }
 
-    /// Returns the committed ID of the majority, if the peers alone form a majority. This node is not counted.
+    /// Returns the committed ID that a majority of the members share. Only peers count towards that majority.
     fn majority_fleet_id(&self) -> Option<FleetId> {
         let mut fleet_ids = self.peers.iter().filter_map(|peer| peer.committed_id);
         fleet_ids.find(|fleet_id| {
@@ -82,7 +82,8 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             return FleetIdDecision::Keep;
         }
 
-        // The majority may be another fleet that has no committed ID yet. Its specs are then not in the local history.
+        // The majority may be another fleet that has no committed ID yet. A peer belongs to such a fleet if its spec is
+        // not in the local history.
         let is_unrelated = |peer: &&NodeFleetState| {
             let has_unknown_spec = peer.spec.is_some_and(|spec| !(self.is_in_history)(spec));
             peer.committed_id.is_none() && has_unknown_spec
@@ -128,9 +129,9 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             return FleetIdDecision::Keep;
         };
 
-        // If that fleet has a newer spec, this node may be a lagging member of it. Keep the documents until `Repairer`
-        // has fetched that spec and can tell whether it descends from the local spec. Do not wait if the local spec
-        // carries a different, uncommitted ID, because that ID already shows that the fleets differ.
+        // If that fleet has a newer spec, this node may be one of its members and merely lag behind. Keep the documents
+        // until the fetched spec shows whether it descends from the local spec. There is no need to wait if the local
+        // spec has a fleet ID. That ID matched no peer's ID above, so the fleets differ.
         let holders = self
             .peers
             .iter()
@@ -145,10 +146,10 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         }
     }
 
-    /// Returns the highest ID among the peers. Only a node without a committed ID uses this tie-break.
+    /// Breaks a tie for a node without a committed ID, and returns the highest ID among the peers.
     ///
-    /// Returns `None` if a node is down, or if this node's fleet is a majority. A peer belongs to this node's fleet if
-    /// it has no committed ID and its spec is in the local history.
+    /// Returns `None` if a node is down, or if this node's own fleet has a majority. That fleet consists of this node
+    /// and the peers that have no committed ID and whose spec is in the local history.
     fn tie_break_winner(&self) -> Option<FleetId> {
         let peers_sharing_history = self.peers.iter().filter(|peer| {
             let spec = peer.spec;
@@ -217,7 +218,7 @@ mod tests {
             decide(member, &[], &[member, member, standalone], 4),
             FleetIdDecision::Keep
         );
-        // Two of the fleet's nodes are down and may return.
+        // Two of the four nodes are down, so no fleet has a majority and neither live node switches.
         assert_eq!(decide(member, &[], &[standalone], 4), FleetIdDecision::Keep);
         assert_eq!(decide(standalone, &[], &[member], 4), FleetIdDecision::Keep);
     }
@@ -253,7 +254,7 @@ mod tests {
             decide(up_to_date, &[], &[with_fleet_id], 3),
             FleetIdDecision::Adopt(fleet_id)
         );
-        // An older spec may be an ancestor of the fleet's spec, so the node waits until it has fetched the newer one.
+        // The local spec is older and may be an ancestor of the fleet's spec. The node waits for the fleet's spec.
         let behind = node(None, spec(1, 4));
         assert_eq!(
             decide(behind, &[], &[with_fleet_id, with_fleet_id], 3),
@@ -333,7 +334,7 @@ mod tests {
             FleetIdDecision::Keep,
             "one node is down"
         );
-        // A majority holds the same spec, but no node has recorded its ID as committed yet.
+        // This node and one peer share a spec and form a majority. That spec wins, although its ID is uncommitted.
         let peer_with_same_spec = node(None, spec(1, 1));
         assert_eq!(
             decide_for(

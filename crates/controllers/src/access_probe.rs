@@ -2,8 +2,8 @@
 //! Kubernetes clusters.
 //!
 //! The leader gossips a *key* (a digest) for each resource that it cannot access. Each follower probes those resources
-//! and gossips the results. Leadership moves only if a follower succeeded, so a resource denied to every node causes no
-//! leader change.
+//! and gossips the results. Leadership moves only if a follower's probe succeeded. A resource that no node can access
+//! therefore causes no leader change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

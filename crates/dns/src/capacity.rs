@@ -30,7 +30,7 @@ struct Bucket {
 /// Removes the nodes that exceed `capacity` from `selection` and returns them.
 ///
 /// The nodes in `previous` are already in DNS and have the highest priority. New nodes come next, and draining nodes
-/// come last. Draining nodes are counted only with weighted routing, because other policies remove their records.
+/// come last. Draining nodes use capacity only with weighted routing. With any other routing, they have no records.
 pub fn enforce_capacity(
     published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -72,7 +72,8 @@ pub fn enforce_capacity(
     excluded
 }
 
-/// Returns how much of each bucket a node uses. In a shared set, each address counts. Otherwise, each set counts.
+/// Returns how much of each bucket a node uses. In a shared set, the node uses one unit per address. With its own sets,
+/// it uses one unit per address family.
 fn required_capacity(
     published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn published_nodes_have_priority_over_new_nodes() {
+    fn nodes_already_in_dns_have_priority_over_new_nodes() {
         let multivalue = ", routing: multivalue";
         assert_eq!(excluded_nodes(multivalue, &[], &[]), ["n4", "n5", "n6"]);
         assert_eq!(
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn drained_nodes_have_lowest_priority() {
+    fn draining_nodes_have_lowest_priority() {
         let weighted = ", routing: weighted";
         let excluded = excluded_nodes(weighted, &[], &["n1", "n2", "n3", "n4"]);
         assert_eq!(excluded, ["n2", "n3", "n4"]);

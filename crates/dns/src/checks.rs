@@ -77,10 +77,10 @@ impl HttpCheck {
     }
 }
 
-/// The result of one attempt to create and update a zone's health checks.
+/// The result of one attempt to create and update a zone's health checks at the provider.
 #[derive(Debug, Clone, Default)]
 pub struct CheckSyncResult {
-    /// The IDs of the desired checks that exist.
+    /// The provider's ID for each desired check that already exists.
     pub ids: BTreeMap<CheckKey, String>,
     /// The error that prevented the creation of the remaining desired checks.
     pub error: Option<ProviderError>,
@@ -184,7 +184,6 @@ pub fn desired_checks(
     checks
 }
 
-/// Selects the health check IDs of `name` from `ids`.
 pub fn check_ids_for(name: &str, ids: &BTreeMap<CheckKey, String>) -> HealthCheckIds {
     let name = normalize_name(name);
     let mut checks = HealthCheckIds::default();

@@ -8,7 +8,7 @@ use hafleet_aws::{Instance, SourceError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The maximum time for which a failed query is served from the cache.
+/// The maximum time for which a query's error stays in the cache.
 const ERROR_TTL: Duration = Duration::from_secs(1);
 
 /// How long a lookup waits for others to join its batch.
@@ -212,7 +212,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lookup_succeeds_after_waiting_for_a_slow_query() {
         let batcher = InstanceBatcher::default();
-        // The second caller waits for the lock. The first query is so slow that the second ID stops counting as recent.
+        // The first query is slow. When the second caller gets the lock, `recent_ids` no longer includes its ID.
         let slow_fetch = |ids: BTreeSet<String>| async move {
             tokio::time::sleep(MAX_AGE * 10).await;
             Ok(ids.iter().map(|id| instance(id)).collect())

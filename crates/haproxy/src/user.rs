@@ -17,8 +17,8 @@ const HAPROXY_USER: &str = "haproxy";
 
 const USER_KEYWORDS: [&str; 2] = ["user", "uid"];
 
-/// The Linux capabilities that the agent needs to start and manage a process that switches users. Each has its bit
-/// number from capabilities(7).
+/// The Linux capabilities that the agent needs to start and manage a process that switches users. Each entry is a bit
+/// number and a name (capabilities(7)).
 const REQUIRED_CAPABILITIES: [(u32, &str); 4] = [
     (5, "CAP_KILL"),
     (6, "CAP_SETGID"),
@@ -40,7 +40,7 @@ const PRIVILEGED_ROUTING_KEYWORDS: [&str; 6] = [
 /// Whether HAProxy can drop privileges on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PrivilegeDrop {
-    /// HAProxy keeps its user, because it is not started by the host's root.
+    /// HAProxy keeps its user, because it is started by an unprivileged user or may run in a container.
     NotRoot,
     /// HAProxy can switch to this account.
     Account(Account),
@@ -66,15 +66,14 @@ pub(crate) enum RunAs<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessUser {
     pub uid: u32,
-    /// The reason why the process runs as root, if it does.
     pub root_reason: Option<String>,
 }
 
 impl PrivilegeDrop {
     /// Determines whether an HAProxy started in `mode` can drop privileges.
     ///
-    /// In service mode, the agent does not start HAProxy and must guess who does. It assumes root if HAProxy currently
-    /// runs as root, or if the current configuration specifies a user.
+    /// In service mode, another program such as systemd starts HAProxy. The agent assumes that this program is root if
+    /// HAProxy currently runs as root, or if the current configuration specifies a user.
     pub(crate) fn detect(mode: &ProcessMode, files: &Files) -> Self {
         if !mode.is_service() {
             return Self::for_child_process();
@@ -215,7 +214,6 @@ fn has_privileged_routing_keyword(words: &[&str]) -> bool {
         .any(|word| PRIVILEGED_ROUTING_KEYWORDS.contains(word))
 }
 
-/// Returns the keyword of each line in the `global` sections.
 fn global_keywords(body: &str) -> impl Iterator<Item = &str> {
     let global = sections(body).into_iter();
     let global = global.filter(|section| section.kind() == "global");

@@ -55,8 +55,8 @@ impl RootCa {
         self.sign_intermediate(&key, &params)
     }
 
-    /// Issues a per-node intermediate CA. `revoked_before` is the cutoff time if the node's earlier CAs were revoked.
-    /// The new CA's validity starts at or after the cutoff, so that the revocation does not cover the new CA.
+    /// Issues a per-node intermediate CA. If the node's earlier CAs were revoked, `revoked_before` is the *cutoff*: the
+    /// time before which its CAs are revoked. The new CA's validity then starts no earlier than the cutoff.
     ///
     /// # Errors
     /// Fails if the cutoff is in the future, or key generation or signing fails.
@@ -73,7 +73,6 @@ impl RootCa {
         self.sign_intermediate(&key, &params)
     }
 
-    /// Generates a key, and the certificate parameters for an intermediate CA with `name` in its subject.
     fn intermediate_params(
         &self,
         name: &str,
@@ -194,7 +193,7 @@ impl IntermediateCa {
     /// Parses the PEM-encoded certificate and key. `files` has their paths, in that order, for error messages.
     ///
     /// # Errors
-    /// Fails if they are not an intermediate CA of `fleet`, or the key does not match the certificate.
+    /// Fails if the certificate is not an intermediate CA of `fleet`, or the key does not match the certificate.
     pub fn from_pem(
         fleet: &FleetName,
         [certificate_pem, key_pem]: [&str; 2],
@@ -270,8 +269,8 @@ impl IntermediateCa {
         self.details.subject == fleet_ca_subject(&self.fleet)
     }
 
-    /// Issues a certificate for the public key in `csr` (PKCS #10, DER). Its other fields come from `request`, but it
-    /// never outlives this CA. Returns a PEM chain of the new certificate and this CA's certificate.
+    /// Issues a certificate for the public key in `csr` (PKCS #10, DER). All other fields come from `request`. The
+    /// certificate expires no later than this CA. Returns a PEM chain of the new certificate and this CA's certificate.
     ///
     /// # Errors
     /// Fails if this CA is not valid at `now`, or if the CSR has an invalid signature or a key other than ECDSA P-256.

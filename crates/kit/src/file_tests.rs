@@ -7,7 +7,9 @@ use std::os::unix::fs::symlink;
 
 const OTHER_UID: u32 = 99;
 
-/// Returns `(temporary directory, home, etc)`, or `None` if the test does not run as root and must be skipped.
+/// Creates the directories `home` and `etc` in a temporary directory, and returns all three. Returns `None` if the test
+/// does not run as root and must be skipped.
+///
 /// `home` and its subdirectory `own` belong to `OTHER_UID`. `etc` and its file `victim` belong to root.
 fn untrusted_home() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     let root = tempfile::tempdir().unwrap();
@@ -75,7 +77,7 @@ fn files_created_by_root_belong_to_directory_owner() {
     }
 }
 
-/// While root stages and renames a file, the other user replaces the file and its directory with symlinks.
+/// Root writes a temporary (staged) file and renames it. Meanwhile, the other user swaps in symlinks to root's files.
 #[test]
 fn symlink_race_does_not_affect_target() {
     let Some((_root, home, etc)) = untrusted_home() else {
@@ -173,7 +175,7 @@ fn trusted_symlinks_are_followed() {
     // A symlink loop fails instead of hanging.
     symlink("loop", etc.join("loop")).unwrap();
     assert!(write(&etc.join("loop/x"), b"", PUBLIC).is_err());
-    // Only the kernel can resolve the magic links in `/proc`.
+    // The magic links in `/proc` are followed too, although only the kernel can resolve them.
     let directory = File::open(home.join("own")).unwrap();
     let fd = std::os::fd::AsRawFd::as_raw_fd(&directory);
     let path = PathBuf::from(format!("/proc/self/fd/{fd}/c"));

@@ -21,7 +21,8 @@ use crate::error;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for building a client. Building runs the kubeconfig's credential plugin, which may hang.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(15);
-/// A failed client is replaced only once it is this old. This limits how often the credential plugin runs.
+/// A client whose build or request failed is replaced only once it is this old. This limits how often the credential
+/// plugin runs.
 const MIN_CLIENT_AGE: Duration = Duration::from_secs(5);
 
 /// A client that may still be under construction. All callers await the same build, and get clones of its result.

@@ -1,6 +1,7 @@
-//! Continuous checks of one proxy (a frontend or backend), whose results `hafleet status` reports. [`Reachability`]
-//! tracks connection failures and response times. A [`Detector`] keeps a [`Score`], which rises while more requests
-//! fail than usual and otherwise falls towards zero. A high score opens an [`Incident`].
+//! Continuous checks of one proxy (a frontend or backend), whose results `hafleet status` reports.
+//!
+//! [`Reachability`] tracks connection failures and response times. A [`Detector`] keeps a [`Score`], which rises while
+//! more requests fail than usual and otherwise falls towards zero. A high score opens an [`Incident`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,20 +22,21 @@ const MIN_WINDOW_REQUESTS: u64 = 50;
 const INCIDENT_SCORE: f64 = 15.0;
 /// Above this many requests, both counts in [`Detector::usual`] are halved, so that old traffic weighs less.
 const MAX_USUAL_REQUESTS: u64 = 50_000;
-/// Recovery is evaluated on the newest requests. There must be enough requests that this many of them would fail if the
-/// incident continued.
+/// Determines how many of the newest requests the recovery check evaluates. That count is this number divided by the
+/// incident's failure rate. For example, an incident with 10% failures needs 120 requests.
 const RECOVERY_FAILURES: f64 = 12.0;
 
 /// Connection failures are *steady* if they occur in this many intervals, span at least [`STEADY_TIME`], and make up 1%
-/// of all attempts. A dead server causes no steady failures, because health checks remove it within that time.
+/// of all attempts.
 const STEADY_FAILURES: usize = 5;
+/// Health checks remove a dead server within this time, so a dead server causes no steady failures.
 const STEADY_TIME: Duration = Duration::from_secs(25);
 /// The number of requests between two response time samples. HAProxy's moving average covers about this many requests.
 const REQUESTS_PER_SAMPLE: u64 = 512;
 /// The reported range of response times covers this many samples. A few slow responses distort only one or two samples.
 const RESPONSE_TIME_SAMPLES: usize = 4;
 
-/// The traffic of one proxy between two samples.
+/// The traffic of one proxy between two readings of HAProxy's statistics.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProxyInterval {
     /// The start of the interval, in milliseconds since the Unix epoch.
@@ -53,7 +55,7 @@ pub struct Incident {
     pub(crate) change: Option<Revision>,
     /// The requests in the detector's window, as of the latest failure.
     pub(crate) requests: Ratio,
-    /// If true, the failures are 5xx responses from any source. If false, they are requests that no server answered.
+    /// If true, the failures are 5xx responses from a server or from HAProxy. If false, they are unanswered requests.
     #[serde(default, rename = "counts_responses")]
     pub(crate) counts_5xx: bool,
 }
@@ -64,7 +66,8 @@ impl Incident {
     }
 }
 
-/// Detects incidents at one proxy, either from 5xx responses or from requests to which no server responded.
+/// Detects incidents at one proxy, either from 5xx responses or from unanswered requests. A request is *unanswered* if
+/// it matched no route or got no response from a server.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
     /// The failed and total requests outside incidents, against which new traffic is compared.
@@ -84,7 +87,7 @@ struct WindowEntry {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DetectorPolicy {
-    /// Whether to count 5xx responses as failures, instead of requests to which no server responded.
+    /// Whether to count 5xx responses as failures, instead of unanswered requests.
     pub(crate) counts_5xx: bool,
     pub(crate) is_frontend: bool,
     /// The revision that has recently changed the proxy.
@@ -131,21 +134,21 @@ impl Detector {
     /// Adds the latest interval's `ratio` to the score, and opens an incident if both the score and the fraction of
     /// failed requests are high.
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
-        // Odds are failures per success. Evidence is positive if the interval's odds are far above the tolerated odds.
+        // *Odds* are failures per success. The *evidence* is the amount to add to the score. It is positive if the
+        // interval's odds are far above the tolerated odds.
         let tolerated_odds = DEFAULT_FACTOR * self.usual_odds(policy) + Metric::Errors.slack();
         let evidence = ratio.evidence(tolerated_odds);
         self.score.add(evidence, seconds);
 
-        // At a frontend, a failure is a request that matches no route. Scanners cause such failures too. They therefore
-        // count only shortly after a change, and only if the usual failure ratio is known.
+        // At a frontend, a failure is a request that matches no route. Scanners send such requests all the time. These
+        // failures therefore count only shortly after a change, and only if the usual failure ratio is known.
         let counts_unrouted = policy.change.is_some() && self.knows_usual_ratio();
         if policy.is_frontend && !counts_unrouted {
             self.score = Score::default();
         }
 
         let requests = self.total();
-        // The minimum fraction of failed requests for an incident. Unanswered requests after a change have the lowest.
-        let min_fraction = match (policy.counts_5xx, policy.change) {
+        let min_failed_fraction = match (policy.counts_5xx, policy.change) {
             (true, _) => 0.10,
             (false, None) => 0.05,
             (false, Some(_)) => 0.01,
@@ -154,7 +157,7 @@ impl Detector {
             // Nothing is suspicious, so the window's requests become part of the usual ratio.
             self.window.clear();
             self.add_to_usual(requests);
-        } else if self.score.0 >= INCIDENT_SCORE && requests.fraction() >= min_fraction {
+        } else if self.score.0 >= INCIDENT_SCORE && requests.fraction() >= min_failed_fraction {
             self.incident = self.window.front().map(|oldest| Incident {
                 since_ms: oldest.start_ms,
                 change: policy.change,
@@ -186,8 +189,8 @@ impl Detector {
     fn has_recovered(&self, incident: &Incident) -> bool {
         let incident_rate = incident.requests.fraction();
         let has_dropped = self
-            .recovery_sample(incident_rate)
-            .is_some_and(|sample| sample.fraction() < incident_rate / 4.0);
+            .newest_requests(incident_rate)
+            .is_some_and(|recent| recent.fraction() < incident_rate / 4.0);
         let total = self.total();
         let usual_rate = self.usual.fraction().min(PRIOR_ERROR_FRACTION);
         let is_near_usual =
@@ -195,19 +198,19 @@ impl Detector {
         has_dropped || is_near_usual
     }
 
-    /// Sums as many of the newest intervals as [`RECOVERY_FAILURES`] requires. Returns `None` if there are too few.
-    fn recovery_sample(&self, incident_rate: f64) -> Option<Ratio> {
-        let mut sample = Ratio::default();
+    /// Sums the newest intervals until they hold enough requests for the recovery check (see [`RECOVERY_FAILURES`]).
+    /// Returns `None` if the window has too few requests.
+    fn newest_requests(&self, incident_rate: f64) -> Option<Ratio> {
+        let mut recent = Ratio::default();
         for entry in self.window.iter().rev() {
-            sample += entry.requests;
-            if sample.all as f64 * incident_rate >= RECOVERY_FAILURES {
-                return Some(sample);
+            recent += entry.requests;
+            if recent.all as f64 * incident_rate >= RECOVERY_FAILURES {
+                return Some(recent);
             }
         }
         None
     }
 
-    /// Closes `incident` if the proxy has recovered. Otherwise updates its counts if requests are still failing.
     fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         // Close the incident if a backend becomes idle, because nothing shows that it still fails. An idle frontend
         // keeps its incident, because its failures came from a missing route, and that route is still missing.

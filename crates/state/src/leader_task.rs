@@ -31,7 +31,7 @@ pub trait LeaderTask: Send {
         None
     }
 
-    /// Runs one round as the leader of `term`.
+    /// Runs one round while this node is the leader in `term`.
     fn lead(&mut self, term: Term, view: &View) -> impl Future<Output = Outcome> + Send;
 
     /// Discards the state that the task built up while it was active. Runs in every round in which it is inactive.
@@ -57,7 +57,7 @@ impl<T: LeaderTask> LeaderLoop<T> {
         }
     }
 
-    /// Returns whether a live node has a newer spec or overrides than this node.
+    /// Returns whether a live node has a newer spec or newer overrides than this node.
     fn is_behind(&self, view: &View) -> bool {
         let revisions = view
             .live()

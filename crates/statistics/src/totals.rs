@@ -33,7 +33,7 @@ pub struct TrafficTotals {
 impl TrafficTotals {
     pub const KINDS: [RowKind; 2] = [RowKind::Frontend, RowKind::Backend];
 
-    /// Computes the totals of a page, which must include the rows in [`Self::KINDS`].
+    /// Computes the totals of a statistics page. The page must include the row kinds in [`Self::KINDS`].
     pub fn from_statistics(page: &Statistics) -> Self {
         let mut totals = Self::default();
         for row in page.rows() {

@@ -134,7 +134,6 @@ impl AcmeFleet {
         self.fleet.apply_and_wait(1, &self.spec(certificates));
     }
 
-    /// Runs `hafleet plan` with [`Self::spec`] for `certificates`.
     pub fn plan(&self, certificates: &[&str]) -> CommandOutput {
         let file = self
             .fleet
@@ -170,7 +169,7 @@ impl AcmeFleet {
         self.fleet.wait_formed();
     }
 
-    /// Returns the ACME order status of each certificate, as the leader reports it. The list follows the spec's order.
+    /// Returns the ACME order status of each certificate, as the leader reports it. The list is sorted as in the spec.
     pub fn orders(&self) -> Result<Vec<v1::CertificateOrder>, String> {
         let output = self
             .fleet
@@ -206,7 +205,7 @@ impl AcmeFleet {
         self.fleet.client().run_command(command).stdout
     }
 
-    /// Returns the certificate that clients receive for `name`. Returns `None` unless a mock CA issued it for `name`.
+    /// Returns the certificate that clients receive for `name`, if a mock CA issued that certificate for `name`.
     pub fn served(&self, name: &str) -> Option<IssuedCertificate> {
         let handshake = self.handshake(name);
         [&self.ca, &self.second_ca].into_iter().find_map(|ca| {

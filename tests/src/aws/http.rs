@@ -93,7 +93,6 @@ impl Message {
     }
 }
 
-/// Sends `request` on a new connection and reads the response.
 pub(super) fn exchange(server: SocketAddr, request: &Message) -> io::Result<Message> {
     let mut stream = TcpStream::connect(server)?;
     stream.set_read_timeout(Some(READ_TIMEOUT))?;

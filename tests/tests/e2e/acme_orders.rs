@@ -85,7 +85,6 @@ fn order_survives_leader_failure_and_renewal_needs_no_reload() {
     fleet.node(leader).start_agent();
     let first = wait_until_issued(&fleet, None);
 
-    // Neither the first certificate nor its renewal reloads HAProxy.
     let renew = ["certificate", "renew", "shop"];
     fleet.client().run(&renew).expect_code(0);
     wait_until_issued(&fleet, Some(&first));
@@ -161,7 +160,7 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
     };
     put("shop").expect_code(0);
     put("own").expect_code(0);
-    // The uploaded certificate is served until the first ACME certificate is issued.
+    // Applying the spec puts `shop` under ACME management. Its uploaded certificate is served until the CA issues one.
     fleet.apply_and_wait(1, &spec(&fleet, &pebble));
     let first = wait_until_issued(&fleet, None);
     put("shop").expect_failure(EXIT_INVALID, &["renews shop automatically"]);
@@ -197,7 +196,7 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
         || {
             let (new_thumbprint, after) = thumbprint_and_issuers();
             let listed = list_certificates(&fleet);
-            // The account has a new key, but is otherwise the same.
+            // The thumbprint identifies the ACME account key. That key must change, but the list of CAs must not.
             let is_done = new_thumbprint != thumbprint
                 && after == issuers_before
                 && listed.orders[0].unrevoked.is_empty();

@@ -193,7 +193,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
 
 #[test]
 #[ignore = "needs root"]
-fn red_hat_config_files_are_merged_under_load() {
+fn red_hat_haproxy_with_several_config_files_is_adopted_under_load() {
     let site = Site::new();
     let global = "global\n    log 127.0.0.1 local2\n    chroot /var/lib/haproxy\n    pidfile /run/haproxy.pid\n    user haproxy\n    \
                   group haproxy\n    daemon\n    stats socket /var/lib/haproxy/stats\n\n";
@@ -221,7 +221,8 @@ fn red_hat_config_files_are_merged_under_load() {
     else {
         return;
     };
-    // Change the owners of two files. The agent then needs Linux capabilities to read them and keep their ownership.
+    // Change the owners of two files. The agent then needs Linux capabilities to read the files and to preserve their
+    // owners.
     let change_owners = "chown root:haproxy /etc/haproxy/haproxy.cfg && chmod 640 /etc/haproxy/haproxy.cfg && \
                   chown daemon /etc/haproxy/shop.pem && chmod 600 /etc/haproxy/shop.pem";
     machine.run("sh", &["-c", change_owners]).expect_code(0);
@@ -258,7 +259,8 @@ fn red_hat_config_files_are_merged_under_load() {
     assert_eq!(owner.text.trim(), "root:haproxy 640");
     assert_upgrade_grants_capabilities(&machine, &spec);
 
-    // `--undo` restores both files. It shows the changes that it discards, such as the 30000 ms timeouts.
+    // `--undo` restores both configuration files. It shows the changes that it discards, such as the 30000 ms timeouts
+    // that `assert_upgrade_grants_capabilities` applied.
     machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0)
@@ -270,8 +272,8 @@ fn red_hat_config_files_are_merged_under_load() {
     site.wait_served(&machine);
 }
 
-/// Checks that a package upgrade adds missing Linux capabilities to the drop-in that an old version of `adopt` wrote.
-/// Applying `spec` with 30000 ms timeouts must fail before the upgrade and succeed afterwards.
+/// Installs the systemd drop-in of an old `adopt` version, which lacks some Linux capabilities. Checks that a package
+/// upgrade adds them. Applying `spec` with 30000 ms timeouts must fail before the upgrade and succeed afterwards.
 fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
     const DROP_IN: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
     let old_drop_in = "[Service]\nUser=root\nGroup=root\n\
@@ -441,6 +443,6 @@ fn failure_to_stop_the_agent_leaves_no_adoption_record() {
         .expect_code(EXIT_FAILED)
         .expect_output(&["systemctl stop hafleet.service"]);
     assert_eq!(machine.read(CONFIG), text);
-    // If the failed adoption had been recorded, this command would fail with "already adopted".
+    // The dry run succeeds only if no adoption is recorded.
     machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
 }

@@ -102,8 +102,8 @@ fn replacing_elb_instances_takes_effect_immediately() {
     };
     fleet.apply(1, &spec(&old_id, 8101));
     fleet.wait_routes_to(&fleet.node_numbers(), &[old_server]);
-    // The new spec replaces all servers. A discovery source would have to confirm such a mass removal in further polls
-    // (`shrink_confirm`). An instance list in the spec needs no confirmation.
+    // The new spec replaces all servers. Discovery normally delays such a mass removal until further polls confirm it
+    // (`shrink_confirm`). That delay must not apply to an instance list in the spec.
     let started = std::time::Instant::now();
     fleet.apply(1, &spec(&new_id, 8102));
     fleet.wait_routes_to(&fleet.node_numbers(), &[new_server]);
@@ -121,7 +121,7 @@ fn reports_containers(id: &str, count: u32) -> impl Fn(&v1::ListSourcesResponse)
 
 #[test]
 #[ignore = "needs root"]
-fn containers_stay_servers_on_all_nodes_while_their_agent_is_down() {
+fn discovered_containers_are_kept_while_their_agent_is_down() {
     let mut fleet = Fleet::builder().start();
     let docker_node = fleet.wait_follower();
     let docker = match Docker::start(fleet.node(docker_node).namespace()) {

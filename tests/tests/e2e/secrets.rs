@@ -171,7 +171,7 @@ fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
     }
 }
 
-/// Asserts that `key_fragment` is in the files that HAProxy reads, and nowhere else.
+/// Asserts that `key_fragment` is in each node's `memory` directory, from which HAProxy reads it, and nowhere else.
 fn assert_only_in_memory(fleet: &Fleet, key_fragment: &str) {
     for number in fleet.node_numbers() {
         let memory = fleet.node(number).settings().home.join("memory");
@@ -371,7 +371,7 @@ fn fleet_key_rotation_and_certificate_replacement_leak_no_keys() {
         wait_presented(&fleet, number, "one.example.com");
     }
 
-    // Replace the certificate. The old private key must not be on disk, and the new key must be only in memory.
+    // Replace the certificate. Neither private key may leak, and the new private key must be in the `memory` directory.
     let new_fragment = put_certificate(&fleet, follower, "two.example.com");
     for number in fleet.node_numbers() {
         wait_presented(&fleet, number, "two.example.com");
@@ -387,7 +387,7 @@ fn fleet_key_rotation_and_certificate_replacement_leak_no_keys() {
 
 #[test]
 #[ignore = "needs root"]
-fn rotated_key_is_withheld_from_a_just_revoked_node() {
+fn new_fleet_key_is_withheld_from_a_just_revoked_node() {
     let fleet = start_fleet(3);
     put_certificate(&fleet, 1, "one.example.com");
     wait_until("all nodes have the fleet key", FLEET_TIMEOUT, || {
@@ -422,7 +422,8 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     let rotated: v1::WriteCertificateResponse = client.run(&rotate).expect_code(0).json();
     assert!(rotated.committed, "{rotated:?}");
 
-    // The secrets are now encrypted only for the two remaining nodes. Both deny the revoked node's request for the key.
+    // The secrets are now encrypted only for the two remaining nodes. Both refuse to share the new fleet key with the
+    // revoked node.
     for other in others.clone() {
         let peer = RawPeer::new(
             fleet.node(other),
@@ -445,7 +446,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     }
     assert_eq!(fleet_key_counts(&fleet)[revoked - 1], 1);
 
-    // Revoke a second node without rotating the fleet key. The security check must report that this node has the key.
+    // Revoke a second node without another rotation. The security check must report that it still has the fleet key.
     let is_reported = || {
         let check = client.run(&["check", "security"]).stdout;
         check.contains("[secrets-of-revoked]")

@@ -16,7 +16,7 @@ use crate::{AcmeError, new_account};
 /// How long a routine renewal may wait for a write.
 const MAX_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(60);
 /// How long an urgent change may wait for a write: a backoff, an account change, or a certificate that is needed now.
-const MAX_PRIORITY_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(2);
+const MAX_URGENT_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(2);
 /// The minimum interval between automatic replacements of the account key. If a CA also deactivates the new account,
 /// further accounts are unlikely to help.
 const KEY_REPLACEMENT_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -34,18 +34,18 @@ impl Scheduler {
         let since = *self.unsaved_since.get_or_insert(now);
         let mut certificates = self.certificates.values();
         let expects_more_changes = certificates.any(|certificate| {
-            // A certificate's first preflight check is normally followed by an order.
+            // A *preflight* check runs before an order. A certificate's first check normally leads to an order.
             let is_first_check =
                 certificate.preflight.is_running() && certificate.preflight.outcome.is_none();
             certificate.running.is_some() || is_first_check
         });
-        // `abs` keeps a clock that was set back from postponing the write.
+        // If the clock was set back, the elapsed time is negative. `abs` prevents that from postponing the write.
         !expects_more_changes || now.duration_since(since).abs() >= max_delay
     }
 
     /// Returns how long the unwritten changes may wait, or `None` if there are none.
     fn max_write_delay(&self, now: Timestamp) -> Option<SignedDuration> {
-        // A CA's backoff is worth a write only if it delays an order, which requires a due certificate.
+        // A CA's backoff matters only if it delays an order. Write it only while a certificate is due to be ordered.
         let is_any_due = self
             .certificates
             .values()
@@ -55,7 +55,7 @@ impl Scheduler {
             || !self.connections.unsaved_registrations.is_empty()
             || self.should_replace_account_key(now)
         {
-            return Some(MAX_PRIORITY_BATCH_DELAY);
+            return Some(MAX_URGENT_BATCH_DELAY);
         }
 
         let mut has_routine_change = false;
@@ -67,7 +67,7 @@ impl Scheduler {
                 continue;
             }
             if certificate.needs_replacement || certificate.progress.failing_since.is_some() {
-                return Some(MAX_PRIORITY_BATCH_DELAY);
+                return Some(MAX_URGENT_BATCH_DELAY);
             }
             has_routine_change = true;
         }
@@ -160,8 +160,8 @@ impl Scheduler {
 impl ManagedCertificate {
     /// Stores the newly issued certificate, if any. If the old certificate is compromised, queues it for revocation.
     fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
-        // Records from older versions lack `request`. `complete_record` fills in the field in memory, but does not
-        // trigger a write. Persist the field as part of this write.
+        // Issuance records from older versions lack `request`. The scheduler fills in that field only in memory
+        // (`complete_record`), so persist it with this write.
         if let (Some(in_secrets), Some(completed)) =
             (account.issued.get_mut(&self.name), self.record())
         {
@@ -176,7 +176,7 @@ impl ManagedCertificate {
         stored.map(drop).map_err(AcmeError::local)
     }
 
-    /// Returns the fingerprint and revocation record of the stored certificate, if its key may be compromised.
+    /// Returns the fingerprint and revocation record of the old certificate, if its key may be compromised.
     fn pending_revocation(&self) -> Option<(String, PendingRevocation)> {
         let record = self.record().filter(|record| record.is_exposed)?;
         let stored = self.stored.as_ref()?;

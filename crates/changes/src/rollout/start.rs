@@ -30,8 +30,8 @@ pub(crate) struct NewRollout {
 }
 
 impl Rollouts {
-    /// Starts a canary that runs `spec` on the nodes of `new_rollout`. If `expected` is given, the fleet's spec must
-    /// have that revision.
+    /// Starts a canary that runs the candidate `spec` on the nodes of `new_rollout`. If `expected` is given, the
+    /// committed spec must have that revision.
     ///
     /// Returns the rollout, the receipt of the overrides write, and warnings for the caller.
     pub(crate) async fn start(
@@ -86,7 +86,7 @@ impl Rollouts {
 
         let undiscovered = self.undiscovered_backends(&base, spec);
         if !undiscovered.is_empty() {
-            // Store the candidate without nodes first. Its sources are then polled before any node runs the candidate.
+            // First store the candidate with no canary nodes, so that its sources are polled before any node runs it.
             let unassigned = Arc::new(Rollout {
                 nodes: BTreeSet::new(),
                 ..Rollout::clone(&rollout)
@@ -109,8 +109,8 @@ impl Rollouts {
         Ok((rollout, receipt, warnings))
     }
 
-    /// Returns the nodes in `names`, which must all be eligible. If `names` is empty, selects the one node whose
-    /// traffic best covers the change to `spec`.
+    /// Returns the nodes in `names`, which must all be eligible as canaries. If `names` is empty, selects the one node
+    /// whose traffic best exercises the changes in the candidate `spec`.
     pub(crate) async fn select_canaries(
         &self,
         names: &[String],
@@ -200,8 +200,10 @@ fn candidate_patch(base: &Document, spec: &str) -> Result<SpecPatch, Failure> {
     Ok(patch)
 }
 
-/// Returns the reason why `member` cannot be a canary, if any. A `local_config` normally means that the node ignores
-/// the fleet's spec. However, a canary reports its candidate in that field too, and stays eligible.
+/// Returns the reason why `member` cannot be a canary, if any.
+///
+/// A node that reports a `local_config` normally ignores the fleet's spec, and is ineligible. The exception is a node
+/// that is already a canary, because it reports its candidate as a `local_config`.
 pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;

@@ -43,7 +43,6 @@ pub(super) async fn ensure_haproxy_is_installed() -> Result<(), Failure> {
     }
 }
 
-/// The agent processes, in node order.
 pub(super) struct AgentProcesses {
     agents: Vec<Agent>,
 }

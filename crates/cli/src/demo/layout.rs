@@ -23,12 +23,11 @@ use crate::options::Target;
 
 /// The frontend port in the default spec.
 pub(super) const TRAFFIC_PORT: u16 = 8080;
-/// The last octet of the first node's address.
 const FIRST_NODE_OCTET: u8 = 11;
-/// The number of nodes with consecutive addresses: 127.0.0.11 to 127.0.0.20. A gap follows, because the backend servers
-/// use 127.0.0.21 to 127.0.0.24.
+/// The number of nodes with consecutive addresses: 127.0.0.11 to 127.0.0.20. The next addresses are skipped, because
+/// the backend servers use 127.0.0.21 to 127.0.0.24.
 const NODES_BEFORE_GAP: u8 = 10;
-/// The number of addresses in the gap. The eleventh node gets 127.0.0.35.
+/// The number of skipped addresses. The eleventh node gets 127.0.0.35.
 const GAP_SIZE: u8 = 14;
 
 pub(super) struct DemoNode {

@@ -78,7 +78,7 @@ fn spec_cannot_be_combined_with_other_files() {
 }
 
 #[test]
-fn haproxy_cfg_takes_precedence_unless_the_spec_references_it() {
+fn directory_is_read_as_haproxy_cfg_unless_its_spec_references_the_cfg_file() {
     let is_haproxy_cfg = |spec: &str| {
         let (dir, _) = write_files(&[("spec.yaml", spec), ("lb.cfg", "global\n")]);
         let file = SpecFile::read(&[dir.path().to_owned()]).unwrap();

@@ -30,7 +30,7 @@ pub(super) struct DocumentCache {
 
 impl DocumentCache {
     /// Updates [`Self::missing`] after `change`. A revision is no longer missing once it is stored (`put`) or deleted
-    /// (`trimmed`). Pass `None` after a failed change, because that change may still have reached the disk.
+    /// (`trimmed`). Pass `None` after a failed change, which may or may not have reached the disk.
     pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
         let mut missing = self.missing.lock();
         let simple_change =
@@ -92,7 +92,7 @@ impl ConflictSet {
     }
 }
 
-/// Loads the missing attachments of `document` from `store`, where available.
+/// Adds the attached files that `document` lacks, if `store` has them.
 pub(super) fn add_stored_attachments(
     store: &dyn Storage,
     document: Document,

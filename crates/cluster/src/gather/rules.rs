@@ -15,14 +15,15 @@ use crate::view::View;
 pub enum GatherAction {
     /// Perform this sync, then call [`GatherState::on_sync_finished`].
     Sync(ConflictSync),
-    /// Wait until the view changes or the next retry is due. The duration is `None` if no retry is pending.
+    /// Wait until the membership view changes or the next retry is due. The duration is `None` if no retry is pending.
     Wait(Option<Duration>),
 }
 
 /// One attempt to replicate a peer's conflicts for one document.
 ///
-/// The caller requests the list from [`ConflictSync::peer`] and passes it to [`ConflictSync::on_listed`]. It then
-/// fetches each [`ConflictSync::next_revision`] and passes the result to [`ConflictSync::on_fetched`].
+/// The caller requests the conflicts' revision IDs from [`ConflictSync::peer`] and passes them to
+/// [`ConflictSync::on_listed`]. It then fetches each [`ConflictSync::next_revision`] and passes the result to
+/// [`ConflictSync::on_fetched`].
 #[derive(Debug, Clone)]
 pub struct ConflictSync {
     peer: NodeId,

@@ -1,4 +1,4 @@
-//! Verifies that a store reopened after a disk error is the one that the agent was using.
+//! The agent reopens its store after a disk error. This module verifies that the reopened file is the same store.
 //!
 //! A failed disk may be unmounted and remounted while the agent runs. While it is unmounted, the path may lead to
 //! another file beneath the mount point. The disk may also return with an old copy of the store. Using either file

@@ -1,7 +1,7 @@
 //! The leader task that removes expired entries from the overrides document.
 //!
-//! Nodes already ignore expired entries, so the removal is not urgent. The task waits briefly in order to remove
-//! entries that expire together in one write.
+//! Nodes already ignore expired entries, so the removal is not urgent. The task waits briefly, so that one write
+//! removes all entries that expire at about the same time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,8 +119,8 @@ impl LeaderTask for ExpiryController {
     }
 }
 
-/// Returns why the rollout is stale, or `None` if it is not. A rollout is not stale if the current `spec` is the one
-/// that the rollout started from, or is the result of the rollout's automatic promotion.
+/// Returns why the rollout is stale, or `None` if it is not. The rollout stays valid while `spec` is its *base*: the
+/// spec that it started from. It also stays valid if `spec` is the result of its automatic promotion.
 fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
     let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
     let header = spec.header();
@@ -230,8 +230,10 @@ mod tests {
             ..Overrides::default()
         };
         let later = now_ms() + HOUR_MS;
-        // The rollout's base spec is "a" and its candidate is "b". `text` is the fleet's current spec. Returns `None`
-        // if the rollout continues, `Some(None)` if it ends without a rollback, and otherwise the rollback's reason.
+        // The rollout's base spec is "a" and its candidate is "b". `text` is the fleet's current spec. The result is:
+        // - `None` if the rollout continues;
+        // - `Some(None)` if it ends without a rollback;
+        // - `Some(Some(reason))` if it is rolled back.
         let rollback_reason = |until_ms, text| {
             let update = remove_expired(&overrides_with_deadline(until_ms), Some(&spec(text)))?;
             assert_eq!(update.comment, "over: what ada (admin) tried");
@@ -239,7 +241,7 @@ mod tests {
             Some(update.overrides.rollback.map(|rollback| rollback.reason))
         };
         let long_ago = 2;
-        // The rollout continues on its base spec, until the deadline passes.
+        // While the base spec is current, the rollout continues until its deadline.
         assert_eq!(rollback_reason(later, "a"), None);
         assert_eq!(
             rollback_reason(long_ago, "a").unwrap().unwrap(),

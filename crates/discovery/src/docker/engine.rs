@@ -72,8 +72,8 @@ impl DockerEngine {
         negotiated.map_err(|error| self.source_error(&error))
     }
 
-    /// Checks that the TLS files are readable. Otherwise the client would silently connect without a certificate, and
-    /// the engine's resulting error would not reveal the cause.
+    /// Checks that the TLS files are readable. With an unreadable file, the client would silently connect without a
+    /// certificate. The engine's error would then not reveal the cause.
     fn check_readable(&self, files: [&PathBuf; 3]) -> Result<(), SourceError> {
         for file in files {
             std::fs::File::open(file).map_err(|error| SourceError::Unconfigured {

@@ -112,8 +112,8 @@ impl Publisher {
         let all_zones_resolved = self.are_all_zones_resolved();
         let no_names = Vec::new();
         let mut rival_lease = None;
-        // A leader holds a lease on each name that it last wrote. If this node has no quorum, it may take over no name
-        // while another leader holds a lease in any zone (invariant I21).
+        // The leader that last wrote a name holds a lease on that name. A leader without a quorum must wait until its
+        // rivals' leases have expired in all zones, before it takes over any name (invariant I21).
         if !input.claimant.has_quorum {
             let leases = self.reconcilers.iter_mut().map(|(zone_id, reconciler)| {
                 reconciler.refresh_longest_rival_lease(
@@ -193,8 +193,8 @@ impl Publisher {
         entries.find(|entry| entry.spec_zone == *spec_zone)
     }
 
-    /// Looks up the zone at `index` in `spec_zones` and creates its reconciler. A resolved zone is skipped, unless it
-    /// has been deleted at the provider.
+    /// Looks up the zone at `index` in `spec_zones` and creates its reconciler. A resolved zone is looked up again only
+    /// if it has been deleted at the provider.
     async fn resolve_zone(&mut self, index: usize) {
         let Some(entry) = self.spec_zones.get_mut(index) else {
             return;
@@ -232,7 +232,8 @@ impl Publisher {
                     .or_insert_with(new_reconciler);
                 let is_new_client = reconciler.clients.register(spec_zone, provider);
                 if is_new_client {
-                    // The new client may have permissions that the others lack, so retry immediately.
+                    // A zone has one API client per set of credentials. The new credentials may have permissions that
+                    // the others lack, so retry immediately.
                     reconciler.retry.reset();
                 }
             }

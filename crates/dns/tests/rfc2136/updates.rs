@@ -230,7 +230,8 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
 fn publisher() -> Publisher {
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
-    // The key `updater` may update the zone, but may not read it. A publisher needs another key for the reads.
+    // The key `updater` may update the zone, but may not read it. It therefore works only if another record in the spec
+    // uses the key `fleet`, with which the publisher then reads the zone.
     let updater = UpdateKey::new("updater", "hmac-sha256", TSIG_SECRET).unwrap();
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), updater)]);
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)
@@ -247,7 +248,7 @@ async fn www_addresses(knot: &Knot) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn publisher_handles_stale_leader_outage_and_release() {
+async fn publisher_rejects_a_stale_leader_survives_an_outage_and_releases_names() {
     let mut knot = Knot::start();
     let (mut old_leader, mut new_leader) = (publisher(), publisher());
     let round = old_leader
@@ -298,7 +299,7 @@ async fn corrected_key_is_used_in_the_next_round() {
     let knot = Knot::start();
     let mut publisher = publisher();
     let input = publication_input(&knot, "n1", 1, [true; 3]);
-    // The only key is `updater`, which may not read the zone.
+    // In the first round, the spec uses only the key `updater`, which may not read the zone.
     let round = publisher
         .run_round(&with_key(input.clone(), "updater"))
         .await;
@@ -308,7 +309,7 @@ async fn corrected_key_is_used_in_the_next_round() {
         "{reason}"
     );
     assert_eq!(www_addresses(&knot).await, [""; 0]);
-    // `input` uses the key `fleet`.
+    // In the second round, the spec uses the key `fleet`.
     publisher.run_round(&input).await;
     assert_eq!(www_addresses(&knot).await.len(), 3);
 }
@@ -339,7 +340,7 @@ async fn each_name_is_written_with_its_own_key() {
     );
     assert_eq!(www_addresses(&knot).await.len(), 3);
 
-    // Bind the name `updater` to a key that the server does not know. This must block only `api.example.com`.
+    // The next leader has a key under `updater` that the server does not know. This must block only `api.example.com`.
     let unknown = UpdateKey::new("unknown", "hmac-sha256", TSIG_SECRET).unwrap();
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());

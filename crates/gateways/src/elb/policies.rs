@@ -111,7 +111,7 @@ pub(super) fn not_found(name: &str) -> ElbError {
 }
 
 /// Builds a `PolicyDescription`. For a TLS policy, clients expect all attributes, including those that were never set.
-/// For a cookie policy, they expect only the single stored attribute.
+/// Any other policy lists only its stored attributes.
 pub(super) fn describe_policy(policy: &Policy) -> Value {
     let stored = policy.attributes.iter();
     let stored = stored.map(|attribute| (attribute.name.as_str(), attribute.value.as_str()));

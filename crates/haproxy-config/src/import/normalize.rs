@@ -212,7 +212,7 @@ impl NormalizedSection {
         if !has_servers || !self.check.is_enabled {
             self.check = HttpCheck::default();
         }
-        // This flag records only which syntax defined the request, so it must not affect the comparison.
+        // This flag records only which syntax defined the health check's request, so it must not affect the comparison.
         self.check.has_send_rule = false;
 
         let binds = std::mem::take(&mut self.binds);

@@ -25,7 +25,7 @@ fn first_match(routes: &[Route], host: &str, path: &str) -> Option<String> {
     matching.map(|route| strip::target(route).into_owned())
 }
 
-/// Returns the target that HAProxy would find. Tries the groups of the exact host, a wildcard and any host, in order.
+/// Returns the target that HAProxy would find. Tries the exact host's group, then a wildcard group, then the group "".
 fn map_lookup(tables: &Tables, host: &str, path: &str) -> Option<String> {
     let longest_prefix_match = |group: &str| {
         let key = format!("{group}{path}/");

@@ -35,12 +35,12 @@ pub struct RouteTrace {
     pub frontend: String,
     /// The selected backend, or `None` if HAProxy responds before it selects one.
     pub backend: Option<String>,
-    /// Whether the rules pass the request on to the backend's servers. This is also true if the backend has no servers,
-    /// although HAProxy then generates the response itself.
+    /// Whether the rules let the request reach the backend's load balancing step. This is true even if the backend has
+    /// no servers, although HAProxy then generates the response itself.
     pub is_forwarded: bool,
     pub outcome: RouteOutcome,
-    /// The rules that decided the route, in order. A `Diagnostic` here is not an error: it holds the rule's location in
-    /// the spec, and its message is the rule's text if the path alone is ambiguous.
+    /// The rules that decided the route, in order. A `Diagnostic` here is not an error, but holds the rule's location
+    /// in the spec. If that location is ambiguous, the diagnostic's message is the rule's text.
     pub rules: Vec<Diagnostic>,
     /// The rules on this route that may behave differently in production than in the test sandbox, with the reasons.
     pub differences: Vec<(Diagnostic, DryRunDifference)>,

@@ -2,8 +2,9 @@
 //! another listener in the same `SO_REUSEPORT` group (Linux 5.14 and later; `Documentation/networking/ip-sysctl.rst`).
 //! The sysctl also applies to IPv6.
 //!
-//! The agent never resets the sysctl. If a handshake is in progress when the old socket closes, the kernel migrates it
-//! only when the final ACK arrives. That can be a minute later, and a reset in the meantime would lose the connection.
+//! The agent never disables the sysctl again. If a handshake is in progress when the old listener closes, the kernel
+//! migrates the connection only when the final ACK arrives. That can be a minute later, and the sysctl must still be
+//! enabled then.
 //!
 //! The sysctl applies to the whole network namespace. Other programs that share ports therefore get migration too.
 

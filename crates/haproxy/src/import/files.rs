@@ -29,7 +29,6 @@ pub enum FileAudience {
     AllViewers,
 }
 
-/// A file that a configuration refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReferencedFile {
     /// The first line that refers to the file, counted from 1.
@@ -145,8 +144,8 @@ pub fn rename_files(text: &str, names: &BTreeMap<String, String>) -> String {
 pub struct ImportedFiles(pub BTreeMap<String, String>);
 
 impl ImportedFiles {
-    /// Adds a file and returns its name in the spec. The name is normally the sanitized file name of `path`. If that
-    /// name already has different content, the fallbacks are `STEM-SUFFIX.EXT`, `STEM-SUFFIX-2.EXT`, and so on.
+    /// Adds a file and returns its name in the spec. The name is normally the sanitized file name of `path`. If a file
+    /// with different content has that name, the fallbacks are `STEM-SUFFIX.EXT`, `STEM-SUFFIX-2.EXT`, and so on.
     pub fn add(&mut self, path: &Path, kind: FileKind, content: &str, suffix: &str) -> String {
         let (stem, extension) = stem_and_extension(path, kind);
         let suffix = sanitize(suffix);
@@ -234,7 +233,6 @@ mod tests {
         );
         let origin = format!("default-path origin {}", path_of("etc/lists").display());
         assert_eq!(read(&origin, "a.lst").unwrap(), "etc/lists/a.lst");
-        // `ca-base` applies to CA files.
         let text = format!(
             "ca-base {}\nbind :1 ssl ca-file c.pem",
             path_of("ca").display()

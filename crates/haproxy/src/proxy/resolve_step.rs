@@ -42,8 +42,8 @@ pub(super) async fn resolve_arguments(
         *address = resolved.to_string();
     }
 
-    // A new server can use only a CA file that the process has already loaded. The process may have loaded it from the
-    // directory of an earlier configuration, so ask HAProxy for the path.
+    // A new server can use only a CA file that HAProxy has already loaded. HAProxy may have loaded that file from an
+    // earlier configuration's directory, so query HAProxy for the path.
     let maps_prefix = format!("${{{MAPS_DIR_VAR}}}/");
     for arg in args.iter_mut() {
         let Some(name) = arg.strip_prefix(&maps_prefix) else {

@@ -83,7 +83,7 @@ fn server_from_interrupted_apply_is_reused_if_unchanged() {
         ] {
             let (home, mut proxy) = Home::with_proxy().await;
             apply(&mut proxy, &spec(a, 10), 1).await;
-            // The agent dies after it has added the server, and before it records the change.
+            // Simulate an agent that dies after adding the server but before recording it: restore the old state file.
             let state_path = home.path().join("applied.json");
             let old_state = std::fs::read(&state_path).unwrap();
             apply(&mut proxy, &with_second_server(""), 2).await;
@@ -141,8 +141,8 @@ fn unrecorded_process_is_soft_stopped() {
         let mut proxy = home.open().await;
         let first = apply(&mut proxy, &spec(app, 10), 1).await;
         drop(proxy);
-        // Simulate an agent that died after starting a process but before recording it. That agent has backed up the
-        // configuration, written one for a second process, and started that process.
+        // Simulate an agent that died during a reload. It backed up `haproxy.cfg`, wrote a new configuration and
+        // started a second HAProxy process. It did not record that process in `applied.json`.
         let config = home.path().canonicalize().unwrap().join("haproxy.cfg");
         let original = home.config();
         std::fs::write(

@@ -106,13 +106,14 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         assert_eq!(rejection_count().await, Some(3));
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
 
-        // The block and the count survive a reload. The fourth rejection counts too, although the test has not read it.
+        // The block and the count survive a reload. The count includes the fourth rejection, which happened between the
+        // last `counts` call and the reload.
         let reloaded = apply(&mut proxy, &spec(server, "6s"), 2).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         assert_eq!(rejection_count().await, Some(5));
 
-        // An HAProxy started manually from the file also blocks the client.
+        // An HAProxy that is started manually from `haproxy.cfg` also blocks the client.
         kill(reloaded.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(reloaded.pid)).await;
         let started = std::process::Command::new("haproxy")
@@ -137,7 +138,7 @@ fn clients_can_be_unblocked_and_verbatim_config_needs_deny_rule() {
         blocker.block(&BTreeSet::new()).await.unwrap();
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 200);
 
-        // A verbatim configuration can block clients only if its author has added the deny rule.
+        // A verbatim configuration (`haproxy_cfg`) can block clients only if its author has added the deny rule.
         let haproxy_cfg_spec = |rule: &str| {
             format!(
                 "version: 1\nhaproxy_cfg: |\n  defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n  \

@@ -95,7 +95,7 @@ fn other_zones_are_backups_only_if_own_zone_has_servers() {
 }
 
 #[test]
-fn static_primary_servers_in_other_zones_become_zone_backups() {
+fn static_servers_in_other_zones_become_backups() {
     let text = "
 version: 1
 backends:
@@ -163,7 +163,7 @@ fn tcp_service_gets_frontend_unless_port_is_in_use() {
 }
 
 #[test]
-fn forbidden_addresses_are_filtered_out() {
+fn endpoints_at_agent_ports_or_the_unspecified_address_are_dropped() {
     let agent = ("lb1".parse().unwrap(), "192.0.2.1:8081".parse().unwrap());
     let agents = [agent].into_iter().collect();
     let endpoint_at = |name: &str, address: &str, port| Endpoint {

@@ -211,7 +211,7 @@ impl Spec {
                 backend.servers.clear();
                 backend.sources.clear();
             }
-            // Ignore the part records too, because they change even if an edit affects only a part's servers.
+            // Ignore the parts' versions too, because a version changes even if an edit affects only servers.
             spec.parts.clear();
             spec
         };

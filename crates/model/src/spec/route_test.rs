@@ -69,7 +69,6 @@ impl RouteTest {
     /// The maximum number of tests in a spec. All tests run before each change, and must finish within about 2 s.
     pub const MAX_COUNT: usize = 10_000;
 
-    /// Creates a test that requests `url` and has no expected result.
     pub fn for_url(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -84,7 +83,7 @@ impl RouteTest {
             || !self.response_headers.is_empty()
     }
 
-    /// Parses the URL.
+    /// Parses [`Self::url`].
     ///
     /// # Errors
     /// Returns a message if the URL is invalid.

@@ -12,8 +12,7 @@ use crate::v1::{CertificateEnd, CertificatesCheck};
 use crate::wire::parse_timestamp;
 
 const DAY_SECONDS: i64 = 86_400;
-/// The warning threshold is capped at 1/4 of a certificate's lifetime. The critical threshold's cap is this many times
-/// smaller, which makes it 1/12.
+/// The ratio between the limits in [`cap_by_lifetime`], which are 1/4 and 1/12 of a certificate's lifetime.
 const WARN_TO_CRIT_RATIO: u32 = 3;
 
 impl CertificatesCheck {
@@ -26,8 +25,8 @@ impl CertificatesCheck {
     }
 }
 
-/// Computes the check's result from the nodes' responses, `gathered.parts`. Each listed certificate gets a *verdict*,
-/// which is a status (`standing`) and a message (`words`).
+/// Computes the check's result from the nodes' responses, `gathered.parts`. Each certificate in a response gets a
+/// *verdict*, which consists of a status (`standing`) and a message (`words`).
 pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> CheckResult {
     // Each node reports its total number of certificates, but lists only those that are unreadable or close to expiry.
     let mut total = 0_u64;
@@ -48,8 +47,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Che
 
 fn summarize(verdicts: &[Verdict], total: u64, check: &CertificatesCheck) -> String {
     let all_certificates = pluralize(total, "certificate");
-    // A listed certificate can still be OK. Nodes list certificates by the fixed thresholds, but `evaluate` may use
-    // lower thresholds for a short-lived certificate.
+    // A verdict can be OK. A node lists every certificate that is within the configured thresholds, but `evaluate` may
+    // lower those thresholds for a short-lived certificate.
     let failing: Vec<_> = verdicts
         .iter()
         .filter(|verdict| verdict.standing() != CheckStatus::Ok)
@@ -135,7 +134,7 @@ fn evaluate(
 /// Caps `warn` at 1/4 of `lifetime` and `crit` at 1/12, so that a newly issued short-lived certificate is OK.
 fn cap_by_lifetime([warn, crit]: [Duration; 2], lifetime: Duration) -> [Duration; 2] {
     [
-        // This function caps its second argument at 1/4 of `lifetime`.
+        // `expiry_warning_period` caps its second argument at 1/4 of `lifetime`.
         expiry_warning_period(lifetime, warn),
         expiry_warning_period(lifetime, crit * WARN_TO_CRIT_RATIO) / WARN_TO_CRIT_RATIO,
     ]

@@ -25,7 +25,6 @@ pub trait Expiring: Clone + Default {
     /// Returns the Unix time in milliseconds at which the next entry expires.
     fn next_expiry(&self) -> Option<i64>;
 
-    /// Removes the entries that have expired at `now_ms`.
     fn without_expired(self, now_ms: i64) -> Self;
 }
 
@@ -83,7 +82,6 @@ impl<T: Expiring> Replicated<Timed<T>> {
         )
     }
 
-    /// Returns the entries of the newest revision that have not expired.
     pub fn unexpired(&self) -> T {
         self.newest().unexpired()
     }
@@ -111,7 +109,6 @@ fn clock_file(data_dir: &Path, kind: DocumentKind) -> PathBuf {
     data_dir.join(format!("{}-clock.json", kind.as_str()))
 }
 
-/// Reads the clock checkpoint that the agent's previous run saved.
 fn read_checkpoint(path: &Path) -> Option<ClockCheckpoint> {
     let result = std::fs::read(path).and_then(|bytes| Ok(ClockCheckpoint::from_json(&bytes)?));
     match result {

@@ -104,9 +104,9 @@ impl<'a> Repository<'a> {
         fs::write(path, content).expect("a file");
     }
 
-    /// Returns the manual's `sign_in` section, adapted to the fake issuer. `grant` is the YAML that gives the `apply`
-    /// job its permission, such as `role: admin`.
-    fn sign_in_section(&self, grant: &str) -> String {
+    /// Returns the manual's `sign_in` section, adapted to the fake issuer. `permission` is the YAML that authorizes the
+    /// `apply` job, such as `role: admin`.
+    fn sign_in_section(&self, permission: &str) -> String {
         let manual = include_str!("../../../../docs/src/git.md");
         let start = manual
             .find("   sign_in:\n")
@@ -119,7 +119,7 @@ impl<'a> Repository<'a> {
                 "{indent}issuer: {}\n{indent}ca: {CA_FILE}\n",
                 self.issuer.url()
             ),
-            None => line.replace("teams: [shop]", grant) + "\n",
+            None => line.replace("teams: [shop]", permission) + "\n",
         });
         let files = json!({CA_FILE: self.issuer.ca_pem()});
         format!("{}files: {files}\n", lines.collect::<String>())
@@ -129,7 +129,7 @@ impl<'a> Repository<'a> {
         self.shell_with(script, Vec::new())
     }
 
-    /// Runs `script` in the repository with additional `variables`, and without an identity.
+    /// Runs `script` in the repository with additional environment `variables`, and without a client certificate.
     fn shell_with(&self, script: &str, variables: Vec<(&str, String)>) -> CommandOutput {
         let client = self.fleet.client();
         let mut command = Command::new("/bin/sh");
@@ -151,7 +151,8 @@ impl<'a> Repository<'a> {
 
     /// Runs the command of `job`, but with the claims of the job `trigger` in its ID token.
     fn run_job_triggered_as(&self, job: &str, trigger: &str) -> CommandOutput {
-        // An empty line ends each section. GitHub's jobs are indented, and GitLab's are top-level keys.
+        // Finds the workflow's YAML block `name`. An empty line ends each block. GitHub's jobs are indented under
+        // `jobs:`, whereas GitLab's are top-level keys.
         let section = |name: &str| {
             let mut sections = self.workflow.split("\n\n");
             let heading = format!("{name}:\n");
@@ -174,8 +175,8 @@ impl<'a> Repository<'a> {
             names.filter_map(|name| Some((name, setting(&self.workflow, name)?.to_owned())));
         let mut variables: Vec<_> = settings.collect();
 
-        // Provide an ID token only if the job requests one. A GitHub job requests it with a permission. A GitLab job
-        // inherits the request from the template that it extends.
+        // Provide an ID token only if the job requests one. A GitHub job does so with `id-token: write`. A GitLab job
+        // inherits `id_tokens` from the template that it extends.
         let mut claims = job_claims(trigger);
         claims["environment"] = json!(setting(job, "environment"));
         // A GitHub job's own permissions replace those of the workflow.
@@ -258,7 +259,7 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     assert_eq!(comments[..comments.len() - 1], vec![rejection; 100]);
     assert_contains(&comments[100], &[": changes\n", "+part: shop/cart"]);
 
-    // A pull request that edits the workflow to run the `apply` job signs in only as a viewer.
+    // A pull request could edit the workflow to run the `apply` job. That job then signs in only as a viewer.
     let denied = repository.run_job_triggered_as("apply", "plan");
     assert_contains(
         &denied.expect_code(EXIT_REFUSED).stdout,
@@ -312,7 +313,7 @@ fn gitlab_workflow_deploys_the_fleet_and_keeps_the_parts() {
         assert_contains(&comments[0], &["not validated by HAProxy", marker]);
     }
 
-    // The `drift` job fails until the changed spec is applied. Its own ID token does not permit an apply.
+    // The `drift` job fails until the changed spec is applied. The `drift` job's ID token does not permit an apply.
     repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
     repository
         .run_job_triggered_as("apply", "drift")

@@ -101,7 +101,6 @@ fn spec_with(fleet: &Fleet, vips: &str) -> String {
     )
 }
 
-/// Starts all agents and supervisors, and applies a spec with `vips`.
 fn start(fleet: &Fleet, vips: &str) {
     for number in fleet.node_numbers() {
         fleet.node(number).start_agent();
@@ -216,8 +215,8 @@ fn joining_node_leaves_a_unicast_vip_alone(fleet: &Fleet) {
     });
     assert_holder_is_unchanged(3);
 
-    // The holder must keep sending VRRP advertisements to node 3, although node 3's agent is down. This must hold even
-    // after the holder's agent restarts. Otherwise node 3 would claim the VIP.
+    // Stop node 3's agent, and restart the holder's agent. The holder must keep sending VRRP advertisements to node 3.
+    // Otherwise node 3's keepalived would claim the VIP.
     fleet.kill_agent(3);
     fleet.restart_agent(holder);
     assert_holder_is_unchanged(4);
@@ -317,8 +316,8 @@ fn vrrp_id_conflict_is_reported_with_a_remedy(fleet: &Fleet) {
         "{problem:?}"
     );
     assert!(problem.next_step.contains("set `id`"), "{problem:?}");
-    // The nodes may have yielded to that router. The problem `address-nowhere` (no holder) must then name the ID
-    // conflict as its cause.
+    // The nodes may have released the VIP because of that router's priority. In that case, the problem
+    // `address-nowhere` (no holder) must name the ID conflict as its cause.
     if fleet.holders_of(VIP).is_empty() {
         let unassigned = wait_until_reported(fleet, "address-nowhere");
         assert_eq!(unassigned.cause, problem.sentence);
@@ -330,11 +329,11 @@ fn vrrp_id_conflict_is_reported_with_a_remedy(fleet: &Fleet) {
 
 #[test]
 #[ignore = "needs root"]
-fn vip_must_be_unused_and_needs_an_interface_outside_the_node_subnets() {
+fn unusable_vips_are_rejected_and_off_subnet_vip_needs_an_interface() {
     let Some(fleet) = &prepare(Keepalived::System) else {
         return;
     };
-    // Only n3 has this address and this gateway. The conflicts must be found whichever node is the leader.
+    // Give only n3 an extra address and a gateway. Both must be rejected as VIPs, even if n3 is not the leader.
     ip(
         fleet.node(3).namespace(),
         "address add 10.77.0.60/24 dev eth0",
@@ -385,8 +384,8 @@ fn added_vip_does_not_move_an_existing_one() {
             .then_some(())
             .ok_or(format!("{sorted:?}"))
     };
-    // Each node starts with one VIP. If a node won the VRRP elections for two of the added VIPs, rebalancing could take
-    // its existing VIP away. That must not happen.
+    // Each node starts with one VIP, and then three VIPs are added. One node may win the VRRP elections for several of
+    // the added VIPs. Rebalancing must then move only added VIPs.
     start(fleet, &entries(existing));
     wait_for("the VIPs are spread", FLEET_TIMEOUT, || {
         one_per_node(existing)

@@ -131,7 +131,7 @@ fn unrouted_requests_are_blamed_on_the_change_and_rollback_is_suggested() {
     );
     assert_eq!(problem.cause, "Started with spec 4.33");
     assert_eq!(problem.remedy, "hafleet rollback 4.31 --wait 30s");
-    // Revision 4.32 is not the newest, so a rollback would also undo 4.33.
+    // If the incident started with 4.32, a rollback would also undo the newer 4.33. The remedy is then a diff.
     let view = fleet(3, |_, report| {
         report.traffic_failures = unanswered("web", ProxyKind::Frontend, 32);
     });
@@ -142,7 +142,7 @@ fn unrouted_requests_are_blamed_on_the_change_and_rollback_is_suggested() {
 fn server_errors_become_critical_at_50_percent() {
     for (failed, level) in [(40, Level::Warning), (100, Level::Critical)] {
         let view = fleet(2, move |_, report| {
-            // Turn the unanswered requests into `failed` 5xx responses out of 200.
+            // Convert the incident, so that `failed` of its 200 requests get a 5xx response.
             let mut failures = unanswered("site", ProxyKind::Backend, 33).unwrap();
             failures.server_errors = std::mem::take(&mut failures.no_response);
             failures.server_errors[0].failed_requests = failed;
@@ -194,7 +194,7 @@ fn node_with_more_failures_than_peers_is_reported() {
         symptoms_for_failures([0, 0, 15]),
         ["lb3 has more connection failures to site than other nodes: 5 % versus none"]
     );
-    // There is no outlier if all nodes fail at similar rates, if the difference is small, or if no peer has data.
+    // No node is reported if all nodes fail at similar rates, if the difference is small, or if no peer has data.
     assert_eq!(symptoms_for_failures([90, 100, 110]), Vec::<String>::new());
     assert_eq!(symptoms_for_failures([0, 0, 9]), Vec::<String>::new());
     let only_lb1_has_data = fleet(2, |number, report| {

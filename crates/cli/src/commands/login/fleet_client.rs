@@ -140,9 +140,9 @@ impl FleetClient {
         unique(preferred.into_iter().chain(listed_nodes(response).cloned()))
     }
 
-    /// Returns the known addresses that are worth saving again: the one that responded, and all host names. Behind NAT,
-    /// these may work where the IP addresses that the agent lists do not. Other IP addresses are dropped, so that the
-    /// addresses of removed nodes do not accumulate.
+    /// Returns the entries of `self.addresses` that are worth saving: the address that responded, and all host names.
+    /// Behind NAT, these entries may work even if the node addresses in the sign-in response do not. The remaining
+    /// entries are dropped, so that the IP addresses of removed nodes do not accumulate.
     fn preferred_addresses(&self) -> impl Iterator<Item = &String> {
         let is_name = |address: &&String| address.parse::<SocketAddr>().is_err();
         let names = self.addresses.iter().filter(is_name);

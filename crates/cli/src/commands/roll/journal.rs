@@ -106,7 +106,7 @@ impl Journal {
                 // The roll fills in this list once it has queried the backend.
                 servers: Vec::new(),
                 done: Vec::new(),
-                // Inherit the servers that the previous roll left out of service, or nothing would restore them.
+                // Inherit the servers that the previous roll left out of service, so that this roll restores them.
                 out_of_service: previous
                     .map(|previous| previous.out_of_service)
                     .unwrap_or_default(),

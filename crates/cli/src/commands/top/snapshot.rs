@@ -36,7 +36,6 @@ pub(super) struct Backend {
     pub(super) name: String,
     /// The number of servers that are up on every node.
     pub(super) up: u64,
-    /// The number of servers.
     pub(super) total: u64,
     /// The number of nodes that report each HAProxy status.
     pub(super) states: BTreeMap<String, u64>,
@@ -129,7 +128,7 @@ fn merge_server_view(server: &mut Server, view: ServerView) {
     server.performance.add(view.performance);
 }
 
-/// Formats a single state as is. If the nodes disagree, adds the node counts, as in `DOWN on 1, UP on 2`.
+/// Formats `states` as `UP` if all nodes agree, or with node counts if they disagree: `DOWN on 1, UP on 2`.
 pub(super) fn format_states(states: &BTreeMap<String, u64>) -> String {
     match states.len() {
         1 => states.keys().cloned().collect(),
