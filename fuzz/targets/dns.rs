@@ -64,7 +64,6 @@ fuzz_target!(|bytes: &[u8]| {
         let reparsed = ownership.to_string().parse::<fence::Ownership>();
         assert_eq!(reparsed.as_ref().ok(), Some(&ownership), "{text:?}");
     }
-    // Normalizing a name is idempotent.
     let normalized = record::normalize_name(text);
     assert_eq!(record::normalize_name(&normalized), normalized, "{text:?}");
     let _ = fence::Ownership::record_name(text);

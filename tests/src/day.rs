@@ -133,17 +133,17 @@ impl DailyChanges {
         });
     }
 
-    /// Applies the change selected by `roll`, a number below 100, and returns its description.
-    fn apply_change(&mut self, roll: u32) -> &'static str {
+    /// Applies one change and returns its description. `dice_roll`, a number below 100, selects the kind of change.
+    fn apply_change(&mut self, dice_roll: u32) -> &'static str {
         let service_index = self.rng.random_range(0..self.services.len());
-        // Every kind of change derives its parameters from this one number. Drawing more numbers would shift the random
-        // sequence, and so alter all later changes.
+        // Each change derives its parameters, such as a new weight, from this one number. Drawing more numbers here
+        // would shift the random sequence and alter all later changes.
         let random = self.rng.random_range(1..100);
         // Every change consumes a server ID, even if it adds no server.
         let new_server = self.new_server();
         let service = &mut self.services[service_index];
         let server_index = random as usize % service.servers.len();
-        match roll {
+        match dice_roll {
             0..32 => {
                 service.servers.remove(server_index);
                 service.servers.push(new_server);
@@ -157,14 +157,14 @@ impl DailyChanges {
                 service.servers.remove(server_index);
                 "server removed"
             }
-            // A roll in 46..57 also ends up here if the service has only `MIN_SERVERS` servers.
+            // This arm also handles 46..57 if the service has only `MIN_SERVERS` servers.
             46..72 => {
                 service.servers[server_index].weight = random;
                 "weight changed"
             }
             72..84 => {
-                // If the service has a path version that equals `random` modulo 3, remove it. Otherwise add `random`.
-                // This limits a service to three path versions.
+                // Remove the route `/v<N>` for which `N % 3 == random % 3`. If there is no such route, add
+                // `/v<random>`. A service therefore has at most three of these routes.
                 match service
                     .path_versions
                     .iter()
@@ -213,7 +213,7 @@ impl Iterator for DailyChanges {
 
     fn next(&mut self) -> Option<&'static str> {
         self.changes_made += 1;
-        let roll = self.rng.random_range(0..100);
-        (self.changes_made <= CHANGES_PER_DAY).then(|| self.apply_change(roll))
+        let dice_roll = self.rng.random_range(0..100);
+        (self.changes_made <= CHANGES_PER_DAY).then(|| self.apply_change(dice_roll))
     }
 }

@@ -32,7 +32,7 @@ const NODE_RATE_FACTOR: NonZeroU32 = const { NonZeroU32::new(20).unwrap() };
 const KEEPALIVE: Duration = Duration::from_secs(20);
 /// The maximum size of a request's headers, in bytes.
 const MAX_HEADERS_LEN: u32 = 16 * 1024;
-/// Above this limit, idle callers are evicted from `Shared::in_flight`.
+/// If `Shared::in_flight` has more entries than this, the entries of idle callers are evicted.
 const MAX_CALLERS: usize = 1_000;
 
 impl RequestLimits {
@@ -125,7 +125,6 @@ impl<S> tower::Layer<S> for RequestGuard {
     }
 }
 
-/// A service behind a [`RequestGuard`].
 #[derive(Clone)]
 pub(crate) struct GuardedService<S> {
     shared: Arc<Shared>,

@@ -1,7 +1,7 @@
 //! [`Cluster`], the handle through which the rest of the agent uses this crate, and its errors.
 //!
 //! The *driver* is the cluster's main loop. A revision consists of a *header* (its metadata) and a *body* (its text).
-//! A revision is *committed* once a quorum has accepted it.
+//! A revision is *committed* once it is certain to stay in the history, usually because a quorum has acknowledged it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -191,7 +191,6 @@ impl Cluster {
             let before = Arc::clone(&facts.report);
             let report = Arc::make_mut(&mut facts.report);
             change(report);
-            // Restore the fields that the cluster manages.
             report.id = before.id.clone();
             report.generation = before.generation;
             report.address = before.address;
@@ -296,9 +295,9 @@ impl Cluster {
 
     /// Tries to commit `newest`. Returns the resulting revision and its replication status, which may be uncommitted.
     ///
-    /// A quorum is not enough to commit a revision from an earlier term. Either all members must store that revision,
-    /// or the leader must commit a descendant in the current term. If `newest` is not known to be committed, this
-    /// method writes such a descendant, with the same body and the given `author`.
+    /// A revision from an earlier term does not become committed merely by reaching a quorum now. Either all members
+    /// must store that revision, or the leader must commit a descendant in the current term. If `newest` is not known
+    /// to be committed, this method writes such a descendant, with the same body and the given `author`.
     pub async fn ensure_committed(
         &self,
         newest: &Document,
@@ -469,8 +468,8 @@ impl Cluster {
     ) -> Result<EraseSummary, StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         let erase = move || {
-            // Check for missing bodies before erasing. In the opposite order, a body could arrive between the two
-            // steps. That body would not be erased, and `is_backfill_pending` would be false.
+            // Check for missing bodies first. A body that arrives after the erasure then still counts as pending, so
+            // the caller knows that it must erase again.
             let is_backfill_pending = !documents.missing(kind)?.is_empty();
             let bodies = documents.erase_bodies(kind, should_erase)?;
             Ok(EraseSummary {
@@ -524,7 +523,7 @@ impl Cluster {
         tracing::info!(
             "no successor has taken over yet; the other nodes will elect a leader after this node stops"
         );
-        // Step down anyway. The successor may still take over, and a later write on this node would not be replicated.
+        // Step down anyway, so that this node accepts no more writes. They might never reach the next leader.
         self.resign(Some("its agent is stopping"));
         let _ = view.wait_for(has_stepped_down).await;
     }

@@ -16,8 +16,8 @@ use crate::view::LeadershipStatus;
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const REASON: &str = "the disk that holds the agent's store is not responding";
 
-/// Returns the state to gossip while the disk is unresponsive. That state has no leadership claim, because peers would
-/// otherwise wait for a leader that cannot write.
+/// Returns the facts to gossip while the disk is unresponsive. They omit this node's leadership claim, so that peers do
+/// not wait for a leader that cannot write.
 pub fn degraded_facts(last_facts: &Facts) -> Facts {
     let mut facts = last_facts.clone();
     let report = Arc::make_mut(&mut facts.report);

@@ -268,7 +268,6 @@ impl Components {
         })
     }
 
-    /// Builds the task that fetches the revisions that this node has missed.
     fn build_repairer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> Repairer {
         Repairer {
             documents: Arc::clone(&self.documents),

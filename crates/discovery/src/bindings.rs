@@ -52,7 +52,7 @@ pub(crate) fn queries(spec: &Spec, services: &[Service], fleet: &str) -> BTreeSe
         .collect()
 }
 
-/// Returns the services that can become backends. A service cannot, for example, if the spec has a backend of its name.
+/// Returns the services that can become backends. For example, a service is skipped if a spec backend has its name.
 pub(crate) fn usable_services<'s>(spec: &Spec, services: &'s [Service]) -> Vec<&'s Service> {
     let skipped = skipped_services(spec, services);
     let is_usable = |name: &str| {

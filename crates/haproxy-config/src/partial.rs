@@ -13,7 +13,7 @@ use crate::text::{Bind, split};
 /// The bind options that name a file or directory (Configuration Manual, section 5.1).
 const FILE_OPTIONS: [&str; 4] = ["crt", "crt-list", "ca-file", "crl-file"];
 
-/// The binds to omit when starting HAProxy, as a map from 0-based line number to address to failure reason.
+/// The binds to omit when starting HAProxy. Maps each 0-based line number to its failed addresses and their reasons.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnavailableBinds(BTreeMap<usize, BTreeMap<String, String>>);
 
@@ -34,8 +34,8 @@ impl UnavailableBinds {
         }
     }
 
-    /// Records the binds in `text` that depend on a missing file. `find_missing` is called with each path on a bind. It
-    /// returns the missing file, if any: either the path itself or, for a crt-list, one of its entries.
+    /// Records the binds in `text` that depend on a missing file. `find_missing` receives each file path of a `bind`
+    /// line, and returns the missing file, if any. For a crt-list, the missing file can also be one of its entries.
     pub fn add_missing_files(
         &mut self,
         text: &str,

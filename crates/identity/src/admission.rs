@@ -201,7 +201,7 @@ pub(crate) struct ConnectionPermit {
 /// A connection's progress, which determines the counters that its permit releases.
 #[derive(Debug)]
 enum Stage {
-    /// The TLS handshake is in progress. With `is_unknown_source`, it also counts in `State::unknown_handshakes`.
+    /// The TLS handshake is in progress. If `is_unknown_source` is set, `State::unknown_handshakes` includes it.
     Handshake { is_unknown_source: bool },
     /// The connection counts against the limit of `identity`.
     Authenticated { identity: Identity },
@@ -271,7 +271,6 @@ impl Drop for ConnectionPermit {
 }
 
 impl State {
-    /// Releases the handshake counters if the connection is still in [`Stage::Handshake`].
     fn end_handshake(&mut self, source: SourceKey, stage: &Stage) {
         let Stage::Handshake { is_unknown_source } = stage else {
             return;

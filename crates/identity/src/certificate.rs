@@ -79,8 +79,8 @@ pub struct CertificateDetails {
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// Normally equal to `not_before`. When an intermediate CA renews a certificate, however, the new certificate
-    /// inherits the earlier `held_since` of the old certificate.
+    /// The start of the holder's first certificate in a series of renewals. A certificate that an intermediate CA has
+    /// renewed inherits this time from its predecessor. For any other certificate, it equals `not_before`.
     ///
     /// Revoking a node or user records a cutoff time. All of that holder's certificates whose `held_since` is before
     /// the cutoff are revoked. A renewal therefore cannot evade the revocation.
@@ -205,7 +205,7 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
 fn parse_held_since(
     certificate: &X509Certificate<'_>,
 ) -> Result<Option<Timestamp>, CertificateError> {
-    // The extension has two OIDs with the same value format. `PortableHeldSince` is the OID that Go's parser accepts.
+    // The extension can have either of two OIDs, with the same format. Go's X.509 parser accepts only the portable OID.
     let der = Extension::PortableHeldSince
         .value(certificate.extensions())
         .or_else(|| Extension::HeldSince.value(certificate.extensions()));
@@ -246,7 +246,6 @@ pub(crate) fn revocation_keys<'a>(
         .collect()
 }
 
-/// Returns whether the certificate has a valid signature from one of `cas`.
 pub(crate) fn is_signed_by_any(der: &CertificateDer<'_>, cas: &[CertificateDer<'_>]) -> bool {
     let Ok(certificate) = parse(der) else {
         return false;

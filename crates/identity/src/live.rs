@@ -110,7 +110,8 @@ impl LiveCredentials {
         state.rebuild_trust(&self.fleet);
     }
 
-    /// Sets the candidate fleet-wide intermediate CAs. CAs in the local certificate's chain are always candidates too.
+    /// Sets the certificates that claim to be fleet-wide intermediate CAs. [`TrustStore::new`] evaluates them, along
+    /// with the CAs in the local certificate's chain.
     pub(crate) fn set_intermediates(&self, intermediates: Vec<CertificateDer<'static>>) {
         let mut state = self.state.write();
         if state.intermediates != intermediates {
@@ -151,7 +152,7 @@ impl LiveCredentials {
     }
 
     /// Registers a connection and returns its guard. The guard closes the connection when a certificate in the peer's
-    /// `chain` is revoked, or when the fleet-wide intermediate CA that signed such a certificate is revoked.
+    /// `chain` is revoked. Revoking the fleet-wide intermediate CA that signed one of them has the same effect.
     ///
     /// A user's connection also closes when the user's certificate expires. A node's connection stays open after
     /// expiry. Otherwise, failed renewals could disconnect enough nodes for the fleet to lose its quorum.
@@ -291,7 +292,6 @@ impl OpenConnections {
         }
     }
 
-    /// Closes a connection if any of its peer's certificates matches `predicate`.
     pub(crate) fn close_matching(&self, predicate: impl Fn(&RevocationKey) -> bool) {
         for connection in self.table.lock().open.values() {
             if connection.peer_certificates.iter().any(&predicate) {

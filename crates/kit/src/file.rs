@@ -38,8 +38,8 @@ impl StagedFile {
     }
 
     fn create_unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
-        // `Location` needs a file name, so "new" is a placeholder. `tempfile` then picks a unique name, but does not
-        // create the file. The closure creates it through the open directory.
+        // A `Location` is an open directory plus a file name. "new" is a placeholder until `tempfile` picks a unique
+        // name. The closure then creates the file relative to the open directory.
         let mut location = Location::no_follow(&directory.join("new"))?;
         let created = tempfile::Builder::new().make_in(directory, |path| {
             location.name = path.file_name().unwrap_or_default().to_owned();
@@ -201,7 +201,7 @@ fn open_or_create_with_flags(path: &Path, flags: OFlags, mode: u32) -> io::Resul
     let location = Location::follow(path)?;
     match location.create_file(mode) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        // The file exists now. Reopen even a new file, so that `flags` apply.
+        // The file either existed already or was just created. In both cases, open it with `flags`.
         _ => location.open(flags),
     }
 }

@@ -34,7 +34,7 @@ fn blocklist_round_trips_and_expires() {
     blocks.add(network("2001:db8::/64"), block("jail", Some(10)));
     assert_eq!(Blocklist::parse(&blocks.body()).unwrap(), blocks);
 
-    // The earliest expiry is at 10 ms. On a clock that is 5 ms ahead, no block has expired at 14 ms.
+    // The earliest expiry is at 10 ms. A clock offset of 5 ms moves it to 15 ms, so nothing has expired at 14 ms.
     assert_eq!(blocks.next_expiry(), Some(10));
     let shifted = blocks.clone().with_clock_offset(5);
     assert_eq!(shifted.clone().without_expired(14), shifted);
@@ -89,7 +89,7 @@ fn old_agents_read_only_the_longest_block() {
 }
 
 #[test]
-fn overlapping_finds_wider_equal_and_narrower_cidrs() {
+fn wider_equal_and_narrower_cidrs_count_as_overlapping() {
     let overlapping = ["10.0.0.0/8", "10.1.0.0/16", "10.1.0.0/24", "10.1.9.9"].map(network);
     let unrelated = ["10.0.0.1", "10.2.0.0/16", "2001:db8::/64"].map(network);
     let mut blocks = Blocklist::default();

@@ -20,8 +20,8 @@ pub fn total(servers: &HashMap<String, u32>) -> u32 {
 }
 
 impl Tally {
-    /// Counts the servers of `backend`, or returns `None` if it does not exist. `is_excluded` receives a server's name,
-    /// and affects only the `remaining_*` counts. The `active` and `backup` counts include all servers.
+    /// Counts the servers of `backend`, or returns `None` if it does not exist. The `active` and `backup` counts
+    /// include all servers. The `remaining_*` counts omit the servers whose names match `is_excluded`.
     pub fn from_statistics(
         stats: &Statistics,
         backend: &str,

@@ -131,8 +131,8 @@ impl Publication {
             return DnsDecision::NoChange;
         };
 
-        // Without changes, write only if the lease is due for renewal. The lease's age is measured both from the first
-        // read of the current ownership record and from this leader's last write. The greater age counts.
+        // If no DNS record changes, the lease holder writes only to renew its lease. Renewal is due if either the
+        // ownership record's last change or this leader's last write is at least one renewal interval ago.
         let time_since_renewal = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
         if changes.is_empty() && self.is_held && time_since_renewal < renewal_interval(LEASE) {
             return DnsDecision::NoChange;
@@ -155,8 +155,8 @@ impl Publication {
     }
 }
 
-/// Returns the term that this leader must exceed if a rival leader owns the name. If both leaders have the same term,
-/// returns the next term, because only a higher term breaks the tie.
+/// If a rival leader owns the name, returns the term that this leader must exceed. That is the rival's term, or the
+/// next term if both leaders have the same one. Only a higher term breaks such a tie.
 fn superseding_term(lease: &Lease, local_term: Term) -> Option<Term> {
     match lease {
         Lease::Superseded { term, .. } => Some(*term),

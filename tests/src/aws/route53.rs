@@ -47,7 +47,6 @@ impl MockRoute53 {
         Self { moto, proxy }
     }
 
-    /// Returns the Route 53 service of a moto that is already running.
     pub(super) fn from_moto(moto: Arc<Moto>) -> Self {
         let proxy = FaultProxy::start(moto.address());
         Self { moto, proxy }

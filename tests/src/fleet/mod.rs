@@ -75,7 +75,6 @@ impl Fleet {
         (1..=self.nodes.len()).collect()
     }
 
-    /// Returns the namespace of clients and backend servers.
     pub fn outside(&self) -> &Namespace {
         &self.outside
     }

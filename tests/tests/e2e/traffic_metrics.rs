@@ -21,6 +21,7 @@ const HTTP_PORT: u16 = 8080;
 const TCP_PORT: u16 = 8081;
 
 /// Returns a spec with an HTTP and a TCP frontend. `/app` succeeds, `/never` times out, and other paths match no route.
+/// `marker` is the value of a response header in a `raw` rule.
 fn spec(fleet: &Fleet, marker: &str) -> String {
     let server = fleet.outside_address();
     format!(
@@ -231,14 +232,14 @@ fn all_interfaces_agree_across_a_reload() {
     };
     let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
 
-    // Changing the value of the `x-marker` header forces a reload.
+    // Changing the marker forces a reload.
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
     let new_connections = [
         request(1, HTTP_PORT, "/app"),
         request(1, HTTP_PORT, "/app"),
         request(2, HTTP_PORT, "/app"),
     ];
-    // The old HAProxy process responds to these requests.
+    // The slow requests time out in the old HAProxy process, which responds with 504.
     for mut stream in in_flight {
         let mut response = String::new();
         stream.read_to_string(&mut response).expect("a response");
@@ -261,7 +262,7 @@ fn all_interfaces_agree_across_a_reload() {
         }
         Ok(())
     });
-    // The sixth connection is on node 2.
+    // `check connections` covers all nodes, so it also counts the connection to node 2.
     let check = fleet.client().run(&["check", "connections"]).expect_code(0);
     assert!(
         check.stdout.contains("OK - 6 connections on 3 load"),
@@ -308,7 +309,7 @@ fn dashboard_totals_match_its_rows() {
         let error_sum: f64 = rows.iter().map(|row| row.errors).sum();
         for (name, sum) in [("Requests", request_sum), ("Errors", error_sum)] {
             let total = number_after(&page, &format!("{name} <b>")).expect("a total");
-            // Values of 10 and above are shown without decimals.
+            // The dashboard rounds values below 10 to one decimal, and larger values to whole numbers.
             let tolerance = if sum < 10.0 { 0.051 } else { 0.51 };
             assert!(
                 (sum - total).abs() < tolerance,

@@ -16,12 +16,12 @@ use tonic::{Request, Response};
 /// The maximum number of names in an error message.
 const MAX_LISTED: usize = 5;
 
-/// Returns whether restoring the spec `restored` must put the fleet on hold. `active` is the fleet's current spec. It
-/// is `None` if the fleet has no spec or is already on hold.
+/// Returns whether restoring the spec `restored` must put the fleet on hold. `active` is the fleet's current spec, or
+/// `None` if the fleet has no spec or is already on hold.
 ///
-/// A fleet that already serves one of the backup's addresses is never put on hold, because a hold would release that
-/// address. Without a hold, the fleet would immediately manage any other addresses and ACME certificates in the backup.
-/// If there are any, the function fails unless `may_take_over` is set.
+/// If both specs have an address in common, the fleet is never put on hold, because a hold would release that address.
+/// The fleet then immediately manages every address and ACME certificate that `restored` adds. Such additions are
+/// therefore an error unless `may_take_over` is set.
 pub(super) fn is_needed(
     active: Option<&Spec>,
     restored: &Spec,
@@ -62,7 +62,7 @@ fn addresses(spec: &Spec) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns everything in `spec` that a hold suspends.
+/// Returns the addresses and ACME certificates of `spec`. A fleet on hold manages none of them.
 fn resources(spec: &Spec) -> BTreeSet<String> {
     let orders = spec.certificates.iter();
     let orders = orders.map(|order| format!("certificate {}", order.name()));

@@ -1,8 +1,8 @@
 //! The `RestoreBackup` RPC.
 //!
-//! The documents are written one by one, and the spec comes last. After an interrupted restore, the fleet therefore
-//! never serves the restored spec without its hold, overrides, blocks and certificates. Each earlier step only adds
-//! what the fleet lacks, so the restore can be repeated.
+//! The documents are written one by one, and the spec comes last. Even if a restore is interrupted, the fleet therefore
+//! never serves the restored spec without its hold, overrides, blocks and certificates. The steps before the spec only
+//! add entries that the fleet lacks, so an interrupted restore can be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +52,7 @@ pub(crate) async fn restore(
     let replaced_revision = optional("replaced_revision", &request.replaced_revision)?;
     check_target(fleet, &backup, replaced_revision)?;
     let loaded = changes.read_backup(&backup)?;
-    // A fleet on hold does not manage the addresses in its spec, so that spec does not count as active.
+    // If the fleet is on hold, it does not manage the addresses in its spec. It then counts as having no active spec.
     let active = fleet.specs.newest().filter(|_| !fleet.is_on_hold());
     let active_spec = active.as_ref().map(|active| &active.spec);
     let needs_hold = hold::is_needed(active_spec, &loaded.spec, request.take_over)?;
@@ -60,7 +60,7 @@ pub(crate) async fn restore(
     revocations::restore(trust, &backup).await?;
     // The order of the next steps matters:
     // 1. Store the certificates, because HAProxy needs them to validate the spec.
-    // 2. Validate the spec. This must precede the hold, because a hold releases the addresses of a running fleet.
+    // 2. Validate the spec. A hold releases a running fleet's addresses, so an invalid spec must fail before step 3.
     // 3. Store the overrides, including the hold, and the blocks.
     // 4. Store the remaining secrets. They include the ACME account, which must not be stored before the hold.
     // 5. Store the spec.
@@ -127,8 +127,8 @@ async fn restore_overrides(
     let fleet = &trust.fleet;
     let now_ms = now_ms();
     let mut restored = backup.overrides.clone().without_expired(now_ms);
-    // Removing a node invalidates its certificate, so removals matter only if both fleets have the same root CA.
-    // If a current member has the name of a removed node, it is a new machine and must not be removed.
+    // A node's removal revokes its certificate. If the root CAs differ, this fleet rejects that certificate anyway, so
+    // the removal is dropped. It is also dropped if a current member has the same name: that member is a new machine.
     let shares_root_ca = revocations::shares_root_ca(trust, backup);
     restored
         .removed

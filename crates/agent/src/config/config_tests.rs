@@ -62,7 +62,6 @@ fn unknown_key_suggests_closest_match_or_correct_section() {
         error.contains("agent.toml") && error.contains("`zoen`") && error.contains("`zone`"),
         "{error}"
     );
-    // The error for a misplaced key names the correct section.
     let error = load(&VALID_CONFIG.replace("zone =", "reload_min_interval =")).unwrap_err();
     assert!(error.contains("move it to [haproxy]"), "{error}");
     let error = load(&VALID_CONFIG.replace("settle =", "seeds =")).unwrap_err();
@@ -88,7 +87,8 @@ fn error_includes_invalid_value() {
 }
 
 #[test]
-fn error_includes_key() {
+fn error_message_includes_the_invalid_key() {
+    // Each case is (text in `VALID_CONFIG`, its replacement, expected text in the error).
     let cases = [
         ("fleet = \"shop\"", "", "fleet"),
         ("192.0.2.1", "nowhere", "address"),
@@ -274,7 +274,8 @@ fn audit_and_issuer_sections_have_defaults_and_bounds() {
     }
 }
 
-/// The `[lb_agent]` listener accepts a whole haproxy.cfg. `scope` selects whether the fleet or only this node runs it.
+/// Callers post a whole haproxy.cfg to the `[lb_agent]` listener. `scope` selects whether the whole fleet or only this
+/// node runs that configuration.
 #[test]
 fn lb_agent_callers_must_be_authenticated_or_local() {
     use hafleet_gateways::lb_agent::LoopbackIdentity;

@@ -42,7 +42,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The minimum interval between renewals. It prevents a busy loop: a CA that is about to expire may issue certificates
 /// that are already due for renewal.
-const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(60);
+const MIN_RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(60);
 
 /// How long a permanently removed node may still rejoin automatically, in case the removal was a mistake.
 const REJOIN_GRACE_PERIOD_MS: i64 = 30 * 24 * 3_600_000;
@@ -82,7 +82,6 @@ impl RenewalLoop {
         } = ca_provider.clone();
         let renewed_files = node_certificate::renewed_files(&config);
         let files = &config.tls;
-        // Watch each directory only once, even if it contains several of the files.
         let mut directories: Vec<&Path> = Vec::new();
         let mut watches = Vec::new();
         for file in [
@@ -136,7 +135,7 @@ impl RenewalLoop {
         Ok(())
     }
 
-    /// Describes the certificate for the node's report. If the certificate is revoked, that error replaces `error`.
+    /// Describes the certificate for the node's report. A revocation is reported in place of `error`.
     fn certificate_state(&self, error: Option<&str>) -> CertificateState {
         let details = self.credentials.certificate_details();
         let is_revoked = self
@@ -172,11 +171,11 @@ impl RenewalLoop {
         }
     }
 
-    /// Moves the *pending* intermediate CA, which so far exists only in local files, into the fleet's secrets.
+    /// Moves a *pending* CA into the fleet's secrets. A pending CA is a fleet's intermediate CA that is still in this
+    /// node's local files. `current_ca` is the CA that this node signs with: the CA in the secrets or the pending CA.
     ///
-    /// The move takes two rounds of the loop. The first round sends the pending CA to the leader. A later round deletes
-    /// the local files once the secrets contain `current_ca`, so that the key does not stay on disk. `current_ca` is
-    /// the CA that this node signs with.
+    /// The move takes two rounds of the loop. The first round sends the pending CA to the leader. A later round finds
+    /// `current_ca` in the secrets, and deletes the local files so that the key does not stay on disk.
     async fn store_pending_ca(
         &self,
         current_ca: Option<&IntermediateCa>,
@@ -245,7 +244,7 @@ impl RenewalLoop {
         // Skip the renewal if the same CA has only just renewed the certificate. The check uses the wall clock, so that
         // a clock step in either direction allows an immediate renewal.
         if let Some((renewed_at, last_ca_serial)) = &self.last_renewal
-            && now.duration_since(*renewed_at).abs() < RENEWAL_INTERVAL
+            && now.duration_since(*renewed_at).abs() < MIN_RENEWAL_INTERVAL
             && *last_ca_serial == ca_serial
         {
             return Ok(());

@@ -25,7 +25,7 @@ use crate::edit::files::{parse_entries, with_digests, with_entry};
 pub(crate) struct RollbackOptions {
     /// The revision to restore.
     pub(crate) revision: Revision,
-    /// The revision that must still be current. Later revisions are allowed only if the rollback keeps them.
+    /// The revision that the caller believes is current. The rollback fails if it would undo a revision after this one.
     pub(crate) expected: Option<Revision>,
     /// Whether the feeds and the parts are rolled back too, instead of keeping their newest content.
     pub(crate) scope: RollbackScope,
@@ -48,8 +48,8 @@ impl SpecWriter {
         let history = spec_history(&self.fleet)?;
         let current = self.fleet.revision(None)?;
         let expect = match precondition(&history, &options) {
-            // The fleet has teams, so an unconditional write is unsafe. A new leader may receive newer parts during the
-            // write, and would then overwrite them.
+            // `parts_guard` is set if the fleet has teams. An unconditional write is then unsafe: a new leader may
+            // fetch newer parts during the write, and the rollback would overwrite them.
             Expect::Any if parts_guard.is_some() => Expect::Revision(current.revision()),
             expect => expect,
         };
@@ -105,8 +105,8 @@ fn spec_history(fleet: &Fleet) -> Result<Vec<v1::RevisionInfo>, Failure> {
     Ok(history.into_iter().map(Into::into).collect())
 }
 
-/// Returns the write's precondition. A feed update or part change after `options.expected` must not cause a conflict
-/// if the rollback keeps it anyway. The expected revision is therefore advanced past such revisions.
+/// Returns the write's precondition. Feed updates and part changes may have followed `options.expected`. Changes that
+/// the rollback keeps must not make it fail, so the precondition expects the last of those changes instead.
 fn precondition(history: &[v1::RevisionInfo], options: &RollbackOptions) -> Expect {
     let Some(mut expected) = options.expected else {
         return Expect::Any;
@@ -120,7 +120,8 @@ fn precondition(history: &[v1::RevisionInfo], options: &RollbackOptions) -> Expe
     Expect::Revision(expected)
 }
 
-/// Returns the admin's text of `earlier`, with each feed file pointing to the update that `plan` keeps.
+/// Returns the admin's text of `earlier`, with the digests of the feed files updated. `plan.kept` lists the revisions
+/// whose feed content the rollback keeps.
 fn with_feed_updates(
     fleet: &Fleet,
     earlier: &Document,

@@ -120,10 +120,11 @@ impl<'n> Anchors<'n> {
         format!("{} {content}", node.tag.as_deref().unwrap_or_default())
     }
 
-    /// Returns extra splices that keep `edit` from changing the value of any alias. `ancestors` enclose the edit.
+    /// Returns extra splices that keep `edit` from changing the value of any alias. `ancestors` are the collections
+    /// that contain the edit.
     ///
-    /// If the edit deletes or changes an anchored value, the first alias is replaced by the anchor and a copy of the
-    /// old value. Later aliases then refer to that copy.
+    /// If the edit deletes or changes an anchored value, the anchor moves to the first alias: `*name` becomes `&name`
+    /// followed by a copy of the old value. Later aliases then refer to that copy.
     pub(super) fn preserve_aliases(
         &self,
         source: Source<'_>,

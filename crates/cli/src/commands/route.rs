@@ -85,8 +85,8 @@ pub(crate) async fn run(
     })
 }
 
-/// If `file` is a haproxy.cfg, makes each rule's line number refer to that file. The CLI wraps a haproxy.cfg in a
-/// generated spec, so the original line numbers refer to that spec.
+/// If `file` is a haproxy.cfg, converts each rule's line number to a line of that file. The CLI wraps a haproxy.cfg in
+/// a generated spec for the trace, so the line numbers in `route` initially refer to the generated spec.
 fn use_source_lines(route: &mut v1::GetRouteResponse, file: &SpecFile) {
     for rule in route.rules.iter_mut().chain(&mut route.differences) {
         if let Some((_, line, _)) = file.locate_in_haproxy_cfg(&rule.clone().into()) {
@@ -106,7 +106,7 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
         to: args.to,
         ..RouteTest::for_url(&args.url)
     };
-    // The test is not part of a spec, so its errors need no path prefix.
+    // The request is traced as a routing test. That test has no location in a spec, so the path prefix is empty.
     let errors = test.validate("");
     if !errors.is_empty() {
         return Err(Failure::invalid(Diagnostics(errors)));
@@ -114,7 +114,7 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
     let mut loaded = file.load()?;
     file.inline_files(&mut loaded)?;
     let local = LocalHaproxy::find(file, &loaded, args.node.clone()).await?;
-    // Trace as a running fleet would, but with an empty blocklist, which only the fleet knows.
+    // Trace as a running fleet would. The fleet's blocklist is not available locally, so use an empty one.
     let input = DryRunInput {
         state: FleetState::Applied {
             blocks: &BTreeSet::new(),

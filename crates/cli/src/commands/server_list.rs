@@ -62,7 +62,6 @@ async fn measure_overview(target: &Target) -> Result<Overview, Failure> {
 
 async fn connect(target: &Target) -> Result<Querier, Failure> {
     let options = QueryOptions {
-        // Tolerate any number of unresponsive nodes.
         allow_missing: u32::MAX,
         node_timeout: NODE_TIMEOUT,
         ..QueryOptions::default()

@@ -80,8 +80,8 @@ pub fn store(
     }
     check_term(documents, term)?;
     let (kind, revision_id) = (document.kind(), document.revision_id());
-    // The leader may have sent only some of the revision's ancestors. If they are inconclusive, `adopt` asks for more
-    // instead of turning local revisions into conflicts.
+    // `ancestry` may list only the most recent ancestors. If it is too short to show whether the revision descends from
+    // the local history, `adopt` asks for more ancestors instead of turning local revisions into conflicts.
     let is_longest_available_ancestry = false;
     let adopted = documents.with_promise((id, term), || {
         match fleet_ids_differ(documents.effective_fleet_id(), fleet_id) {
@@ -123,8 +123,8 @@ pub fn fetch(
     kind: DocumentKind,
     revision_id: Option<RevisionId>,
 ) -> Result<(Document, Vec<RevisionId>), HandlerError> {
-    // Read the fleet ID before the revision. Switching fleets first clears the history and then changes the fleet ID,
-    // so this order ensures that a revision of the old fleet never gets the new fleet ID.
+    // Read the fleet ID before the revision. A node that switches fleets first clears its history and then changes its
+    // fleet ID. If this read sees the new ID, the old fleet's revisions are already gone and cannot be given that ID.
     let local_fleet_id = documents.fleet_id();
     let stored = match revision_id {
         Some(revision_id) => documents.revision_by_id(kind, revision_id)?,

@@ -1,7 +1,7 @@
 //! The leader task that runs the discovery sources in an [`Engine`] and writes their results to the endpoints document.
 //!
 //! Only the leader runs sources. A new leader starts from the existing document, and keeps the servers of each source
-//! until that source responds. An implausible removal of servers is *deferred* until a user approves it.
+//! until that source responds. A suspiciously large removal of servers is *deferred*, and a user can then approve it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub struct DiscoveryController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
-    /// Watched because the overrides hold a rollout's candidate spec, whose sources are also polled.
+    /// The overrides hold a rollout's candidate spec. They are watched because the candidate's sources also run.
     overrides: watch::Receiver<Option<Arc<Document>>>,
     /// The membership at the start of the last round.
     membership: Option<MembershipSnapshot>,
@@ -61,7 +61,6 @@ pub struct DiscoveryController {
 
 /// A user's approval of deferred server removals. The user gets the reply once the endpoints have been written.
 struct UnwrittenApproval {
-    /// The servers whose removal was approved.
     removed: Vec<String>,
     reply: oneshot::Sender<Result<Approval, ApprovalError>>,
 }
@@ -142,8 +141,8 @@ impl DiscoveryController {
 
     /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest endpoints header.
     ///
-    /// `endpoints_author` may be a user who approved removals. The certificates are always written in this controller's
-    /// name, because that user did not approve them.
+    /// `endpoints_author` may be a user who approved server removals. That approval does not cover the certificates, so
+    /// their author is always this controller.
     async fn write_endpoints(&mut self, endpoints_author: &str) -> Result<Option<Header>, String> {
         let writer = &self.certificate_writer.clone();
         let certificates_author = &self.author();

@@ -14,7 +14,7 @@ mod top_keys;
 
 use std::time::Duration;
 
-/// The interval at which requests are passed on.
+/// The interval at which a stream sends the captured requests that it has queued.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval at which a stream sends its counts and status, and rechecks the caller's access.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

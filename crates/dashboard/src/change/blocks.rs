@@ -1,7 +1,7 @@
 //! Handlers for blocking a client from the dashboard's Traffic page, and for undoing that block.
 //!
-//! Each handler returns a [`Notice`], the message that the next page shows. The notice's undo form has a hidden field
-//! `since` with the block's version. The undo is rejected if another user has changed the block in the meantime.
+//! Each handler returns a [`Notice`], the message that the next page shows. The notice's undo form stores the block's
+//! creation time in the hidden field `since`. The undo is rejected if another user has changed the block since then.
 
 use hafleet_api::v1;
 

@@ -1,4 +1,4 @@
-//! The panel on the Spec page that shows how the fleet's spec would route a request: which rules match, and which backend serves it.
+//! A panel on the Spec page. It shows which rules of the fleet's spec match a request, and which backend serves it.
 
 use hafleet_api::v1;
 use hafleet_model::spec::Diagnostic;
@@ -51,7 +51,7 @@ fn render_route(route: &v1::GetRouteResponse) -> Markup {
             }
         }
     };
-    // Status 0 means that there is no response. `served` means that a backend server would respond.
+    // `route.status` is 0 if HAProxy sends no response. `route.served` is true if the request reaches a backend server.
     let closes_connection = route.status == 0;
     let skipped_rules = &route.differences;
     html! {

@@ -24,7 +24,7 @@ type DirectoryId = (u64, u64);
 
 /// A watch on the directory that contains a file.
 ///
-/// Callers must also poll. The watch is silent if the directory is missing or the kernel's watch limit is reached.
+/// Callers must also poll: the watch misses changes if the directory is missing or the kernel's watch limit is reached.
 #[derive(Debug)]
 pub struct DirectoryWatch {
     directory: PathBuf,

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Describes the edit from `old` to `new`. `line_prefix` is the text before the file name, such as `map(`.
+/// Describes the edit from `old` to `new`. `line_prefix` is the text before the file's name in `haproxy.cfg`, such as
+/// `map(`. It determines how HAProxy matches the entries, and thus whether their order matters.
 fn describe_edit(old: &str, new: &str, line_prefix: &str) -> String {
     let edit = PatternEdit::between(
         old,
@@ -54,7 +55,7 @@ fn ordered_map_keeps_its_order() {
 }
 
 #[test]
-fn equivalent_networks_force_a_replacement() {
+fn two_spellings_of_one_cidr_force_a_replacement() {
     let old = "10.0.0.0/8 a\n192.0.2.1 b\n";
     assert_eq!(
         describe_edit(

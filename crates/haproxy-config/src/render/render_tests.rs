@@ -245,14 +245,15 @@ fn backend_templates_come_last() {
     let (without_templates, with_templates) =
         (render_body(text, "3.4.3"), render_body(text, "3.4.4"));
     let templates = with_templates.strip_prefix(&without_templates).unwrap();
-    // Backends a and b share one template, and c needs another. Backend d has raw lines and e has a static balancing
-    // algorithm, so neither gets a template.
+    // Backends a and b share one backend template, and c needs another. Backend d gets none because it has raw lines,
+    // and e gets none because its balancing algorithm is static.
     assert_eq!(
         templates.matches("\ndefaults hafleet-").count(),
         2,
         "{templates}"
     );
-    // Templates repeat the `defaults` lines. None is created if a raw line there is not known to be safe in a template.
+    // Each backend template repeats the spec's `defaults`. If those include a raw line that is not known to be safe to
+    // repeat, no backend templates are rendered.
     let unsafe_defaults = format!("{text}defaults: {{raw: [compression algo gzip]}}\n");
     assert!(!render_body(&unsafe_defaults, "3.4.4").contains("hafleet-"));
 }
@@ -273,7 +274,7 @@ fn backups_keep_their_spec_order() {
         )
     };
     let unsorted = render_yaml(&text(["standby", "sorry"]));
-    // Servers are sorted by name, but the backups then swap positions with each other to restore their spec order.
+    // Servers are sorted by name. The backups are then reordered among themselves to match their order in the spec.
     assert_eq!(server_names(unsorted.body()), ["standby", "sorry", "web"]);
     let sorted = render_yaml(&text(["sorry", "standby"]));
     assert_eq!(server_names(sorted.body()), ["sorry", "standby", "web"]);
@@ -281,7 +282,7 @@ fn backups_keep_their_spec_order() {
 }
 
 #[test]
-fn no_sni_auto_depends_on_version_and_server_name() {
+fn auto_sni_is_disabled_depending_on_version_and_server_name() {
     let server = |tls: &str| format!("{{name: a, address: 192.0.2.1, port: 443, tls: {{{tls}}}}}");
     // Returns whether automatic SNI is disabled in the file, and in the arguments of `add server`.
     let disables_auto_sni = |tls: &str, version: &str| {
@@ -487,7 +488,7 @@ fn haproxy_cfg_is_used_verbatim() {
     assert_eq!(config.listeners().len(), 1);
 }
 
-/// Returns the spec `FULL` with the template `text`, and a variable whose value needs quoting.
+/// Returns the spec `FULL` with the Jinja template `text`, and a variable whose value needs quoting.
 fn spec_with_template(text: &str) -> Spec {
     let mut spec = load(FULL).unwrap().spec;
     spec.template = Some(text.to_owned());
@@ -496,7 +497,7 @@ fn spec_with_template(text: &str) -> Spec {
 }
 
 #[test]
-fn template_can_access_node_and_spec() {
+fn jinja_template_can_access_node_and_spec() {
     let text = "# {{ fleet }} {{ node.id }} {{ node.address }} {{ node.zone }} {{ node.certificate_dir }}\n\
                 {% for b in backends %}\nbackend {{ b.name }}\n  {% for s in b.servers | sort(attribute='name') %}\n  \
                 server {{ s.name }} {{ s.address }}:{{ s.port }}\n  {% endfor %}\n{% endfor %}\n\
@@ -512,8 +513,8 @@ fn template_can_access_node_and_spec() {
 }
 
 #[test]
-fn template_error_reports_its_line() {
-    // The template, then the location (empty if unchecked) and the text that its error must contain.
+fn jinja_template_error_reports_its_line() {
+    // Each case is (template, expected location, expected error text). The location is "" if the test ignores it.
     let cases = [
         ("x\n{{ nothing }}", "line 2", "undefined"),
         ("x\n\n{% for %}", "line 3", "syntax"),
@@ -588,7 +589,7 @@ fn maintenance_is_written_as_disabled() {
 }
 
 #[test]
-fn disabling_idle_close_comments_out_the_option_and_its_negation() {
+fn idle_close_option_and_its_negation_can_be_commented_out() {
     // Add a TCP frontend, for which the negated option is rendered.
     let text = FULL
         .replace(
@@ -618,7 +619,8 @@ fn disabling_idle_close_comments_out_the_option_and_its_negation() {
     );
 }
 
-/// An upgraded agent reloads HAProxy only if the digest and reload signature differ from the previous release's.
+/// The *prelude* is the text that the agent puts before the rendered body. Its comments changed between releases. They
+/// affect neither the digest nor the reload signature, so upgrading the agent does not reload HAProxy.
 #[test]
 fn prelude_comments_do_not_affect_the_reload_decision() {
     let released_prelude = "\

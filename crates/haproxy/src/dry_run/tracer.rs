@@ -1,7 +1,7 @@
 //! Sends requests to a dry-run HAProxy, and builds a [`RouteTrace`] from each response and log entry.
 //!
-//! A *dry run* is a sandboxed HAProxy that cannot reach its servers. A trace records how it routed one request, and refers
-//! to each rule by a [`Diagnostic`] that holds only the rule's location in the spec and its text.
+//! A *dry run* is a sandboxed HAProxy that cannot reach its servers. A trace records how it routed one request.
+//! Each rule in a trace is a [`Diagnostic`]: `path` is the rule's location in the spec, and `message` is its text.
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
@@ -70,7 +70,7 @@ impl<'a> RouteTracer<'a> {
             .client
             .send(&request, request.preferred_version())
             .await?;
-        // If the first request used HTTP/2, repeat it over HTTP/1.1, whose trace is listed first.
+        // If the request used HTTP/2, repeat it over HTTP/1.1. The HTTP/1.1 trace comes first in the result.
         let mut traces = Vec::new();
         if preferred.version == Some(HttpVersion::Http2) && !request.bind.is_http2_only {
             let http1 = self.client.send(&request, Some(HttpVersion::Http1)).await?;
@@ -114,7 +114,8 @@ impl<'a> RouteTracer<'a> {
         }
     }
 
-    /// Returns the rules that selected the backend. If HAProxy responded itself, appends the rule that made it respond.
+    /// Returns the rules that selected the backend. If HAProxy responded itself (`entry.is_local`), also returns the
+    /// rule that caused the response.
     fn deciding_rules(&self, request: &ClientRequest<'_>, entry: &LogEntry) -> Vec<Diagnostic> {
         let rule_at = |line: Option<usize>| self.rules.at_file_line(line?);
         let mut rules = Vec::new();
@@ -138,7 +139,8 @@ impl<'a> RouteTracer<'a> {
         rules
     }
 
-    /// Returns the route that matched, if `rule` is a map lookup. One such lookup implements many routes of a frontend.
+    /// Returns the route that matched, if `rule` is a map lookup. One such lookup implements many routes of a frontend,
+    /// so its location is the whole list, `frontends[N].routes`.
     fn matching_route(
         &self,
         rule: &Diagnostic,
@@ -154,12 +156,12 @@ impl<'a> RouteTracer<'a> {
             Some((name, port)) if port.parse::<u16>().is_ok() => name,
             _ => request.host(),
         };
-        let path = request.target.path.split('?').next()?;
-        let route = find_matching_route(&frontend.routes, host, path, backend)?;
+        let url_path = request.target.path.split('?').next()?;
+        let route = find_matching_route(&frontend.routes, host, url_path, backend)?;
         Some(self.rules.at_path(format!("{}[{route}]", rule.path)))
     }
 
-    /// Returns the rules on `path` that may behave differently in production than in the dry run, with the reasons.
+    /// Returns the rules that affect the request and may behave differently in production, each with the reason.
     fn differences(&self, path: &RequestPath<'_>) -> Vec<(Diagnostic, DryRunDifference)> {
         let by_line = self.dry_run.differences(path).into_iter();
         let mut differences: Vec<_> = by_line

@@ -22,7 +22,6 @@ pub enum Supervisor {
     Unknown,
 }
 
-/// Detects the supervisor of `process`, whose command line is `arguments`.
 pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> Supervisor {
     let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).unwrap_or_default();
     if !shares_pid_namespace(process) {
@@ -41,7 +40,7 @@ pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> S
     }
 }
 
-/// Returns whether `unit` is a service and the parent of `process` is systemd. This covers a systemd that is not PID 1.
+/// Returns whether `unit` is a service and the parent of `process` is named systemd. That parent need not be PID 1.
 fn is_main_process_of(unit: &str, process: ProcessId) -> bool {
     let parent = process.parent().and_then(ProcessId::of);
     let arguments = parent.map(ProcessId::command_line).unwrap_or_default();

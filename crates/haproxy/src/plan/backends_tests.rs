@@ -104,7 +104,7 @@ fn reload_reason_includes_a_hint() {
 }
 
 #[test]
-fn contains_name_matches_only_whole_names() {
+fn only_whole_backend_names_match() {
     assert!(contains_name("use_backend a\n", "a") && contains_name("nbsrv(a)", "a"));
     assert!(!contains_name("backend ab\nbackend b-a\n", "a"));
 }

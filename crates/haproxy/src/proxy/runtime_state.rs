@@ -42,8 +42,9 @@ pub(super) async fn query(
         state: FrontendState::from_status(row.status()),
         limit: session_limit(row),
     });
-    // The agent omits unavailable binds at startup, for example if a port is in use. A frontend without any bind is
-    // not open. Hide such frontends, so that the planner does not mistake their state for a manual change.
+    // The agent omits unavailable binds at startup, for example if a port is in use. A frontend that has lost all its
+    // binds is not open, and the planner would mistake that for a manual change. If any bind was omitted, the planner
+    // therefore sees only the open frontends.
     let has_all_binds = current.omitted.is_empty();
     let frontends =
         frontends.filter(|frontend| has_all_binds || frontend.state == FrontendState::Open);
@@ -102,8 +103,8 @@ async fn certificate_lists(
     Ok(lists)
 }
 
-/// Returns the paths of the changed certificates. If no certificate has changed, returns a rotating sample, so that the
-/// agent eventually detects a certificate that another program has replaced.
+/// Returns the paths of the certificates that differ between `applied` and `rendered`. If none differ, returns a
+/// rotating sample instead, so that the agent eventually detects a certificate that another program has replaced.
 pub(super) fn certificates_to_query<'r>(
     rendered: &'r RenderedConfig,
     applied: Option<&AppliedConfig>,

@@ -9,8 +9,8 @@
 //! - counters and times.
 //!
 //! A disabled health check counts as no health check. Servers are compared once their checks have a final result.
-//! The specs set a global `maxconn`. HAProxy's default would depend on the number of health checks at startup, because
-//! each check reserves a file descriptor.
+//! The specs set a global `maxconn`, because its default could differ between the two processes. HAProxy computes that
+//! default at startup from the available file descriptors, and each health check reserves one.
 //!
 //! `response_equivalence` compares the responses of real servers, and also varies the spec's files.
 
@@ -160,7 +160,7 @@ fn spec_text(
         ));
     }
     if variation == Variation::Backends {
-        // `k0` and `k1` exist in every spec, and provide the templates from which the extra backends are created.
+        // `k0` and `k1` are in every such spec, so HAProxy always has the backend templates for the extra backends.
         text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
     }
     for (name, fields) in extra_backends {
@@ -235,7 +235,7 @@ async fn snapshot(home: &Home) -> BTreeSet<String> {
         let fields = [
             "slim", "weight", "uweight", "act", "bck", "mode", "algo", "addr", "cookie", "type",
         ];
-        // HAProxy recomputes the effective weight only when a server leaves maintenance.
+        // Ignore the weight of a server in maintenance, because HAProxy recomputes it only when maintenance ends.
         let is_compared = |name: &str| match name {
             "weight" => stat.status() != "MAINT",
             "slim" => stat.service() != "BACKEND",
@@ -295,7 +295,7 @@ fn runtime_changes_equal_fresh_start() {
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let (home, mut proxy) = Home::with_proxy().await;
         for case in 0..CASES {
-            // Most cases need no reload. A reload starts a fresh process, which would make the comparison trivial.
+            // Most cases use `Variation::Runtime`. After a reload, the test would merely compare two fresh processes.
             let variation = match case % 8 {
                 3 => Variation::Unrestricted,
                 7 => Variation::Backends,
@@ -323,7 +323,6 @@ fn runtime_changes_equal_fresh_start() {
             stop(fresh).await;
             proxy = home.open().await;
         }
-        // Verify that the generated cases did exercise runtime changes.
         let supports_runtime_backends = proxy.binary().version >= DYNAMIC_BACKENDS_SINCE;
         assert!(
             !supports_runtime_backends || backend_changes >= 1,

@@ -117,7 +117,8 @@ fn service_with_certificate_is_added_to_tls_frontend() {
 #[test]
 fn conflicting_services_are_skipped() {
     let services = [
-        // The first three conflict with a backend name, a static route and a frontend port. `b` has the port of `a`.
+        // `app` conflicts with the spec's backend, `own` with its route, and `port` with its frontend's port.
+        // `b` conflicts with `a`, which has the same port.
         http("app", Some("app.test"), None),
         http("own", Some("own.test"), Some("/x")),
         tcp("port", 80),

@@ -82,9 +82,10 @@ impl SpecItems {
         self.0.insert(key, Value::Null);
     }
 
-    /// Returns the paths at which this spec undoes an earlier revision. That revision changed `before` into `after`.
+    /// Returns the paths at which `self`, the proposed spec, undoes an earlier revision. That revision changed the spec
+    /// from `before` to `after`.
     ///
-    /// A path is omitted if the fleet's `current` spec has already undone its change, or if its parent is returned.
+    /// A path is omitted if the fleet's `current` spec has already undone the change, or if a parent path is listed.
     pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
         let edited_again = self.paths_edited_again(before, after);
         let mut paths = Vec::new();
@@ -105,11 +106,11 @@ impl SpecItems {
         without_repeated_or_nested(paths)
     }
 
-    /// Returns the paths of unnamed items that the revision edited and that this spec has not restored.
+    /// Returns the paths of the unnamed items that are in `before`, but in neither `after` nor the proposed spec.
     ///
     /// Editing an unnamed item changes its key, so the edit looks like a removal plus an addition. Suppose that the
-    /// revision changed route A to B, and this spec has C instead. The absence of B looks like an undone addition.
-    /// But A is absent too, so this spec contains a further edit and undoes nothing.
+    /// revision changed route A to B, and the proposed spec has C instead. The absence of B looks like an undone
+    /// addition. But A is absent too, so the proposed spec edits the route again and undoes nothing.
     fn paths_edited_again<'a>(&self, before: &'a Self, after: &Self) -> BTreeSet<&'a str> {
         before
             .0

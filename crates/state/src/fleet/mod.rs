@@ -57,9 +57,9 @@ impl Fleet {
 
     /// Returns whether the fleet was restored from a backup and its hold has not been lifted yet.
     ///
-    /// Read the spec first, and call this afterwards. A restore stores the hold before the spec, so on the restoring
-    /// node, a caller that sees the restored spec also sees the hold. Replication may deliver the spec to other nodes
-    /// first. Use [`Self::is_behind`] to detect that this node still lacks the newest overrides.
+    /// Call this after reading the spec. A restore stores the hold before the spec, so on the restoring node, a caller
+    /// that sees the restored spec also sees the hold. Other nodes may receive the spec before the hold. On those
+    /// nodes, use [`Self::is_behind`] to detect that the newest overrides are still missing.
     pub fn is_on_hold(&self) -> bool {
         self.overrides.newest().value.hold.is_some()
     }
@@ -97,7 +97,8 @@ impl Fleet {
         Some((Arc::clone(rollout), text))
     }
 
-    /// Returns the rollout that produced the current spec. Returns `None` once monitoring of that spec has ended.
+    /// Returns the rollout whose candidate was promoted to the current spec. Nodes monitor a promoted spec for a
+    /// limited time, after which this returns `None`.
     pub fn promoted_rollout(&self) -> Option<Rollout> {
         let spec_id = self.specs.document()?.revision_id();
         let stored = self.overrides.unexpired().rollout?;

@@ -23,6 +23,7 @@ fn member_cannot_skip_the_admins_tests_or_the_quorum() {
     let rejected = shop.apply(&hijacks_admin_path, &["--without-tests"]);
     rejected.expect_failure(EXIT_INVALID, &["the fleet's spec, line", "/admin/"]);
 
+    // A member cannot bypass the quorum, because `--force-without-majority` needs the operator role.
     let forced = run(
         &shop,
         "server drain shop.cart/one --yes --force-without-majority",

@@ -7,8 +7,8 @@ const IDLE_CLOSE: &str = "option idle-close-on-response";
 /// Makes a new process restore the server states.
 const LOAD_STATE: &str = "load-server-state-from-file global";
 
-/// Adds the missing directives to `text`. Returns the new text, and `(line number, inserted lines)` for each changed
-/// section. The number is that of the section's header in `text`, counted from 1. The new lines follow the header.
+/// Inserts the missing directives after each `defaults` header in `text`. Returns the new text, and one pair per
+/// changed section: the 1-based line number of its header in `text`, and the inserted lines.
 pub(super) fn add_reload_directives(
     text: &str,
     supports_idle_close: bool,

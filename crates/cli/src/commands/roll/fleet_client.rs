@@ -59,8 +59,8 @@ impl<'a> FleetClient<'a> {
         Ok(into_message(client.admin.get_status(request).await)?.fleet)
     }
 
-    /// Takes the cached connection, or connects. Callers cache the connection again only after a successful request, so
-    /// a failure causes a reconnect.
+    /// Removes the cached connection and returns it, or opens a new connection. Callers put the connection back only
+    /// after a successful request. The request after a failure therefore reconnects.
     async fn take_querier(&mut self) -> Result<Querier, Failure> {
         match self.querier.take() {
             Some(querier) => Ok(querier),

@@ -135,7 +135,6 @@ impl BackendSnapshot {
         (host.to_owned(), port.to_owned())
     }
 
-    /// Returns whether no load balancer includes `server` in load balancing.
     pub(super) fn is_out_of_rotation(&self, server: &str) -> bool {
         self.observations(server)
             .all(|(_, observed)| !observed.is_in_rotation())
@@ -157,7 +156,6 @@ impl BackendSnapshot {
         matching.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Returns the load balancers that include `server` in load balancing.
     pub(super) fn in_rotation_on(&self, server: &str) -> Vec<&str> {
         let sending = self
             .observations(server)

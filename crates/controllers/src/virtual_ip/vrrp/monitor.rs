@@ -1,4 +1,4 @@
-//! Probes each VIP from this node, and gossips the faults that it finds.
+//! Probes each VIP from this node, and gossips any faults. A VIP's *holder* is the node that currently has the VIP.
 //!
 //! A probe can fail because of the prober's own network, so the results are only reported and never move a VIP.
 
@@ -47,8 +47,8 @@ impl VipMonitor {
         }
     }
 
-    /// Returns the conflicts of virtual router IDs that `hafleet agent vrrp` has recorded, if that process is running.
-    /// Each of `routers` is a VIP and its virtual router ID.
+    /// Returns a fault for each VIP whose virtual router ID another router also uses. `hafleet agent vrrp` records
+    /// these conflicts, so they count only while it runs. Each element of `routers` is a VIP and its virtual router ID.
     fn id_conflicts(&self, routers: &[(IpAddr, u8)]) -> Vec<(IpAddr, VipFault)> {
         if routers.is_empty() || !is_in_use(self.files.directory()) {
             return Vec::new();
@@ -119,7 +119,7 @@ fn holder_to_probe(view: &View, vip: IpAddr) -> Option<NodeId> {
     let mut holders = holders_of(view, vip);
     let holder = &holders.next()?.report;
     let is_serving = holder.data_plane.health == DataPlaneHealth::Up;
-    // A failed HAProxy and a VIP with several holders are reported as separate problems.
+    // Do not probe if the holder's HAProxy is down or the VIP has several holders. Both are already reported elsewhere.
     (is_on_network && is_serving && holders.next().is_none()).then(|| holder.id.clone())
 }
 
@@ -174,7 +174,7 @@ async fn half_open(address: SocketAddr) -> io::Result<()> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // Without quick ACKs, the kernel delays the final ACK. With a linger time of zero, closing sends a reset.
+    // Disabling quick ACKs delays the final ACK. A linger time of zero makes the kernel send a reset on close.
     sockopt::set_tcp_quickack(&socket, false)?;
     sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
     socket.connect(address).await.map(drop)

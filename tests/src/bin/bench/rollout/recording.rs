@@ -26,7 +26,8 @@ const STEADY_ERROR_RATIOS: [f64; 7] = [0.001, 0.01, 0.001, 0.15, 0.001, 0.03, 0.
 const BURST_PERIOD_SECS: f64 = 200.0;
 const INCIDENT_PERIOD_SECS: f64 = 600.0;
 const SCANNER_PERIOD_SECS: f64 = 900.0;
-// Each source of episodes has its own numbered stream of random numbers. A scanner's stream has its node's number.
+// Episodes are drawn from numbered streams of random numbers. Incidents use stream 0, the scanner of node `n` uses
+// stream `n`, and the bursts of backend `i` use stream `100 + i`.
 const INCIDENT_STREAM: usize = 0;
 const FIRST_BURST_STREAM: usize = 100;
 
@@ -126,8 +127,8 @@ fn draw_request(
     backends: &[BackendTraffic],
     rng: &mut StdRng,
 ) -> Option<(usize, &'static str)> {
-    // A weighted random choice among the scanner and the backends, with their rates as weights. If the drawn number
-    // exceeds the sum of the rates, the slot stays empty.
+    // Choose among the scanner and the backends, weighted by their request rates. If the drawn number exceeds the sum
+    // of the rates, the slot stays empty.
     let mut drawn: f64 = rng.random_range(0.0..f64::from(SLOTS_PER_SECOND));
     if let Some(scanner) = scanner {
         drawn -= scanner.rate;
