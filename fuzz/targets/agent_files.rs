@@ -32,8 +32,8 @@ mod netrc;
 
 use identity::{ProcessId, all_processes};
 
-// The modules above are private to their crates, so they are included by path. They import other private items. The
-// stubs from here to the end of `mod files` stand in for those items.
+// The three modules above are private to their crates, so they are included by path. They import other private items,
+// which the following stubs replace. The last stub is `mod files`.
 
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct ListeningSocket {
@@ -205,7 +205,6 @@ fn check_applied_state(path: &Path) {
     }
 }
 
-/// Opens the keyring at `path` with a valid node key, which is kept in `directory`.
 fn open_keyring(path: &Path, directory: &Path) {
     let node_key =
         NodeKey::load_or_create(&directory.join("own.key")).expect("failed to create the node key");

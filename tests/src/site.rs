@@ -83,7 +83,6 @@ pub struct SiteMachine {
     _namespace: Namespace,
 }
 
-/// The result of a command that ran on a [`SiteMachine`].
 #[derive(Debug)]
 pub struct MachineOutput {
     pub code: Option<i32>,
@@ -132,7 +131,7 @@ impl Site {
         }
     }
 
-    /// Returns a directory that machines created after this call see as `/srv`.
+    /// Returns a shared directory. Machines that boot after this call see it as `/srv`.
     pub fn shared_dir(&self) -> PathBuf {
         self.scratch.directory("shared")
     }
@@ -196,7 +195,7 @@ impl Site {
         Some(machine)
     }
 
-    /// Boots the machine `lb<number>` with `services` installed but not started. Its address ends in `10 + number`.
+    /// Boots the machine `lb<number>` with `services` installed but not started. Its last IP octet is `10 + number`.
     pub fn boot_with_services(
         &self,
         number: u8,
@@ -448,7 +447,6 @@ pub fn is_installed(program: &str) -> bool {
     is_found
 }
 
-/// Writes the unit files of `services` to the directory `units`, and their extra files below `etc`.
 fn write_services(services: &[ServiceUnit<'_>], units: &Path, etc: &Path) {
     for (unit_name, unit_file, files) in services {
         fs::write(units.join(unit_name), unit_file).expect("unit file should be writable");

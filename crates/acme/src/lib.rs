@@ -8,8 +8,8 @@
 //!
 //! The ACME controller in `hafleet-controllers` runs the scheduler's tasks on the leader, and replicates the secrets.
 //!
-//! The crate implements the protocol itself instead of using an ACME library, because the fleet has unusual needs. It
-//! registers one existing key with every CA, resumes orders on other nodes, and reads each response's `Retry-After`.
+//! The crate does not use an ACME library, because the fleet has unusual needs. The fleet registers the same account
+//! key with every CA, resumes orders that another node started, and reads the `Retry-After` header of every response.
 
 mod account;
 mod ca_client;

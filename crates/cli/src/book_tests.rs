@@ -15,7 +15,6 @@ fn repository_root() -> PathBuf {
     manifest_dir.join("../..").canonicalize().unwrap()
 }
 
-/// Returns the Markdown pages in `docs` and the repository root, keyed by path.
 fn pages() -> BTreeMap<PathBuf, String> {
     let root = repository_root();
     let mut paths = find_files(&root.join("docs"), &["md"]);
@@ -50,7 +49,7 @@ fn prose(text: &str) -> String {
     prose.flat_map(|(_, line)| [line, "\n"]).collect()
 }
 
-/// Yields `(language, line)` for each line of a page. `language` is that of the enclosing code block, if any.
+/// Yields `(language, line)` for each line except the code fences. `language` is `None` outside a code block.
 fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let mut block_language = None;
     text.lines().filter_map(move |line| {
@@ -148,7 +147,7 @@ fn find_unknown_word(synopsis: &str) -> Option<String> {
         let names: Vec<_> = word.split('|').collect();
         let subcommands = names.iter().map(|name| command.find_subcommand(name));
         match subcommands.collect::<Option<Vec<_>>>() {
-            // All alternatives exist. Check the remaining words against the first one.
+            // Every subcommand in `a|b` exists. Check the remaining words against the first subcommand.
             Some(subcommands) => command = subcommands.into_iter().next()?,
             None if command.has_subcommands() => return Some(word.to_owned()),
             // The word is a positional argument.

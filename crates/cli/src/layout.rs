@@ -91,7 +91,6 @@ fn render_trimmed(table: &Table) -> String {
     lines.join("\n")
 }
 
-/// Formats each row as a key-value list, omitting empty cells.
 fn key_value_lists(header: &[&str], rows: &[Vec<TonedCell>], width: u16) -> String {
     let name_width = header.iter().map(|name| char_count(name)).max();
     let name_width = name_width.unwrap_or_default();

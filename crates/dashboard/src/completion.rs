@@ -19,11 +19,10 @@ use crate::fields::Fields;
 use crate::session::Session;
 
 const MAX_SUGGESTIONS: usize = 40;
-/// Maximum size of a text that is parsed on each keystroke.
+/// Longer texts get no suggestions, because the text is parsed on each keystroke.
 const MAX_TEXT_BYTES: usize = 200_000;
 /// Maximum number of YAML values in the parsed text, after aliases are expanded.
 const MAX_VALUES: usize = 50_000;
-/// The marker that stands for the cursor in the parsed text.
 const CURSOR_MARKER: char = '\u{2038}';
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +70,8 @@ pub(crate) fn empty_panel() -> Markup {
     render_panel("", &[])
 }
 
-/// Renders the suggestions panel. The browser replaces the typed prefix in `data-begun` with the chosen suggestion.
+/// Renders the suggestions panel. `data-begun` holds the typed prefix. When the user chooses a suggestion, the browser
+/// replaces that prefix in the editor.
 fn render_panel(prefix: &str, suggestions: &[Suggestion]) -> Markup {
     html! {
         section.panel #fits aria-labelledby="fits-title" hidden[suggestions.is_empty()] {
@@ -236,7 +236,6 @@ fn field_suggestions(root_schema: &Value, subschema: &Value) -> Vec<Suggestion> 
     suggestions.collect()
 }
 
-/// Suggests the values that `subschema` enumerates: its `enum` variants, its `const`, or `true` and `false`.
 fn value_suggestions(subschema: &Value) -> Vec<Suggestion> {
     let variants = subschema
         .get("enum")

@@ -30,7 +30,7 @@ pub struct Reload {
     pub at_ms: i64,
     pub revision: Revision,
     pub reason: String,
-    /// How and why the listening sockets were handed over to the new process, or `None` if there was no old process.
+    /// The socket handover method and the reason for choosing it, or `None` if there was no old process.
     pub handover: Option<String>,
     pub(crate) took_ms: u64,
     /// The PID of the new process, or the error. After an error, the old process keeps serving.
@@ -62,7 +62,7 @@ struct ReloadLogFile {
     reloads: VecDeque<Reload>,
 }
 
-/// The log of recent reloads. The control loop adds to the log, and the API lists reloads and requests new ones.
+/// The log of recent reloads, and the channel through which the API requests a reload from the control loop.
 #[derive(Debug, Clone)]
 pub struct ReloadLog {
     file: PathBuf,
@@ -107,7 +107,6 @@ impl ReloadLog {
         self.requests.subscribe()
     }
 
-    /// Assigns the next ID to `reload`, appends it and persists the log.
     pub fn add(&self, reload: Reload) {
         self.reloads.send_modify(|reloads| {
             let id = reloads.back().map_or(1, |last| last.id.saturating_add(1));
@@ -154,7 +153,7 @@ pub struct ReloadLimiter {
     /// The earliest time for the next reload, or `None` before the first reload.
     not_before: Option<Instant>,
     /// The deadline for the last reload's transfer of stick tables from the old process to the new process.
-    tables_synced_at: Option<Instant>,
+    table_sync_deadline: Option<Instant>,
 }
 
 impl ReloadLimiter {
@@ -162,7 +161,7 @@ impl ReloadLimiter {
         Self {
             interval,
             not_before: None,
-            tables_synced_at: None,
+            table_sync_deadline: None,
         }
     }
 
@@ -171,9 +170,10 @@ impl ReloadLimiter {
         self.not_before.filter(|not_before| *not_before > now)
     }
 
-    /// Like [`Self::deferred_until`], but waits only for the stick table transfer. This speeds up a canary's rollback.
+    /// Like [`Self::deferred_until`], but for the rollback of a canary. A rollback ignores the minimum interval, and
+    /// waits only for the stick table transfer.
     pub(crate) fn rollback_deferred_until(&self, now: Instant) -> Option<Instant> {
-        self.tables_synced_at.filter(|synced_at| *synced_at > now)
+        self.table_sync_deadline.filter(|deadline| *deadline > now)
     }
 
     /// Records a reload that started at `now`. The next reload waits for the interval or `table_sync_timeout`,
@@ -187,7 +187,7 @@ impl ReloadLimiter {
         let interval = self.interval.max(table_sync_timeout);
         let jitter = interval.mul_f64(MAX_JITTER_FRACTION * random.clamp(0.0, 1.0));
         self.not_before = Some(now + interval + jitter);
-        self.tables_synced_at = Some(now + table_sync_timeout);
+        self.table_sync_deadline = Some(now + table_sync_timeout);
     }
 }
 

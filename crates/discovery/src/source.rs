@@ -34,7 +34,6 @@ pub trait Source: Send + Sync + 'static {
     }
 }
 
-/// Timing settings that apply to every kind of source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceSettings {
     /// The time between polls. A source that watches instead of polling repeats its response at this interval.
@@ -55,7 +54,7 @@ impl Default for SourceSettings {
 /// The latest response or error of a source.
 #[derive(Debug, Clone)]
 pub struct SourceUpdate {
-    /// The sequence number of this update, starting at 1. It lets a receiver notice a repeat of the previous response.
+    /// The sequence number, starting at 1. It lets a receiver detect a new update even if the response is unchanged.
     pub count: u64,
     pub at: Instant,
     pub result: Result<SourceResponse, SourceError>,

@@ -1,6 +1,6 @@
 //! The interface that DNS providers implement.
 //!
-//! A *set* is a [`RecordSet`]. A *batch* is a list of changes that the provider applies atomically.
+//! A *set* is a [`RecordSet`]. A *batch* is a list of [`Change`]s that the provider applies atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub struct ChangeId(pub String);
 pub enum ChangeStatus {
     /// Some name servers may still serve the old records.
     Pending,
-    /// All name servers have the change (`INSYNC` in Route 53).
+    /// All name servers have applied the batch (`INSYNC` in Route 53).
     InSync,
 }
 
@@ -60,14 +60,14 @@ pub enum ProviderError {
     /// The batch conflicts with the current records or contains an invalid record. Nothing was changed.
     #[error("{what} rejected the changes: {reason}")]
     Rejected { what: String, reason: String },
-    /// The rate limit was exceeded, or the previous change is still in progress. Nothing was changed.
+    /// The rate limit was exceeded, or the previous batch is still in progress. Nothing was changed.
     #[error("{what} is throttled: {reason}")]
     Throttled { what: String, reason: String },
-    /// No valid response arrived. Only a read can show whether the change was applied.
+    /// No valid response arrived. Only a read can show whether the batch was applied.
     #[error("{what} is unreachable: {reason}")]
     Unreachable { what: String, reason: String },
     /// The provider reported an internal error. This node is not at fault, so another leader would fail too.
-    /// Only a read can show whether the change was applied.
+    /// Only a read can show whether the batch was applied.
     #[error("{what} failed: {reason}")]
     ServerError { what: String, reason: String },
     /// The credentials are missing or invalid, or they lack a permission.
@@ -83,7 +83,7 @@ pub enum ProviderError {
 }
 
 impl ProviderError {
-    /// Returns whether the change may have been applied despite this error.
+    /// Returns whether the batch may have been applied despite this error.
     pub fn is_indeterminate(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::ServerError { .. })
     }
@@ -132,14 +132,14 @@ pub trait Provider: Send + Sync + 'static {
     /// error it was not.
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError>;
 
-    /// Returns the propagation status of `change`.
+    /// Returns the propagation status of the batch whose ID is `change`.
     ///
     /// # Errors
     /// Fails if the provider cannot be queried.
     async fn status(&self, change: &ChangeId) -> Result<ChangeStatus, ProviderError>;
 
-    /// Returns whether all name servers of the zone serve the TXT values that `change` wrote. `txt_values` is keyed by
-    /// record name.
+    /// Returns whether all name servers of the zone serve the TXT values that a batch wrote. `change` is the batch's
+    /// ID, and `txt_values` is keyed by record name.
     ///
     /// # Errors
     /// Fails if a name server cannot be queried.

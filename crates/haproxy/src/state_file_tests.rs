@@ -42,6 +42,7 @@ fn is_carried(row: &str, before: &str, after: &str) -> bool {
 fn unchanged_server_keeps_state_with_desired_weight() {
     let text = carried_state(&format!("{EMPTY}{ROW}\n"), SPEC, SPEC);
     let row = text.lines().nth(2).unwrap();
+    // The spec's default weight of 100 replaces the old weight.
     assert_eq!(row, ROW.replace(" 7 7 ", " 100 100 "));
 }
 
@@ -63,7 +64,7 @@ fn changed_server_loses_its_state() {
         SPEC,
         &SPEC.replace("name: app,", "name: app, timeouts: {server: 9s},")
     ));
-    // Sets the admin state to 1, which is forced maintenance.
+    // The admin state 1 means forced maintenance.
     let in_maintenance = ROW.replace(" 0 0 7", " 0 1 7");
     assert!(
         !is_carried(&in_maintenance, SPEC, SPEC),
@@ -86,13 +87,14 @@ fn malformed_reply_carries_no_state() {
 fn slow_start_continues_as_weight_ramp() {
     let spec = SPEC.replace("path: /h", "path: /h, slow_start: 200s");
     let (applied, desired) = (AppliedConfig::new(&rendered(&spec)), rendered(&spec));
-    // The server is 50 s into a slow start (state 1) of 200 s. Its new row must be running (state 2) at weight 25.
+    // The server is 50 s into a slow start of 200 s (`srv_op_state` 1). The new row must show it as running
+    // (`srv_op_state` 2), with a quarter of its weight of 100.
     let row = ROW.replace(".1 0 0 7 7 99", ".1 1 0 100 100 50");
     let reply = format!("{EMPTY}{row}\n");
     let now = Instant::now();
     let (text, slow_starts) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), now);
     assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
-    // The ramp survives a second reload, although HAProxy now reports only 1 s since the last state change.
+    // After a second reload 50 s later, the weight is 50. HAProxy's own timer has restarted, and shows only 1 s.
     let later = now + Duration::from_secs(50);
     let reply = text.replace(" 50 8 ", " 1 8 ");
     let (text, mut slow_starts) = carry_over(&reply, &applied, &desired, &slow_starts, later);
@@ -137,6 +139,7 @@ fn host_name_gets_its_current_address() {
         ];
         BTreeMap::from([("db.internal".to_owned(), addresses)])
     };
+    // The stored address, 192.0.2.1, is kept while the name resolves to it. Otherwise the first result replaces it.
     assert_eq!(with_addresses(&state, &resolved(1)), state);
     let moved = named_row.replace("192.0.2.1", "192.0.2.7");
     assert_eq!(
@@ -151,7 +154,8 @@ fn new_server_starts_down_if_another_is_up() {
     let second_server = ", {name: b, address: 192.0.2.2, port: 81}]";
     let with_two_servers = rendered(&SPEC.replacen(']', second_server, 1));
     let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
-    // The same text serves as the reply and as the carried-over state. It lists only server `a`, so `b` is new.
+    // `state` is passed as both the reply and the carried-over state. It lists only server `a`, so `b` is new.
+    // `pending_server_rows` returns the rows that make new servers start as down, and a list of those servers.
     let pending_rows = |row: &str| {
         let state = format!("{EMPTY}{row}\n");
         pending_server_rows(&state, &state, &with_two_servers)

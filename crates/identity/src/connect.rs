@@ -261,7 +261,6 @@ impl Dialer {
             .with_buffered(first_bytes))
     }
 
-    /// Tries each of the target's addresses in order. If all fail, reports the last error.
     async fn connect_tcp(&self) -> Result<(TcpStream, SocketAddr), ConnectError> {
         let target = || self.target.to_string();
         let addresses = tokio::net::lookup_host(&*self.target)
@@ -320,7 +319,6 @@ impl Dialer {
         Ok(buffer)
     }
 
-    /// Classifies a TLS stream error as a rejection by the peer, a local rejection, or a network failure.
     fn classify_error(&self, error: io::Error) -> ConnectError {
         let target = self.target.to_string();
         match error

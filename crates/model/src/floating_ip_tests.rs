@@ -1,3 +1,5 @@
+//! Tests of `plan`, which gives each address a failover order: its holder, followed by its standbys.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -85,7 +87,7 @@ fn addresses_are_balanced_across_nodes() {
         .collect();
     assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
 
-    // After lb3 fails and recovers, it gets two of the six addresses again.
+    // lb3 loses its addresses when it fails. When it recovers, two of the six addresses move to it.
     let without_third = holders_of(&plan(
         &hosts(&[InService, InService, Unreachable], 6),
         &holders_of(&initial),
@@ -97,7 +99,7 @@ fn addresses_are_balanced_across_nodes() {
         .count();
     assert_eq!(moved, 2);
 
-    // An imbalance of one address moves nothing, but an imbalance of two does.
+    // An address moves only if one node holds at least two more addresses than another.
     let balanced = BTreeMap::from([(0, id(1)), (1, id(2))]);
     let joined = plan(&hosts(&[InService; 3], 2), &balanced);
     assert_eq!(holders_of(&joined), balanced);
@@ -111,8 +113,8 @@ fn addresses_are_balanced_across_nodes() {
 
 #[test]
 fn capacity_and_assignable_addresses_are_respected() {
-    // lb1 has room for one address, and already holds address 1. Only address 1 is assignable to lb2.
-    // Addresses 0 and 2 therefore get no holder.
+    // lb1 has room for one address, and already holds address 1. lb2 holds address 2, but only address 1 is assignable
+    // to lb2. The plan therefore has no node for addresses 0 and 2.
     let mut nodes = hosts(&[InService; 2], 3);
     nodes.get_mut(&id(1)).unwrap().capacity = 1;
     nodes.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);

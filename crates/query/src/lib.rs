@@ -4,7 +4,8 @@
 //! map-reduce:
 //!
 //! 1. The query describes the data that it needs from each load balancer as a [`PartRequest`].
-//! 2. *Map*: each node reduces its local [`NodeReading`] to a small [`Part`] with [`PartRequest::extract`].
+//! 2. *Map*: each node condenses its local [`NodeReading`] into a small [`Part`] with [`PartRequest::extract`]. This
+//!    partial result is unrelated to a team's part of the spec.
 //! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Check::answer`] or
 //!    [`Expression::answer`].
 //!

@@ -37,8 +37,8 @@ pub struct DiskFaults {
 /// The stored revisions of one document.
 #[derive(Debug, Clone, Default)]
 struct DocumentTables {
-    /// Keyed by the revision's term and sequence number. Revisions with different digests can share a key, so lookups
-    /// also compare the record's ID.
+    /// Keyed by the revision's term and sequence number. Two different revisions can have the same key, so lookups also
+    /// compare the revision ID, which includes the digest.
     history: BTreeMap<(u64, u64), HistoryRecord>,
     conflicts: BTreeMap<RevisionId, Conflict>,
     /// The text of the revisions in `history` and `conflicts`. A body is absent if it was evicted or not yet fetched.
@@ -118,7 +118,6 @@ impl MemoryStorage {
         self.state.lock().has_lost_power
     }
 
-    /// Restores power and clears the scheduled faults.
     pub fn restore_power(&self) {
         let mut state = self.state.lock();
         state.has_lost_power = false;
@@ -144,7 +143,7 @@ impl MemoryStorage {
             DurabilityBug::Terms => state.content.term = synced.term,
             DurabilityBug::Revisions => state.content.documents.clone_from(&synced.documents),
             DurabilityBug::Generations => state.content.generation = 0,
-            // `Storage::apply` has already discarded the conflicts, as soon as they were written.
+            // This bug needs no power failure: `Storage::apply` discards each conflict immediately.
             DurabilityBug::Conflicts => {}
         }
     }
@@ -208,7 +207,8 @@ impl DocumentTables {
         self.enforce_retention(change);
     }
 
-    /// Moves the losing branch of a fork from the history to the conflicts. Records without a header are dropped.
+    /// Moves the losing branch of a fork from the history to the conflicts. A record has no header if its revision was
+    /// never fetched. Such a record is dropped instead.
     fn move_lost_revisions_to_conflicts(&mut self, change: &StoreChange) {
         for (revision_id, reason) in &change.lost {
             let stored = self.history.get(&history_key(*revision_id));
@@ -218,7 +218,7 @@ impl DocumentTables {
             }
             let record = self.history.remove(&history_key(*revision_id));
             if let Some(mut header) = record.and_then(|record| record.header) {
-                // If this node is switching fleets, `lost_fleet_id` labels the conflict with the fleet that it leaves.
+                // If this node is switching fleets, `lost_fleet_id` is the old fleet's ID. The conflict gets that ID.
                 header.fleet_id = change.lost_fleet_id.or(header.fleet_id);
                 self.insert_conflict(header, *reason, change.now_ms);
             }
@@ -238,7 +238,6 @@ impl DocumentTables {
         }
     }
 
-    /// Stores `change.put` in the history and `change.conflict` in the conflicts, each with its body.
     fn insert_new_revisions(&mut self, change: &StoreChange) {
         if let Some(document) = &change.put {
             self.conflicts.remove(&document.revision_id());
@@ -251,7 +250,6 @@ impl DocumentTables {
         }
     }
 
-    /// Deletes the records and bodies that `change` evicts, and then the oldest conflicts in excess of the limit.
     fn enforce_retention(&mut self, change: &StoreChange) {
         for revision_id in &change.trimmed {
             self.history.remove(&history_key(*revision_id));

@@ -130,8 +130,8 @@ impl Vault {
 
     /// Encodes `secrets` as the revision that follows `current`, sealed for the connected nodes in `view`.
     ///
-    /// If a live node is too old to support sealing, plaintext secrets stay in plaintext. Secrets that include the
-    /// intermediate CA or the ACME account are always sealed.
+    /// The result is plaintext if `current` is not sealed and a live node is too old to support sealing. However,
+    /// secrets that include the intermediate CA or the ACME account are always sealed.
     ///
     /// # Errors
     /// Fails if the key of `current` is missing or encryption fails.
@@ -149,7 +149,6 @@ impl Vault {
             .transpose()?;
         let requires_sealing = secrets.intermediate_ca().is_some() || secrets.acme().is_some();
         let key = match (&current_sealed, choice) {
-            // Keep plaintext for older agents.
             (None, _) if !all_support_sealing(view) && !requires_sealing => {
                 return Ok(SealedBody {
                     text: secrets.body(),
@@ -192,7 +191,7 @@ impl Vault {
         recipients
     }
 
-    /// Decrypts a fleet key from a peer and adds it to the keyring. Returns `false` if it is invalid or has another ID.
+    /// Decrypts a fleet key from a peer and adds it to the keyring. Returns `false` unless it is a valid key with `id`.
     pub fn import_key(&self, id: &KeyId, sealed_key: &str) -> bool {
         let imported = sealed_key
             .parse()
@@ -219,7 +218,7 @@ impl KeyProvider for Vault {
     }
 }
 
-/// Agents that are too old to support sealing publish no `sealing_key`.
+/// Returns whether every live peer publishes a `sealing_key`. Agents that are too old to support sealing do not.
 pub(crate) fn all_support_sealing(view: &View) -> bool {
     view.live_peers()
         .all(|member| member.report.sealing_key.is_some())

@@ -116,8 +116,8 @@ impl QueryHandler for StubAgent {
     }
 }
 
-/// Implements the `Admin` service. The methods in the first list reject every request. Each method under `overrides`
-/// parses its request before rejecting it, with the `OverrideWrite` constructor that is named after the colon.
+/// Implements the `Admin` service. The methods in the first list reject every request. Under `overrides`, the row
+/// `method(Request): parse;` defines a method that calls `OverrideWrite::parse` before it rejects the request.
 macro_rules! stub_admin {
     (
         { $($call:ident($request:ident) -> $response:ident;)* }

@@ -25,7 +25,7 @@ const PORT: u16 = 6443;
 const ADMIN_TOKEN: &str = "admin-token";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The Node lifecycle controller is left out, because it would mark Nodes without a kubelet as not ready.
+/// The controllers to run. The Node lifecycle controller would mark Nodes without a kubelet as not ready.
 const CONTROLLERS: &str = "endpointslice-controller,serviceaccount-controller,serviceaccount-token-controller,\
                            garbage-collector-controller";
 
@@ -97,7 +97,6 @@ impl ControlPlane {
         format!("https://{}", self.address)
     }
 
-    /// Returns the file with the CA certificate of the API server.
     pub fn ca_path(&self) -> PathBuf {
         self.directory.path().join("ca.pem")
     }
@@ -129,9 +128,14 @@ impl ControlPlane {
     }
 
     /// Issues a token for an existing service account. `options` are those of `kubectl create token`, such as `--audience`.
-    pub fn service_account_token(&self, namespace: &str, name: &str, options: &[&str]) -> String {
+    pub fn service_account_token(
+        &self,
+        kube_namespace: &str,
+        name: &str,
+        options: &[&str],
+    ) -> String {
         let arguments = [
-            &["create", "token", name, "--namespace", namespace],
+            &["create", "token", name, "--namespace", kube_namespace],
             options,
         ]
         .concat();
@@ -179,7 +183,7 @@ impl ControlPlane {
         self.signal_api_server(Signal::CONT);
     }
 
-    /// Discards etcd's history. After the API server restarts, it rejects earlier resource versions with status 410.
+    /// Discards etcd's history. Once restarted, the API server rejects earlier resource versions with status 410.
     pub fn compact_etcd(&self) {
         etcd::compact(&self.namespace, Ipv4Addr::LOCALHOST);
     }
@@ -249,7 +253,7 @@ impl Drop for ControlPlane {
     }
 }
 
-/// A child process, which is killed on drop.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 struct Daemon(Child);
 

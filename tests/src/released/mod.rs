@@ -56,8 +56,8 @@ impl Release {
         }
     }
 
-    /// Returns the snapshot of the release's second fleet, which exists since 0.3.0. That fleet uses more features:
-    /// spec files, the blocklist, a VIP, ACME and a paused rollout.
+    /// Returns the snapshot of the extended fleet. Each release since 0.3.0 stores this additional fleet, which uses
+    /// more features: spec files, the blocklist, a VIP, ACME and a paused rollout.
     pub fn extended(&self) -> Self {
         Self {
             directory: self.path("extended"),

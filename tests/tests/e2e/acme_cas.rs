@@ -17,7 +17,7 @@ const HOUR: SignedDuration = SignedDuration::from_hours(1);
 #[ignore = "needs root"]
 fn changing_key_type_or_names_triggers_a_new_order() {
     let acme = AcmeFleet::start(1);
-    // The CA's clock is ahead, and it does not backdate certificates.
+    // The CA's clock is ahead, and the CA does not backdate certificates. The fleet must accept them anyway.
     acme.ca.state().clock_offset = SignedDuration::from_mins(3);
     acme.apply(&[ONE_CA]);
     let first = acme.wait_served(WWW, None);
@@ -195,7 +195,7 @@ fn rejected_renewal_is_retried_as_a_plain_order_unless_rate_limited() {
     acme.renew();
     acme.wait_served(WWW, Some(&first));
 
-    // A rate-limited renewal is not retried.
+    // After a rate limit error, the leader does not make that second attempt.
     let orders_before = acme.ca.count("new-order");
     acme.ca.fail(
         "new-order",
@@ -297,8 +297,8 @@ fn deactivated_account_falls_back_to_the_next_ca_or_a_new_account() {
     let from_second = acme.wait_served(WWW, None);
     assert_eq!(acme.second_ca.state().issued.len(), 1);
 
-    // Without the second CA, the fleet needs a new account key. It first suggests a manual rotation, and rotates the
-    // key automatically only when a third of the certificate's lifetime is left.
+    // Without the second CA, the fleet needs a new account key. At first, the fleet only suggests a manual rotation. It
+    // rotates the key automatically after 61 days, when less than a third of the certificate's lifetime is left.
     acme.apply(&[ONE_CA]);
     acme.wait_problem("hafleet certificate rotate-key");
     acme.advance_clocks(HOUR * 24 * 61);
@@ -342,8 +342,8 @@ fn transient_errors_cause_no_duplicate_certificate() {
 fn revocation_notice_causes_one_renewal_and_shows_its_explanation() {
     let acme = AcmeFleet::start(1);
     let explanation = "https://ca.test/incident";
-    // A CA announces a revocation by suggesting a renewal window in the past (ARI). This CA suggests that window for
-    // every certificate, including the replacement.
+    // A CA announces a revocation by suggesting a renewal window in the past (ACME Renewal Information). `fail` makes
+    // this CA return that window for every certificate, including the replacement.
     let window = json!({"start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z"});
     acme.ca.fail(
         "renewal-info",

@@ -285,7 +285,7 @@ fn timed_override_expires_even_without_a_quorum() {
         .unwrap_or_default()
         .revision;
     assert_served_from(&fleet, &servers[1..]);
-    // After 12 s the server returns to service.
+    // The override expires after 12 s, and the server returns to service.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     assert!(list_overrides(&fleet, 1).servers.is_empty());
     wait_for(
@@ -316,7 +316,7 @@ fn timed_override_expires_even_without_a_quorum() {
     );
 }
 
-/// Returns the clock skews that node `number` reports, as pairs of a node ID and the seconds that its clock is ahead.
+/// Returns the clock skews that node `number` reports, as `(node ID, seconds ahead)`.
 fn clock_offsets(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
     let nodes = fleet.status_of(number)?.nodes.into_iter();
     let ahead = nodes.filter_map(|node| Some((node.id, node.clock_ahead?.seconds)));
@@ -427,7 +427,7 @@ fn drained_node_is_reported_and_keeps_serving() {
 
 #[test]
 #[ignore = "needs root"]
-fn override_needs_a_known_target_but_outlives_its_removal() {
+fn override_needs_a_known_target_but_survives_target_removal() {
     let (fleet, servers) = start_fleet();
     let run = |args: &[&str]| fleet.client().run(args);
     run(&["node", "drain", "n9"]).expect_failure(EXIT_INVALID, &["no node n9", "n1, n2, n3"]);

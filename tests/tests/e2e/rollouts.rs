@@ -1,4 +1,4 @@
-//! Canaries: a candidate spec runs on selected nodes without affecting the others, and is rolled back reliably. Each
+//! Rollouts: a candidate spec runs on the canary nodes without affecting the others, and is rolled back reliably. Each
 //! spec sets a response header to a distinct *marker*, such as `first`. The marker shows which spec a node runs.
 
 use std::process::Command;
@@ -41,7 +41,7 @@ fn assert_keeps_serving(fleet: &Fleet, number: usize, marker: &str) {
     });
 }
 
-/// In the result, `taken_back` describes the last rollback, and its `harmful` field is set if a regression caused it.
+/// In the result, `taken_back` describes the last rollback. `taken_back.harmful` means that a regression caused it.
 fn rollout_status(fleet: &Fleet) -> v1::GetRolloutResponse {
     let args = ["rollout", "--output", "json"];
     fleet.client().run(&args).expect_code(0).json()
@@ -181,7 +181,7 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
 
 #[test]
 #[ignore = "needs root"]
-fn canary_expires_while_partitioned_and_without_a_leader() {
+fn partitioned_canary_reverts_at_the_deadline() {
     let (fleet, canary, others) = start_fleet();
     let canary_id = fleet.node(canary).id().to_owned();
     let args = ["--nodes", &canary_id, "--for", "15s"];
@@ -200,7 +200,7 @@ fn canary_expires_while_partitioned_and_without_a_leader() {
     fleet.heal(canary);
     fleet.restart_agent(leader);
     fleet.wait_formed();
-    // The next leader removes the canary from the overrides.
+    // The next leader removes the expired rollout from the overrides.
     wait_for("the expiry is recorded", FLEET_TIMEOUT, || {
         let response = rollout_status(&fleet);
         match response.taken_back {
@@ -213,7 +213,7 @@ fn canary_expires_while_partitioned_and_without_a_leader() {
 
 #[test]
 #[ignore = "needs root"]
-fn ordinary_apply_ends_the_canary_permanently() {
+fn ordinary_apply_ends_the_rollout_permanently() {
     let (fleet, canary, _) = start_fleet();
     let canary_id = fleet.node(canary).id().to_owned();
     let first = fleet.spec("first");
@@ -233,7 +233,7 @@ fn ordinary_apply_ends_the_canary_permanently() {
         .client()
         .apply(&second, &["--nodes", &canary_id])
         .expect_code(0);
-    // An ordinary apply ends the canary, and reports which user had started it.
+    // An apply without `--canary` or `--nodes` ends the rollout, and reports which user had started that rollout.
     let third = fleet.spec("third");
     let applied = fleet.client().apply(&third, &["--wait", "30s"]);
     let applied = applied.expect_code(0);
@@ -242,7 +242,7 @@ fn ordinary_apply_ends_the_canary_permanently() {
         "{applied}"
     );
     fleet.wait_served("third");
-    // Restoring the spec that the canary started from does not restart the canary.
+    // The rollout started while `first` was the committed spec. Applying `first` again does not revive the rollout.
     fleet
         .client()
         .apply(&first, &["--wait", "30s"])
@@ -270,7 +270,7 @@ fn ordinary_apply_ends_the_canary_permanently() {
 
 #[test]
 #[ignore = "needs root"]
-fn edits_apply_to_the_candidate_or_end_the_canary() {
+fn edits_apply_to_the_candidate_or_end_the_rollout() {
     let (fleet, canary, others) = start_fleet();
     let canary_id = fleet.node(canary).id().to_owned();
     let servers = fleet.start_servers(8101..=8104);
@@ -305,7 +305,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
         "the canary was reloaded"
     );
 
-    // A file edit reaches the candidate too. Only the candidate uses this file, so only the canary changes.
+    // `file put` edits the candidate too. Only the candidate uses this file, so only the canary's marker changes.
     let map = fleet.scratch().file("marker.map", "site third\n");
     let map = map.to_str().expect("a UTF-8 path");
     let put = ["file", "put", "marker.map", map];
@@ -319,7 +319,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     fleet.wait_served("third");
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
-    // This candidate has no backend `app`, so an edit to `app` cannot apply to it and ends the canary.
+    // This candidate has no backend `app`. An edit to `app` therefore cannot be applied to it, and ends the rollout.
     let renamed = marked_spec("fourth", &[servers[0].address()]);
     let renamed = renamed.replace(" app\n", " shop\n");
     fleet.client().apply(&renamed, &canary_args).expect_code(0);

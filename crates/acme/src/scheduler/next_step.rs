@@ -3,10 +3,13 @@
 //! An *issuer* is one of the CAs that the spec lists for the certificate, identified by its *directory* URL. A
 //! *pending* order has been placed but not completed. A *preflight check* tests whether a challenge would succeed.
 //!
-//! The preflight check, the CAA check and the staging environment exist only to avoid failed validations, which CAs
-//! limit. These checks can be wrong, so they delay an *urgent* renewal by a few seconds at most. A renewal is urgent
-//! when at most a third of the lifetime is left. Even an urgent renewal waits for backoffs. An order is *expedited*
-//! after a user requests it or DNS appears to be fixed. It skips staging and the long wait for a preflight check.
+//! CAs rate-limit failed validations. Three precautions avoid such failures: the preflight check, a check of the CAA
+//! records, and a trial order in the CA's staging environment. They can raise false alarms, so some orders bypass them:
+//!
+//! - A renewal is *urgent* when at most a third of the certificate's lifetime is left. It skips the CAA check and
+//!   staging, and a failing preflight check delays it by only a few seconds. It still waits for backoffs.
+//! - An order is *expedited* if a user requested it, or if a DNS problem appears to be fixed. It skips staging, and a
+//!   failing preflight check delays it by only a few seconds.
 
 use std::sync::Arc;
 
@@ -21,7 +24,8 @@ use crate::renewal_schedule::FAILURES_AT_MAX_DELAY;
 /// How long a failing preflight or CAA check delays an order. After that, the order is placed anyway, because the CA
 /// may see different DNS records or network paths than this node.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
-/// The grace period for an urgent or expedited order. It only gives HAProxy time to apply a new spec or account key.
+/// The grace period for an urgent or expedited order. It is just long enough for HAProxy to apply a new spec or
+/// account key, which the preflight check may need in order to pass.
 const SHORT_PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(5);
 /// After the grace period, CAA records are ignored until this many orders have failed at the CA.
 const MAX_ORDERS_DESPITE_CAA: u32 = 2;
@@ -29,8 +33,8 @@ const MAX_ORDERS_DESPITE_CAA: u32 = 2;
 pub(super) const FAILURES_BEFORE_FALLBACK: u32 = 2;
 
 impl ManagedCertificate {
-    /// Returns whether to run a preflight check now. A due certificate gets one check, which is repeated only after a
-    /// failed check or a failed validation. Checks continue during a backoff, so that a fix is noticed.
+    /// Returns whether to run a preflight check now. A due certificate is checked once. The check is repeated only if
+    /// it failed, or if the CA's validation failed. Checks continue during a backoff, so that a fix is noticed.
     pub(super) fn needs_preflight(&self, now: Timestamp) -> bool {
         let is_idle = self.running.is_none()
             && self.progress.pending.is_none()
@@ -111,8 +115,8 @@ impl ManagedCertificate {
         ))
     }
 
-    /// Returns when to poll the pending order next. Two fields hold such a time: `next_poll` exists only in memory,
-    /// and `poll_at` persists long delays for the next leader.
+    /// Returns when to poll the pending order next: the later of `next_poll` and `poll_at`. `next_poll` exists only in
+    /// memory. `poll_at` is stored for long delays, so that the next leader also waits.
     pub(super) fn poll_time(&self) -> Option<Timestamp> {
         let stored = self.progress.pending.as_ref()?.poll_at;
         stored.max(self.next_poll.as_ref().map(|(at, _)| *at))
@@ -168,8 +172,8 @@ impl ManagedCertificate {
     }
 
     /// Returns whether to check CAA records before ordering. After the grace period, a few orders skip the check, in
-    /// case the CA sees different records. If those orders fail, the check resumes: it detects a DNS fix sooner than
-    /// an order that waits for its backoff.
+    /// case the CA sees different records. If those orders fail, the check resumes. The check notices a DNS fix
+    /// quickly, whereas each failed order causes a longer backoff.
     fn should_check_caa(&self, issuer: &Issuer, now: Timestamp) -> bool {
         let backoff = self.progress.backoffs.get(issuer.directory());
         let should_ignore_caa = self.is_grace_period_over(now)
@@ -188,7 +192,7 @@ impl ManagedCertificate {
             && !self.is_expedited
     }
 
-    /// Returns the stored certificate if the new order may declare that it replaces it (RFC 9773, section 5).
+    /// Returns the stored certificate if an order at `issuer` may name it in `replaces` (RFC 9773, section 5).
     fn predecessor_at(&self, issuer: &Issuer) -> Option<Confidential> {
         let stored = self.stored.as_ref()?;
         let is_predecessor = self.record()?.directory == issuer.directory()
@@ -228,8 +232,8 @@ impl ManagedCertificate {
         ends.chain(next_caa_check).max().filter(|end| *end > now)
     }
 
-    /// Lifts the backoffs at a user's request. Overrides a `Retry-After` only if no CA would be available otherwise.
-    /// With `revoke`, also marks the key of a pending order or unstored certificate as compromised.
+    /// Lifts the backoffs at a user's request. A CA's `Retry-After` is still honoured, unless every CA would then be
+    /// blocked. With `revoke`, also marks the key of a pending order or unstored certificate as compromised.
     pub(super) fn expedite(&mut self, connections: &mut Connections, revoke: bool, now: Timestamp) {
         self.is_expedited = true;
         // A user who renews despite a reported CAA failure overrides that check.
@@ -254,7 +258,6 @@ impl ManagedCertificate {
         }
     }
 
-    /// Applies `edit` to the backoffs of this certificate and of its CAs.
     fn edit_backoffs(&mut self, connections: &mut Connections, edit: impl Fn(&mut OrderBackoff)) {
         self.progress.backoffs.values_mut().for_each(&edit);
         for issuer in &self.issuers {
@@ -262,7 +265,7 @@ impl ManagedCertificate {
         }
     }
 
-    /// Returns whether a missing or urgent certificate cannot be ordered because a CA has deactivated the account.
+    /// Returns whether a deactivated account blocks the order for a certificate that is missing or urgently due.
     pub(super) fn needs_new_account(&self, connections: &Connections, now: Timestamp) -> bool {
         let mut backoffs = self
             .issuers
@@ -276,7 +279,8 @@ impl ManagedCertificate {
             && backoffs.any(|backoff| backoff.cause == BackoffCause::AccountDeactivated)
     }
 
-    /// Starts a renewal information query if one is due. RFC 9773, section 4.3, forbids this for expired certificates.
+    /// Starts an ACME Renewal Information (ARI) query if one is due. RFC 9773, section 4.3, forbids queries for expired
+    /// certificates.
     pub(super) fn start_renewal_info_query(
         &mut self,
         connections: &Connections,

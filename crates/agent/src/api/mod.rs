@@ -83,8 +83,10 @@ impl AdminApi {
 /// Implements [`Admin`] from a table with one row per unary RPC. The four streaming RPCs are written out in the macro.
 ///
 /// The row `rpc(Request) -> Response: handler(field, method());` defines the method `rpc`, which calls
-/// `handler(&self.field, &self.method(), request)`. `$none` is always empty. The macro needs a metavariable inside
-/// the optional `()` in order to reproduce those parentheses.
+/// `handler(&self.field, &self.method(), request)`.
+///
+/// `$none` matches the empty text between the parentheses of `method()`. It exists only because `macro_rules!` cannot
+/// expand an optional group that contains no metavariable.
 macro_rules! rpc_table {
     ($($call:ident($request:ident) -> $response:ident: $($handler:ident)::+($($handle:ident $(($($none:tt)*))?),*);)*) => {
         #[tonic::async_trait]

@@ -149,7 +149,6 @@ pub(super) fn format_expiry_countdown(
     format!("{} (in {remaining})", format_timestamp(Some(until)))
 }
 
-/// Formats one line with the author, expiry and comment of a node's drain.
 pub(crate) fn format_node_drain(node: &str, provenance: &v1::Provenance) -> String {
     let until = provenance.until.as_ref();
     let until = until.map(|until| format!(" until {}", format_timestamp(Some(until))));
@@ -211,7 +210,6 @@ mod tests {
         assert!(
             format_overrides(&v1::ListOverridesResponse::default(), now).contains("no overrides")
         );
-        // A drain without an expiry has no "until" clause.
         assert_eq!(
             format_node_drain("lb1", &provenance_expiring_in(None)),
             "lb1: drained by ada (admin): disks"

@@ -26,8 +26,8 @@ pub enum RepairAction {
     Wait(Option<Duration>),
 }
 
-/// An attempt to fetch one revision. It tries each *holder*, a peer that may have the revision. The final error is
-/// "not found" only if every holder responds that it lacks the revision.
+/// An attempt to fetch one revision from its *holders*, the peers that may have it. The holders are tried in order. The
+/// attempt fails with "not found" only if every holder responds that it lacks the revision.
 #[derive(Debug)]
 pub struct RevisionFetch {
     kind: DocumentKind,
@@ -80,7 +80,7 @@ impl RevisionFetch {
     }
 }
 
-/// Ranks an error by how informative it is. "Not found" ranks lowest, because it says nothing about the other peers.
+/// Ranks an error by how informative it is. "Not found" ranks lowest, so that any other holder's failure overrides it.
 fn error_rank(failure: &RepairError) -> u8 {
     match failure {
         RepairError::Call(PeerCallError::NotFound) => 0,
@@ -165,8 +165,8 @@ impl RepairState {
         let holders_by_revision = held_by_peers(view, documents).remove(&kind)?;
         let is_needed = |revision_id: &RevisionId| match local_head {
             None => true,
-            // The peer's revision has the same number as the head, but loses because of its lesser digest. Fetch it
-            // once, to record it as a conflict. The endpoints (`is_observed`) keep no conflicts.
+            // The peer's revision has the same number as the head but a lesser digest, so the head wins. Fetch the
+            // losing revision once, to record it as a conflict. The endpoints (`is_observed`) keep no conflicts.
             Some(local_head)
                 if local_head.revision == revision_id.revision && local_head > *revision_id =>
             {
@@ -239,7 +239,7 @@ impl RepairState {
     }
 }
 
-/// Adopts a fetched revision. `ancestry` must list all of its ancestors that the peer knows.
+/// Stores a revision that was fetched from a peer. `ancestry` must list all ancestors that the peer knows of.
 ///
 /// # Errors
 /// Fails if the revision is invalid or belongs to another fleet, or if the store fails.

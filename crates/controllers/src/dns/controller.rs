@@ -39,14 +39,14 @@ pub const SCHEDULE: Schedule = Schedule::every_ms(2_000).backoff_ms(1_000, 10_00
 
 /// The delay before the next round while the state of a node or the quorum is uncertain.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
-/// How long the leader waits for a quorum to respond before it removes an unreachable node.
+/// The timeout of the quorum check that must succeed before the leader removes an unreachable node from DNS.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CONDITIONS: &[NodeCondition] = &[NodeCondition::DnsUnpublished, NodeCondition::DnsDrift];
 
 pub struct DnsController {
     fleet: Fleet,
-    /// Tracks the zones that this node cannot access. Such a fault may cause a transfer of leadership.
+    /// Tracks the zones that this node cannot access. Leadership may then be transferred to a node that has access.
     fitness: Fitness,
     renderer: Renderer,
     credentials: Arc<Credentials>,
@@ -67,8 +67,8 @@ pub struct DnsController {
 /// The state that lasts for one leadership term.
 struct TermState {
     term: Term,
-    /// Whether a quorum has confirmed the term. This is never reset: if a newer leader appears, the term ends and this
-    /// whole state is dropped.
+    /// Whether a quorum has confirmed the term. This is never reset: if a newer leader appears, the term ends and the
+    /// whole `TermState` is dropped.
     is_confirmed: bool,
     publisher: Publisher,
     /// The spec revision from which `publication` and `listeners` were loaded.
@@ -113,7 +113,7 @@ impl DnsController {
     }
 
     /// Returns a watch of the term in which this node holds every DNS ownership record. The value is `None` while
-    /// another leader holds a record, or while a zone cannot be read.
+    /// another leader holds an ownership record, or while a zone cannot be read.
     pub fn leases_held(&self) -> watch::Receiver<Option<Term>> {
         self.leases_held.subscribe()
     }
@@ -173,14 +173,15 @@ impl DnsController {
 
     /// Probes the nodes whose agents are unreachable, and returns an observation of every node.
     ///
-    /// A partitioned leader notices the loss of its peers one by one. For a moment, its view wrongly shows that it has
-    /// a quorum and that one healthy node has failed. A failed probe therefore counts only if a quorum responds now.
+    /// A partitioned leader notices the loss of its peers one by one. For a moment, its view still shows a quorum, and
+    /// it seems that only one node has failed. Removing that healthy node from DNS would be wrong. A failed probe
+    /// therefore counts only if a quorum responds now.
     async fn observe_nodes(
         &self,
         term_state: &TermState,
         state: &ServiceState,
     ) -> BTreeMap<NodeId, NodeObservation> {
-        // Resolves to `true` if the view shows a quorum that does not respond.
+        // The view is stale if it shows a quorum, but the quorum does not confirm the term in time.
         let check_view_staleness = async {
             let may_remove_node =
                 !term_state.publication.records.is_empty() && state.has_unreachable_node();
@@ -214,7 +215,7 @@ impl DnsController {
                 ca_fingerprints: self.credentials.root_ca_fingerprints(),
                 node: self.fleet.node.clone(),
                 term: term_state.term,
-                // A quorum must also have confirmed the term, unless there are no records to write.
+                // To write DNS records, a quorum in the view is not enough. It must also have confirmed the term.
                 has_quorum: state.has_quorum
                     && (term_state.is_confirmed || term_state.publication.records.is_empty()),
             },
@@ -263,7 +264,6 @@ impl DnsController {
         self.serve_plans(&mut term_state.publisher, &input, plan_replies)
             .await;
 
-        // Schedule the next round.
         let has_uncertain_node = input
             .nodes
             .values()
@@ -312,7 +312,6 @@ impl DnsController {
         }
     }
 
-    /// Resolves when the nodes, the spec or the overrides change.
     async fn input_changed(&mut self) {
         let drained = drained_nodes(&self.fleet.overrides);
         let previous = &self.service_state;
@@ -324,8 +323,8 @@ impl DnsController {
         }
     }
 
-    /// Reports a rival's term to this node's leader election, once per term. The election then either claims a higher
-    /// term or follows the rival.
+    /// Reports a rival's term to this node's leader election, unless it is already reported. This node then either
+    /// claims a higher term or follows the rival.
     async fn report_rival(
         &self,
         term_state: &mut TermState,
@@ -334,8 +333,8 @@ impl DnsController {
         let Some(rival) = rival else {
             return Ok(());
         };
-        // If the rival's term is not higher than this node's, report the rival's term plus one. This breaks a tie
-        // between two leaders of the same term: both claim a new term, and the lowest node ID wins.
+        // Two leaders may have the same term. To break the tie, each reports that term plus one. Both then claim a new
+        // term, and the lowest node ID wins. A rival's higher term is reported unchanged.
         let term = match rival.term > term_state.term {
             true => rival.term,
             false => rival.term.next(),
@@ -361,7 +360,7 @@ impl DnsController {
 /// Returns whether every zone was accessible, and no other leader of this fleet holds an ownership record.
 fn holds_all_leases(round: &RoundReport, claimant: &Claimant) -> bool {
     let mut ownerships = round.names.iter().filter_map(|name| name.holder.as_ref());
-    // `owns` is true for any record of this fleet, whichever leader wrote it.
+    // `owns` is true for any ownership record of this fleet, whichever leader wrote it.
     let has_other_holder =
         ownerships.any(|ownership| claimant.owns(ownership) && ownership.leader != claimant.node);
     round.zone_errors.is_empty() && !has_other_holder
@@ -387,7 +386,7 @@ async fn handle_request(
     request: DnsRequest,
     plan_replies: &mut Vec<Reply<Vec<NamePlan>>>,
 ) {
-    // A send fails only if the caller has stopped waiting.
+    // Errors from `reply.send` are ignored. It fails only if the caller has stopped waiting.
     match request {
         _ if input.publication.records.is_empty() => respond_without_records(request),
         DnsRequest::Plan(reply) => plan_replies.push(reply),
@@ -409,14 +408,13 @@ async fn handle_request(
     }
 }
 
-/// Responds to `request` while there are no records to publish.
 fn respond_without_records(request: DnsRequest) {
     match request {
         DnsRequest::Plan(reply) => drop(reply.send(Ok(Vec::new()))),
         DnsRequest::Adopt(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
         DnsRequest::Release(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
-        // The caller has just lifted the hold of a restored fleet. This round started before that, and therefore still
-        // sees no records. `NotLeader` makes the caller retry.
+        // The caller has just lifted the hold of a restored fleet. This round started during the hold, so it has no
+        // records to publish yet. `NotLeader` makes the caller retry.
         DnsRequest::TakeOver(reply) => drop(reply.send(Err(DnsRequestError::NotLeader))),
     }
 }

@@ -87,7 +87,7 @@ impl NameServers {
         let mut current_name = name.clone();
         let mut ttls = Vec::new();
         for _ in 0..=MAX_CNAME_CHAIN {
-            match self.query_any(&current_name, record_type).await? {
+            match self.query_with_failover(&current_name, record_type).await? {
                 Reply::Resolved(mut records) => {
                     ttls.extend(records.ttl);
                     records.ttl = ttls.into_iter().min();
@@ -105,7 +105,11 @@ impl NameServers {
         })
     }
 
-    async fn query_any(&self, name: &Name, record_type: RecordType) -> Result<Reply, SourceError> {
+    async fn query_with_failover(
+        &self,
+        name: &Name,
+        record_type: RecordType,
+    ) -> Result<Reply, SourceError> {
         let preferred = self.preferred.load(Ordering::Relaxed);
         let mut last_error = SourceError::Unconfigured {
             what: name.to_string(),

@@ -1,7 +1,6 @@
 //! Route 53 health checks are created, updated and deleted along with the published nodes.
 //!
-//! `publication_input(leader, term, names)` describes a fleet with the healthy nodes n1 to n3. `node(3, false)` returns
-//! n3 as a failed node. `held_back` lists the reasons why the publisher deferred a name's changes.
+//! The helper `publication_input(leader, term, names)` describes a fleet with the healthy nodes n1 to n3.
 
 use std::time::Duration;
 
@@ -93,8 +92,10 @@ async fn health_checks_are_created_updated_and_deleted() {
     // A new leader reuses the existing checks, and deletes the check of the failed node n3.
     let mut successor = crate::publishing::publisher(&harness);
     input.claimant.term = hafleet_model::Term(2);
-    input.nodes.insert(id("n3"), node(3, false));
+    let is_healthy = false;
+    input.nodes.insert(id("n3"), node(3, is_healthy));
     let round = run_until_settled(&mut successor, &input).await;
+    // `held_back` lists the reasons why the publisher deferred the changes to a DNS name.
     assert_eq!(round.names[0].held_back, [""; 0]);
     let remaining = list_checks(&harness).await;
     assert_eq!(remaining.len(), 2);
@@ -174,7 +175,7 @@ async fn failover_primary_uses_calculated_check() {
     let round = run_until_settled(&mut publisher, &input).await;
     assert_eq!(round.names[0].held_back, [""; 0]);
 
-    // A calculated check combines other checks. The primary set's check passes while either primary node is healthy.
+    // A calculated check combines other checks. The check of the primary record set passes while n1 or n2 is healthy.
     let checks = list_checks(&harness).await;
     let calculated = checks.iter().find(|check| {
         check.health_check_config().unwrap().r#type() == &HealthCheckType::Calculated

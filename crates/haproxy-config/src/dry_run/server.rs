@@ -39,7 +39,7 @@ impl<'t> ServerContext<'t> {
         }
     }
 
-    /// Returns whether a server at `address` is a frontend of the same configuration.
+    /// Returns whether the server `address` points at a frontend of the same configuration.
     fn is_frontend(&self, address: &str) -> bool {
         let socket = parse_socket_address(address);
         self.bind_addresses.contains(address)
@@ -78,7 +78,7 @@ impl ProxyRewriter<'_, '_> {
         let has_no_weight = options.windows(2).any(|pair| pair == ["weight", "0"]);
         self.can_forward |= !has_no_weight && !options.contains(&"disabled");
 
-        // If the server is another frontend, that frontend's rules also apply in production, but not in the dry run.
+        // The server may point at another frontend. That frontend's rules apply in production, but not in the dry run.
         if servers.is_frontend(address) {
             let scope = Scope::ForwardedToBackend(self.name.to_owned());
             self.record(line_index, DryRunDifference::SecondFrontend, scope);

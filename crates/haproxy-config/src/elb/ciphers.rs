@@ -79,8 +79,8 @@ fn listener_tls_settings((balancer, listener): BalancerListener<'_>) -> (TlsVers
 
 /// Returns the minimum TLS version and the ciphers of `policy`. An empty list means OpenSSL's default ciphers.
 ///
-/// A policy either refers to a predefined policy, or has one attribute for each protocol and each cipher. A cipher's
-/// attribute is named after the cipher's OpenSSL name.
+/// `policy` either refers to a predefined policy, or is a custom policy with one attribute per protocol and per cipher.
+/// The name of a cipher's attribute is the cipher's OpenSSL name.
 pub fn policy_tls_settings(policy: &Policy) -> (TlsVersion, Vec<&str>) {
     let predefined = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
     let predefined_name = policy.attribute(Policy::REFERENCE).or(predefined);

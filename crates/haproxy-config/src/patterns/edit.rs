@@ -47,11 +47,11 @@ impl fmt::Display for PatternEdit {
     }
 }
 
-/// The maximum number of entries to edit individually. A larger change replaces the whole file, because each edit is
-/// slow: up to version 2.8, HAProxy scans all entries per edit, which takes a millisecond with 100,000 entries.
+/// The maximum number of entries to edit individually. A larger change replaces the whole file, because edits are slow.
+/// Up to version 2.8, HAProxy scans all entries for each edit, which takes a millisecond with 100,000 entries.
 const MAX_INCREMENTAL_ENTRIES: usize = 1_000;
 
-/// With at most this many edited keys, searching a text for each key is cheaper than parsing the text.
+/// Up to this number of edited keys, a substring search for each key is cheaper than parsing the unchanged text.
 const MAX_KEYS_FOR_SUBSTRING_SEARCH: usize = 16;
 
 impl PatternEdit {
@@ -101,7 +101,7 @@ impl<'t> DiffRegions<'t> {
             new.as_bytes().chunks(COMPARISON_CHUNK_BYTES),
             |left, right| left.iter().zip(right).take_while(|(a, b)| a == b).count(),
         );
-        // Shrink the common prefix to whole lines, so that no entry or UTF-8 character is split. Likewise the suffix.
+        // Shrink the prefix, and later the suffix, to whole lines, so that no entry or UTF-8 character is split.
         let prefix_bytes = old.as_bytes().get(..prefix_len).unwrap_or_default();
         let last_newline = prefix_bytes.iter().rposition(|byte| *byte == b'\n');
         let (prefix, old_rest) = old.split_at(last_newline.map_or(0, |newline| newline + 1));
@@ -161,24 +161,24 @@ struct EntryDiff<'t> {
 }
 
 impl<'t> EntryDiff<'t> {
-    /// Diffs the old entries `before` against the new entries `after`. `is_at_end` means that they end the file.
+    /// Diffs `old_entries` against `new_entries`. `is_at_end` means that no other entries follow them in the file.
     ///
     /// Returns `None` if a key is duplicated. Also returns `None` if order matters and the Runtime API cannot produce
     /// the new order. That API can add entries only at the end.
     fn compute(
-        before: &[Entry<'t>],
-        after: &[Entry<'t>],
+        old_entries: &[Entry<'t>],
+        new_entries: &[Entry<'t>],
         usage: PatternUsage,
         is_at_end: bool,
     ) -> Option<Self> {
-        let mut old_values: HashMap<_, _> = before.iter().copied().collect();
-        let new_keys: HashSet<_> = after.iter().map(|(key, _)| *key).collect();
-        if old_values.len() < before.len() || new_keys.len() < after.len() {
+        let mut old_values: HashMap<_, _> = old_entries.iter().copied().collect();
+        let new_keys: HashSet<_> = new_entries.iter().map(|(key, _)| *key).collect();
+        if old_values.len() < old_entries.len() || new_keys.len() < new_entries.len() {
             return None;
         }
         let mut diff = Self::default();
         let mut kept_in_new_order = Vec::new();
-        for (key, value) in after {
+        for (key, value) in new_entries {
             match old_values.remove(key) {
                 // An existing entry follows a new one, but new entries can only be appended.
                 Some(_) if usage.is_ordered && !diff.added.is_empty() => return None,
@@ -191,14 +191,14 @@ impl<'t> EntryDiff<'t> {
                 None => diff.added.push((key, value)),
             }
         }
-        // Only the keys that `after` lacks are left in `old_values`.
+        // The keys that are left in `old_values` are missing from `new_entries`.
         diff.removed = old_values.into_keys().collect();
         diff.removed.sort_unstable();
 
         if !usage.is_ordered {
             return Some(diff);
         }
-        let kept_in_old_order = before.iter().map(|(key, _)| *key);
+        let kept_in_old_order = old_entries.iter().map(|(key, _)| *key);
         let kept_in_old_order = kept_in_old_order.filter(|key| new_keys.contains(key));
         let adds_only_at_end = is_at_end || diff.added.is_empty();
         let is_in_order = kept_in_old_order.eq(kept_in_new_order) && adds_only_at_end;
@@ -209,9 +209,9 @@ impl<'t> EntryDiff<'t> {
         self.added.len() + self.changed.len() + self.removed.len()
     }
 
-    /// Returns whether an edited key also occurs in `unchanged`, the text before and after the edit. Such a key cannot
-    /// be edited individually: a change or removal would affect both entries, and an added entry would lose to the old
-    /// one.
+    /// Returns whether an edited key also occurs in `unchanged`, the common prefix and suffix. Such a duplicate key
+    /// cannot be edited individually. A change or removal would affect both entries, and an added entry would be
+    /// shadowed by the existing entry.
     fn conflicts_with(&self, unchanged: [&str; 2], usage: PatternUsage) -> bool {
         let keys = self.added.iter().chain(&self.changed).map(|(key, _)| *key);
         let keys: HashSet<_> = keys.chain(self.removed.iter().copied()).collect();

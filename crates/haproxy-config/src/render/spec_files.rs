@@ -25,7 +25,7 @@ pub struct RenderedSpecFile(Arc<Content>);
 struct Content {
     name: String,
     text: Arc<str>,
-    /// The text in the spec. It differs from `text` only for a crt-list, whose certificate names become paths.
+    /// The content as written in the spec. `text` differs only for a crt-list, whose certificate names become paths.
     source: Arc<str>,
     digest: Digest,
     purpose: FilePurpose,
@@ -187,7 +187,6 @@ impl FileRegistry {
     /// Registers and returns the spec files that servers use as CA files.
     pub(super) fn register_ca_files(&mut self, spec: &Spec) -> Arc<BTreeSet<String>> {
         let mut ca_files = BTreeSet::new();
-        // Skip the scan of all servers if the spec has no files.
         if !self.purposes.is_empty() {
             let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
             for name in servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref()) {
@@ -251,8 +250,8 @@ impl FileRegistry {
         }
     }
 
-    /// Returns the spec files that `config` uses. If `config` loads Lua, these are all files, because a script may read
-    /// any of them. Reuses unchanged files from `previous`. Fails if a file's content is missing.
+    /// Returns the spec files that `config` uses. If `config` loads Lua, every file counts as used, because a script
+    /// may read any file. Reuses unchanged files from `previous`. Fails if a file's content is missing.
     pub(super) fn into_files(
         self,
         spec: &Spec,
@@ -322,7 +321,7 @@ fn quoted_path_after(before: &str, name: &str) -> String {
     }
 }
 
-/// Returns whether the text after `before` is the first argument of a converter. Actions such as `set-map(…)` and
+/// Returns whether `before` ends where the first argument of a converter starts. Actions such as `set-map(…)` and
 /// `add-acl(…)` are not converters.
 fn starts_converter_argument(before: &str) -> bool {
     let unquoted = before.trim_end_matches(['"', '\'', '\\']);
@@ -331,7 +330,8 @@ fn starts_converter_argument(before: &str) -> bool {
     call.ends_with('(') && !call.ends_with("-map(") && !call.ends_with("-acl(")
 }
 
-/// Returns whether `before` ends with a quote that survives the first parse: an escaped one, or not `outer_quote`.
+/// Returns whether `before` ends with an inner quote: a quote character that is escaped or differs from `outer_quote`.
+/// HAProxy keeps such a quote when it parses the line, so the quote takes effect when it parses the argument.
 fn ends_with_inner_quote(before: &str, outer_quote: Option<char>) -> bool {
     let is_escaped = before.ends_with("\\\"") || before.ends_with("\\'");
     let is_inner_quote = |last_char| "\"'".contains(last_char) && outer_quote != Some(last_char);
@@ -417,7 +417,7 @@ mod tests {
         registry.resolve("acl a path,map(a.map) x\nerrorfile 503 a.map\nacl b src -f b.lst\n");
         let purposes = &registry.purposes;
         assert_eq!(purposes["a.map"], Some(FilePurpose::StaticData));
-        // The other files are unaffected: one is used only as a list, and one is unused.
+        // The other files are unaffected: `b.lst` is used only as an ACL list, and `c.lua` is unused.
         assert!(matches!(purposes["b.lst"], Some(FilePurpose::Patterns(_))));
         assert_eq!(purposes["c.lua"], None);
     }

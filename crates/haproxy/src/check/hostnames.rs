@@ -1,4 +1,4 @@
-//! Resolves the hostnames in a configuration on behalf of HAProxy, which has no network access during a check.
+//! Resolves a configuration's hostnames for HAProxy, which *checks* (validates) it in a sandbox without a network.
 //!
 //! With `haproxy -dr`, an unresolvable server hostname is only a warning. For a hostname elsewhere, as in `log` or
 //! `peer`, HAProxy rejects the line. The agent then replaces the hostname with its address and runs the check again.
@@ -11,7 +11,7 @@ use hafleet_model::spec::{Diagnostic, SpecPermission};
 use super::Severity;
 use crate::text::is_host_name;
 
-/// The address for every hostname if the user may not cause DNS queries. RFC 5737 reserves it for documentation.
+/// Stands in for every hostname if the user is not permitted to trigger DNS queries. It is reserved by RFC 5737.
 const PLACEHOLDER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 /// Precedes a server's hostname in HAProxy's messages.
 const UNRESOLVED_SERVER: &str = "could not resolve address '";
@@ -173,7 +173,7 @@ fn unresolved_names<'a>(stderr: &'a str, file: &str) -> Vec<UnresolvedName<'a>> 
     unresolved
 }
 
-/// Returns the quoted text after each occurrence of `prefix`, which ends with the opening quote.
+/// Returns the quoted text after each occurrence of `prefix`. The prefix must include the opening quote.
 fn quoted_after<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
     let parts = text.split(prefix).skip(1);
     parts.filter_map(|part| Some(part.split_once('\'')?.0))
@@ -183,8 +183,10 @@ fn is_non_numeric_hostname(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_alphabetic()) && is_host_name(text)
 }
 
-/// Replaces `word` in `line`. Returns `None` if no word or several words match. HAProxy reports `word` with variables
-/// expanded, so if `line` does not contain `word` literally, any word with a variable counts as a match.
+/// Replaces `word` in `line`. Returns `None` unless exactly one word of the line matches.
+///
+/// `word` comes from an HAProxy message, in which variables are already expanded. If `line` does not contain `word`
+/// literally, every word that contains a variable counts as a match.
 fn replace_word(line: &str, word: &str, replacement: &str) -> Option<String> {
     let is_word = |part: &str| part.trim_matches(['"', '\'']) == word;
     let mut parts: Vec<&str> = line.split(' ').collect();

@@ -85,7 +85,7 @@ impl ProcessId {
         let Some(pid) = as_pid(self.pid) else {
             return Ok(false);
         };
-        // The pidfd pins whichever process had the PID when it was opened, so verify the identity afterwards.
+        // The pidfd refers to whichever process had the PID when it was opened, so verify the identity afterwards.
         let result = match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
             Ok(_) if !self.is_alive() => return Ok(false),
             Ok(pidfd) => rustix::process::pidfd_send_signal(pidfd, signal),
@@ -192,8 +192,8 @@ impl Stat {
         })
     }
 
-    /// Returns whether all threads have exited. `X` and `x` mean dead. `Z` (zombie) means only that the main thread has
-    /// exited. Other threads may still be running, and they keep the sockets open.
+    /// Returns whether all threads have exited. The states `X` and `x` mean dead. `Z` (zombie) means only that the main
+    /// thread has exited. Other threads may still be running, and they keep the sockets open.
     fn has_exited(&self) -> bool {
         match self.state {
             'Z' => self.threads <= 1,
@@ -210,8 +210,8 @@ pub(crate) fn adopt_daemons() {
     }
 }
 
-/// Reaps all exited daemons, and their orphans, other than `except`. A child in the agent's own session is not a
-/// daemon but a command that other code waits for, and is skipped.
+/// Reaps every exited child that is a daemon or a daemon's orphan, apart from `except`. Skips the children in the
+/// agent's own session: they are ordinary commands, and other code waits for them.
 pub(crate) fn reap_daemons(except: Option<ProcessId>) {
     let Some(own_stat) = Stat::read(std::process::id()) else {
         return;
@@ -268,7 +268,6 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(child.id()).unwrap();
         let mut exited = std::pin::pin!(process.wait_for_exit());
-        // The wait does not complete while the process runs.
         let short_timeout = std::time::Duration::from_millis(20);
         assert!(
             tokio::time::timeout(short_timeout, &mut exited)

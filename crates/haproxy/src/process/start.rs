@@ -55,8 +55,8 @@ pub(crate) struct StartOptions<'a> {
     pub(crate) timeout: Duration,
 }
 
-/// Starts HAProxy as a daemon that outlives the agent, and returns once it listens. With `-D`, the parent exits with
-/// status 0 only after the sockets are bound.
+/// Starts HAProxy as a daemon that outlives the agent, and returns once HAProxy listens. With `-D`, the foreground
+/// process exits with status 0 only after the sockets are bound.
 ///
 /// If HAProxy exits with an error, the inner `Err` contains its standard error. A failed start does not affect the old
 /// process, because `-sf` is never passed.
@@ -116,7 +116,8 @@ pub(crate) fn haproxy_environment() -> impl Iterator<Item = (OsString, OsString)
     std::env::vars_os().filter(move |(name, value)| !is_agent_only(name, value))
 }
 
-/// Returns the process that wrote `pid_file`. On a full disk the file is empty, so command lines are searched instead.
+/// Returns the process that wrote `pid_file`. If a full disk left the file empty, searches for a process that has the
+/// file's path on its command line.
 fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     let names_pid_file = |process: &ProcessId| {
         let arguments = process.command_line();
@@ -131,7 +132,6 @@ fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     }
 }
 
-/// Returns the alerts among `messages`, or all of `stderr` if there are none.
 fn alerts_or_stderr(messages: Vec<(Severity, Diagnostic)>, stderr: &str) -> Diagnostics {
     let alerts: Vec<_> = messages
         .into_iter()
@@ -144,7 +144,6 @@ fn alerts_or_stderr(messages: Vec<(Severity, Diagnostic)>, stderr: &str) -> Diag
     Diagnostics(alerts)
 }
 
-/// Appends the port's owner to an "Address already in use" diagnostic.
 fn with_port_owner(mut diagnostic: Diagnostic) -> Diagnostic {
     if !diagnostic.message.contains("Address already in use") {
         return diagnostic;

@@ -72,7 +72,7 @@ fn agent_receives_logs_from_chroot() {
         let last_timestamp = wait_for_line(&mut log, "/slow").await;
         wait_for_old_processes(&mut proxy).await;
 
-        // A new follower resumes from the last timestamp. It receives the missed line, and no earlier lines.
+        // Resume from the last timestamp, as a restarted agent does. The missed line arrives, but no earlier lines.
         follower.abort();
         served_by(web, "x", "/missed").await;
         let (_follower, mut log) = follow(last_timestamp);

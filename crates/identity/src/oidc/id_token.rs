@@ -14,8 +14,8 @@ use super::{KeySet, excerpt, nonce};
 pub const MAX_TOKEN_BYTES: usize = 32 * 1024;
 /// The tolerated difference between the provider's clock and this node's.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
-/// The maximum age of a user's token. Nodes do not track used tokens, so this limit bounds the replay window. It does
-/// not apply to CI jobs, which may get their token long before they sign in.
+/// The maximum age of a user's token. Nodes do not track used tokens, so this limit bounds the replay window. The limit
+/// does not apply to CI jobs, which may get their token long before they sign in.
 const MAX_USER_TOKEN_AGE: SignedDuration = SignedDuration::from_mins(5);
 
 /// The reason for rejecting a token. No message contains the token.
@@ -82,7 +82,7 @@ impl<'a> IdToken<'a> {
         let unverified = jsonwebtoken::dangerous::insecure_decode::<Value>(text);
         let unverified = unverified.map_err(|_| IdTokenError::Malformed)?;
         let header = unverified.header;
-        // `crit` lists header extensions that a verifier must support (RFC 7515, section 4.1.11). hafleet has none.
+        // `crit` lists mandatory header extensions (RFC 7515, section 4.1.11). hafleet supports no extensions.
         if header.crit.is_some() {
             return Err(IdTokenError::Malformed);
         }

@@ -29,7 +29,7 @@ pub(super) struct ActiveWrite {
     pub(super) pending_replies: usize,
     pub(super) heads: Vec<(NodeId, write::HeadsResponse)>,
     pub(super) stored_by: Vec<NodeId>,
-    /// The appended document and the membership view at that time. Set when the push phase starts.
+    /// The new revision, and the membership view when it was appended. `None` until the push phase starts.
     pub(super) pushed: Option<(Arc<Document>, Arc<View>)>,
 }
 
@@ -70,7 +70,7 @@ impl NodeProcess {
         };
         if self.writes[kind_index].is_some() {
             self.log(|| format!("drops write {id}: another write is in progress"));
-            // A rollout command may have queued a spec write to follow this write. Drop the queued write too.
+            // A rollout command may have queued a spec write that depends on the dropped write. Discard it too.
             self.discard_pending_spec(id);
             return;
         }
@@ -110,7 +110,7 @@ impl NodeProcess {
         }
     }
 
-    /// Gives the spec a fleet ID if it has none. The leader rewrites the spec unchanged, which generates the ID.
+    /// Gives the spec a fleet ID if it has none. The leader writes the same spec again, and that write creates the ID.
     pub(super) fn ensure_fleet_id(&mut self) {
         let is_due = self.is_leader()
             && !self.is_writing(DocumentKind::Spec)
@@ -139,23 +139,20 @@ impl NodeProcess {
                 let term = active.write.term();
                 let targets = peers
                     .into_iter()
-                    .filter_map(|id| Some((self.linked_peer(&id)?, id)));
+                    .filter_map(|peer| Some((self.linked_peer(&peer)?, peer)));
                 let targets: Vec<_> = targets.collect();
                 active.pending_replies = targets.len();
                 self.writes[kind_index] = Some(active);
                 if targets.is_empty() {
                     self.on_heads_collected(kind_index);
                 }
-                for (peer_index, id) in targets {
+                for (peer_index, peer) in targets {
                     let request = Request::Heads { term };
                     self.call_peer(
                         peer_index,
                         request,
                         CALL_TIMEOUT,
-                        PendingCall::Heads {
-                            kind_index,
-                            peer: id,
-                        },
+                        PendingCall::Heads { kind_index, peer },
                     );
                 }
             }
@@ -230,14 +227,14 @@ impl NodeProcess {
         let peers = write::live_peers(&view);
         let targets = peers
             .into_iter()
-            .filter_map(|id| Some((self.linked_peer(&id)?, id)));
+            .filter_map(|peer| Some((self.linked_peer(&peer)?, peer)));
         let targets: Vec<_> = targets.collect();
         active.pending_replies = targets.len();
         active.pushed = Some((Arc::clone(&document), view));
         self.writes[kind_index] = Some(active);
-        for (peer_index, id) in targets {
+        for (peer_index, peer) in targets {
             let push = Push::new(Arc::clone(&ancestry));
-            self.push(kind_index, peer_index, id, term, &document, push);
+            self.push(kind_index, peer_index, peer, term, &document, push);
         }
         self.finish_if_done(kind_index);
     }
@@ -308,7 +305,6 @@ impl NodeProcess {
         self.finish_if_done(kind_index);
     }
 
-    /// Reports the result of the write once no push is pending.
     fn finish_if_done(&mut self, kind_index: usize) {
         let is_done = |active: &ActiveWrite| active.pending_replies == 0 && active.pushed.is_some();
         if !self.writes[kind_index].as_ref().is_some_and(is_done) {

@@ -32,15 +32,15 @@ use crate::zone::Zone;
 use host_faults::ClonedNode;
 
 /// The interval between ticks. On each tick, a node *refreshes*: it advances its state machines. A real agent refreshes
-/// four times per gossip interval. Twice is enough here, and faster to simulate.
+/// four times per gossip interval. Simulated nodes refresh only twice, which is sufficient and faster.
 const TICK: Millis = 500;
 const GOSSIP_INTERVAL: Millis = 1_000;
 /// The delay before a node restarts after it has exited or failed to start.
 const RESTART_DELAY: Millis = 1_000;
 /// How long a stopping leader waits for a successor.
 const HANDOVER_DELAY: Millis = 500;
-/// The start delay of the last node, unless it is a [`LastNode::Founder`]. The other nodes form the fleet meanwhile.
-const LATE_START_DELAY: Millis = 6_000;
+/// The start delay of a last node that is not a [`LastNode::Founder`]. The other nodes form the fleet meanwhile.
+const NON_FOUNDER_START_DELAY: Millis = 6_000;
 const MAX_PUBLISH_INTERVAL: Millis = 3_000;
 /// The delay before a refresh that a node requests between two ticks.
 const EARLY_REFRESH_DELAY: Millis = 2;
@@ -50,8 +50,8 @@ const MAX_CLOUD_LATENCY: Millis = 400;
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
-/// A scheduled event. Each started process has a unique `epoch`. An event is ignored if its process is no longer
-/// running.
+/// A scheduled event. An `epoch` identifies one run of a node's process. The node ignores an event if the run with that
+/// epoch has ended.
 #[derive(Debug)]
 enum Event {
     /// Executes the plan's action with this index.
@@ -140,7 +140,6 @@ pub fn run(plan: &Plan) -> Report {
     run_world(World::new(plan))
 }
 
-/// Like [`run`], but also records a trace in the report.
 pub fn run_traced(plan: &Plan) -> Report {
     run_world(World {
         is_traced: true,
@@ -265,7 +264,7 @@ impl<'p> World<'p> {
             let starts_after_founders =
                 self.plan.last_node != LastNode::Founder && node + 1 == self.plan.nodes;
             let delay = if starts_after_founders {
-                LATE_START_DELAY
+                NON_FOUNDER_START_DELAY
             } else {
                 0
             };
@@ -273,7 +272,7 @@ impl<'p> World<'p> {
             self.schedule_at(at, Event::Start { node });
         }
         if let (Some(at), Some(joining)) = (self.plan.late_join_at, self.machines.last_mut()) {
-            // The late node starts without the revocation list, and a revoked node immediately pushes to it (I11).
+            // The last node joins late, without the revocation list. A revoked node immediately pushes to it (I11).
             joining.has_revocation_list = false;
             self.schedule_at(
                 at,
@@ -329,7 +328,7 @@ impl<'p> World<'p> {
         result.map_err(|failure| self.violation(failure))
     }
 
-    /// Handles `event`, or postpones it while its node is stalled or blocked on its disk.
+    /// Handles `event`, or postpones it while the node's process is stalled (frozen) or blocked on a hung disk.
     fn handle_event(&mut self, event: Event) -> StepResult {
         if let Some(node) = handling_node(&event) {
             let until = self.machines[node].stalled_until;
@@ -338,7 +337,7 @@ impl<'p> World<'p> {
                 return Ok(());
             }
             if self.waits_for_disk(node, &event) {
-                // Ticks are not postponed, so that the node can report its hung disk.
+                // A hung disk does not postpone ticks, so that the node can still report the problem.
                 if let Event::Tick { epoch, .. } = event {
                     return self.tick_with_hung_disk(node, epoch);
                 }

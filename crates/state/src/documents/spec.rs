@@ -40,7 +40,7 @@ pub struct SpecCache {
     recent: Arc<Mutex<RecentSpecs>>,
     /// Held while a stored spec is parsed, so that concurrent readers parse it only once. Not held for proposed specs.
     parsing: Arc<Mutex<()>>,
-    /// Files that were submitted with specs. Each is available as long as a strong reference to it exists.
+    /// Weak references to the files that were submitted with specs. See `register_files`.
     registered_files: Arc<Mutex<RegisteredFiles>>,
 }
 
@@ -73,7 +73,7 @@ impl SpecCache {
         })
     }
 
-    /// Lets specs refer to these `attachments` by digest. The registration lasts until the caller drops them.
+    /// Lets specs refer to `attachments` by digest. Each file stays registered until its last `Arc` is dropped.
     pub fn register_files(&self, attachments: &Attachments) {
         let mut files = self.registered_files.lock();
         files.retain(|(_, text)| text.strong_count() > 0);
@@ -114,7 +114,7 @@ impl SpecCache {
         }
     }
 
-    /// Returns the parts that `text` refers to. `text` is a spec in its stored form, but need not be stored yet.
+    /// Returns the parts that `text` refers to. `text` has the format of a stored spec, but need not be in the store.
     pub fn parts(&self, text: &str) -> Result<StoredParts, Diagnostics> {
         match split_parts(text) {
             (_, Some(digest)) => block_in_place(|| parse_parts(self.file_content(digest))),

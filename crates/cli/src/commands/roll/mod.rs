@@ -4,6 +4,9 @@
 //! The roll works in batches. It first checks that the backend can spare the batch's servers. It then drains those
 //! servers, puts them into maintenance and runs their commands. Once their health checks pass, they return to service.
 //!
+//! A server is *out of service* if it was deliberately drained or put into maintenance. A server is *idle* if no load
+//! balancer has it in rotation, for whatever reason, such as failed health checks.
+//!
 //! [`journal`] persists the progress, so that a roll can be resumed after any interruption. [`fleet_client`]
 //! communicates with the fleet, and [`snapshot`] interprets the server states.
 
@@ -78,8 +81,8 @@ impl Roll<'_> {
         }
         self.select_servers(args, &snapshot)?;
         let skipped = self.servers_to_skip(&snapshot).await?;
-        // A server that an earlier run left out of service may no longer exist. The user's command has replaced such a
-        // server, so mark it as done.
+        // An interrupted run of this roll may have left servers out of service. If such a server no longer exists, the
+        // user's command has replaced it, so mark it as done.
         let out_of_service = self.journal.record.out_of_service.clone();
         self.complete_replaced(&out_of_service).await?;
         let remaining = self.remaining_servers(&snapshot, &skipped);
@@ -109,8 +112,8 @@ impl Roll<'_> {
         self.journal.remove()
     }
 
-    /// Selects the next batch from `remaining`. Servers that receive no traffic go first, in their own batches. Taking
-    /// them out of service costs no capacity, and the user's command may repair them.
+    /// Selects the next batch from `remaining`. Idle servers go first, in their own batches. Taking them out of service
+    /// costs no capacity, and the user's command may repair them.
     fn next_batch(&self, remaining: Vec<String>, snapshot: &BackendSnapshot) -> Vec<String> {
         let size = self.journal.record.plan.batch_size(snapshot.active_count());
         let size = usize::try_from(size).unwrap_or(usize::MAX);
@@ -133,7 +136,7 @@ impl Roll<'_> {
             .iter()
             .filter(|server| !snapshot.is_out_of_rotation(server))
             .count();
-        // A batch of servers that receive no traffic needs no safety check.
+        // A batch of idle servers needs no safety check.
         if let Ok(count @ 1..) = u32::try_from(serving_count) {
             let summary = self
                 .check_safety(count, snapshot)
@@ -231,7 +234,7 @@ impl Roll<'_> {
     }
 
     /// Returns the servers that still have to be rolled. Servers that an earlier run left out of service come first,
-    /// followed by servers that receive no traffic.
+    /// followed by idle servers.
     fn remaining_servers(&self, snapshot: &BackendSnapshot, skipped: &[String]) -> Vec<String> {
         let record = &self.journal.record;
         let is_remaining = |server: &&String| {

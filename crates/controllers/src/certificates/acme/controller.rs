@@ -56,7 +56,7 @@ pub struct AcmeController {
     /// The last term of this node that a quorum confirmed.
     confirmed_term: Option<Term>,
     term_state: Option<TermState>,
-    /// The time of an early next round. If `None`, the next round follows [`SCHEDULE`].
+    /// The time of the next round while the scheduler has work. If `None`, the next round follows [`SCHEDULE`].
     next_round: Option<Instant>,
     conditions: ConditionReporter,
 }
@@ -92,8 +92,6 @@ impl AcmeController {
         }
     }
 
-    /// Runs one round of the scheduler: collects task results, handles renewal requests, starts tasks, stores any
-    /// changes and publishes the status.
     async fn run_round(
         &mut self,
         state: &mut TermState,
@@ -126,7 +124,7 @@ impl AcmeController {
         self.handle
             .set_status(Some(statuses.to_response(secrets.acme())));
         self.conditions.update(&statuses.conditions());
-        // Return a store error only here, so that the status is published even if the write failed.
+        // Return the write's error only now, so that the status is published even if the write failed.
         store_result.map_err(|error| format!("cannot store a certificate yet: {error}"))?;
         self.next_round = state
             .scheduler
@@ -171,8 +169,8 @@ impl AcmeController {
             |name: &&String| spec.certificates.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_in_spec(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
-            // Store the request before starting the order. If it were stored afterwards, the scheduler could treat it
-            // as a new request and place a second order.
+            // Store the request before starting the order. Otherwise the scheduler could find the stored request while
+            // that order runs, mistake it for a new request, and place a second order.
             None => self.store_renewal_request(&names, revoke, author).await,
         };
         if result.is_ok() {
@@ -238,8 +236,8 @@ impl LeaderTask for AcmeController {
             self.step_down();
             return Outcome::Idle("the fleet has no spec");
         };
-        // A fleet is on hold after a restore from a backup. The original fleet may still be running, and would share
-        // the ACME account, the CA's rate limits and the challenge records.
+        // A fleet is on hold after a restore from a backup. The original fleet may still be running. If both placed
+        // orders, they would share the ACME account, the CA's rate limits and the challenge records.
         if self.writer.fleet.is_on_hold() {
             self.step_down();
             return Outcome::Idle("the fleet is on hold");

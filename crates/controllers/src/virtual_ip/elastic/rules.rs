@@ -12,7 +12,7 @@ use hafleet_haproxy::text::Bind;
 use hafleet_model::Spec;
 use hafleet_model::spec::Network;
 
-/// The default value allows every target.
+/// The restrictions on an Elastic IP's target. `TargetRules::default()` allows every target.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TargetRules {
     vips: BTreeSet<IpAddr>,

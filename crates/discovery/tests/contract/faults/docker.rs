@@ -93,7 +93,7 @@ async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_each_network_and_skips_host_networking() {
+async fn source_reports_each_network_and_skips_host_networking() {
     let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
@@ -118,6 +118,7 @@ async fn reports_each_network_and_skips_host_networking() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_stay_listed_until_the_crashed_engine_restarts() {
+    // Without Docker's live restore feature, the engine stops all containers when it restarts.
     let Ok(mut fixture) = DockerFixture::without_live_restore().await else {
         return;
     };
@@ -221,7 +222,7 @@ async fn connects_over_loopback_tcp_or_with_valid_tls_credentials() {
         watcher.stop().await;
     }
 
-    // Two invalid settings: the key file is missing, and the certificate file contains a key.
+    // A missing key file is an error. So is a certificate file that contains a key.
     let mut invalid_certificate = tls_engine_with_key("client.key");
     if let DockerEngine::Tls { certificate, .. } = &mut invalid_certificate {
         *certificate = file("server.key");

@@ -1,14 +1,14 @@
 //! Maps the attributes that haproxy-autoscale's Mako templates use to hafleet's Jinja template variables.
 //!
-//! haproxy-autoscale passed objects of boto, the Python AWS SDK, to its templates. They therefore use boto's names.
+//! haproxy-autoscale passed objects from boto, the Python AWS SDK, to its templates. Those templates use boto's names.
 
 use super::expression::{Expr, ValueType};
 
 /// An attribute's name in Mako templates, its name in hafleet's template engine, and its type.
 type AttributeMapping = (&'static str, &'static str, ValueType);
 
-/// The attributes of an instance (`boto.ec2.instance.Instance`). EC2 DNS names map to IP addresses, so that HAProxy
-/// need not resolve them.
+/// The attributes of an instance (`boto.ec2.instance.Instance`). The DNS name attributes are translated to IP
+/// addresses, so that HAProxy need not resolve any names.
 const INSTANCE_ATTRIBUTES: [AttributeMapping; 14] = [
     ("id", "id", ValueType::Text),
     ("private_dns_name", "private_ip", ValueType::Text),

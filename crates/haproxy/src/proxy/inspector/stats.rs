@@ -27,8 +27,8 @@ pub struct RawStats {
 impl Inspector {
     /// Returns the current client traffic of the active process and of the *old* processes, which reloads replaced.
     ///
-    /// The first call starts polling old processes. Each one is polled until its last client disconnects, which delays
-    /// its exit by up to a second.
+    /// The first call starts polling old processes. An old process is polled until its last client disconnects. The
+    /// polling delays the exit of that process by up to a second.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
@@ -74,8 +74,8 @@ impl Inspector {
         }
     }
 
-    /// Returns the name by which the spec refers to the certificate `file`, and `true` if the fleet manages it. The
-    /// name is relative to the fleet's or the node's certificate directory. Any other file is named by its path.
+    /// Returns `(name, is_managed_by_fleet)` for the certificate `file`. The spec refers to the certificate by `name`,
+    /// a path relative to the fleet's or the node's certificate directory. A file elsewhere keeps its full path.
     pub fn certificate_name(&self, file: &str) -> (String, bool) {
         let relative_to = |dir: &Path| {
             let name = Path::new(file).strip_prefix(dir).ok()?;

@@ -40,8 +40,8 @@ pub(super) fn conflicts(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) ->
             let headers = route.headers.iter();
             let headers = headers.map(|(name, value)| (name.to_ascii_lowercase(), value));
             let headers: BTreeSet<_> = headers.collect();
-            // Several routes may each take a percentage of the same requests, so routes with a `share` conflict only
-            // if they also have the same backend.
+            // A route with a `share` takes only a percentage of the requests. Two such routes may match the same
+            // requests, and conflict only if they also have the same backend.
             let share_backend = route.share.map(|_| &route.backend);
             (key, methods, headers, &route.query, share_backend)
         },
@@ -76,10 +76,10 @@ fn never_coexist<T>(_: &T, _: &T) -> bool {
     false
 }
 
-/// Reports items that have the same `key`, unless `can_coexist` returns `true` for them. `field` is the name of the
-/// items' list. Each error refers to the other item, as in `{field}[{index}] of part {id} {problem}`.
+/// Reports each pair of items that have the same `key`, unless `can_coexist` returns `true` for the pair. `field` is
+/// the name of the list that holds the items, such as `routes`. `problem` is the end of the error message.
 ///
-/// Both items get an error, because either part may be the one that the user is changing.
+/// Each item of the pair gets an error that names the other item, because the user may be changing either part.
 fn duplicates<'a, T: 'a, K: Ord>(
     parts: &'a [Arc<LoadedPart>],
     (field, problem): (&str, &str),

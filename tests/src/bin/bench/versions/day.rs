@@ -1,5 +1,5 @@
 //! Counts the reloads that a typical day's changes need. If the environment variable `BASELINE` names another hafleet
-//! binary, its reloads are counted too.
+//! binary, the benchmark also runs with that binary, for comparison.
 
 use std::collections::BTreeMap;
 use std::env;
