@@ -81,7 +81,7 @@ impl Statsd {
                 last_total = Some(total);
                 changed_at = Instant::now();
             }
-            // Allow for several pushes by the agent and flushes by the server.
+            // 4 s covers several pushes by the agent and several flushes by StatsD.
             let is_stable = total > 0.0 && changed_at.elapsed() > Duration::from_secs(4);
             is_stable.then_some(total).ok_or(total)
         })
@@ -113,7 +113,8 @@ pub struct ResponseCounts {
     pub received: u64,
 }
 
-/// Reloads node 1's HAProxy `reloads` times while clients send `rate` requests per second, each on a new connection.
+/// Counts responses across `reloads` reloads of node 1's HAProxy. Clients open `rate` connections per second, and send
+/// one request on each.
 ///
 /// The node's agent must push its metrics to 127.0.0.1 every second, in the plain StatsD format.
 ///

@@ -172,7 +172,7 @@ enum ExportError {
 }
 
 /// Returns whether retrying the same batch is pointless (OTLP specification, "Failures"). Transport and authentication
-/// errors are retried, because their cause may be fixed before the next attempt.
+/// errors are not permanent, because their cause may be fixed before the next attempt.
 fn is_permanent(status: &tonic::Status) -> bool {
     use tonic::Code;
     match status.code() {
@@ -189,8 +189,8 @@ fn is_permanent(status: &tonic::Status) -> bool {
     }
 }
 
-/// Builds one span for a node's write or apply of a revision, and a child span for each step. `record.part` is that
-/// node's portion of the trace, not a team's part.
+/// Builds one span for one node's work on a revision, and a child span for each step. That work is `record.part`:
+/// either writing the revision as the leader, or applying it.
 fn build_spans(record: &TraceRecord) -> Vec<Span> {
     let TraceRecord { revision, id, part } = record;
     let trace_id = id.to_bytes().to_vec();

@@ -48,7 +48,7 @@ impl Service<Request<Body>> for MockService {
     }
 }
 
-/// A gate on node lb1 of the fleet "shop". It collects the audit `records`, and the `callers` that were let through.
+/// A gate on node lb1 of the fleet "shop". `records` collects the audit records, and `callers` the admitted callers.
 struct Fixture {
     root_ca: RootCa,
     credentials: Arc<Credentials>,
@@ -124,8 +124,8 @@ impl Fixture {
         }
     }
 
-    /// Calls `path` through the gate. `caller` is the TLS peer, and `None` means no client certificate. `on_behalf_of`
-    /// is the user's certificate in a forwarded call. That user's address is reported as 192.0.2.1:5.
+    /// Calls `path` through the gate. `caller` is the TLS peer, or `None` for a peer without a client certificate.
+    /// A forwarded call passes the user's certificate as `on_behalf_of`. That user's address is always 192.0.2.1:5.
     async fn call(
         &self,
         path: &str,
@@ -240,6 +240,7 @@ async fn forwarded_call_records_both_user_and_node() {
 #[tokio::test]
 async fn legacy_forwarding_is_denied_with_upgrade_hint() {
     let fixture = Fixture::new();
+    // Older agents forward a call with the user's name in `ON_BEHALF_OF`, instead of the user's certificate.
     let call = async |path: &str| {
         let mut request = Request::builder()
             .uri(path)
@@ -287,7 +288,7 @@ async fn forwarded_call_needs_valid_user_certificate() {
     let (ada, now) = (user("ada", Role::Admin), SystemTime::now());
     let years_ago = now - Duration::from_secs(800 * 24 * 3600);
     let valid = issue_certificate(&fixture.root_ca, &ada, now);
-    // Issue a second certificate to the same user, and revoke only that certificate.
+    // Issue a second certificate to the same user, and revoke only the second certificate.
     let issued = fixture
         .root_ca
         .issue(&IssueRequest::new(ada.clone()))

@@ -6,7 +6,7 @@
 use hafleet_api::{Failure, failure};
 use hafleet_model::spec::{Diagnostic, Diagnostics};
 
-/// The text that precedes a rule's line number in the message of a routing test.
+/// A routing test's message can refer to a routing rule, as in `raw (line 6)`. This text precedes the line number.
 const LINE_REFERENCE: &str = " (line ";
 
 /// The line at which the rewritten region ends, in the submitted text and in the resolved text. The two texts are
@@ -31,8 +31,8 @@ impl LineShift {
         }
     }
 
-    /// Translates a line number of the resolved text. Lines after the rewritten region are shifted. All other lines
-    /// keep their number, capped at `submitted_end`.
+    /// Converts a line number in the resolved text to a line number in the submitted text. Lines after the rewritten
+    /// region are shifted. Earlier lines keep their number, capped at `submitted_end`.
     fn line(self, line: u64) -> u64 {
         match line.checked_sub(self.resolved_end) {
             Some(distance @ 1..) => self.submitted_end + distance,
@@ -74,7 +74,7 @@ impl LineShift {
     }
 
     /// Translates the diagnostics of an invalid spec. A `Remote` failure can have diagnostics too, because a node
-    /// without HAProxy (a *witness*) validates specs on a peer.
+    /// without HAProxy asks a peer to validate specs.
     pub(crate) fn failure(self, failure: Failure) -> Failure {
         let diagnostics = match &failure {
             Failure::InvalidSpec(diagnostics) => diagnostics.0.clone(),

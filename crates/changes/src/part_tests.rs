@@ -25,7 +25,7 @@ teams:
 
 type WriteOutcome = Result<v1::WriteSpecResponse, Status>;
 
-/// Returns the part `shop/NAME`, whose server has `port`.
+/// Returns the text of the part `shop/{name}`. Its only server listens on `port`.
 fn part(name: &str, port: u16) -> String {
     format!(
         "version: 1
@@ -297,7 +297,7 @@ async fn expected_revision_stays_valid_after_a_part_change() {
     };
     set_port(8081).await.unwrap();
     assert_eq!(part_texts(&changes).await, [part("cart", 82)]);
-    // `first` is now outdated by an admin's edit, not only by a part change, so the next edit conflicts.
+    // An admin's edit has now followed `first`. Unlike a part change, that edit invalidates the expected revision.
     assert_eq!(set_port(8082).await.unwrap_err().code(), Code::Aborted);
 }
 
@@ -315,14 +315,14 @@ async fn concurrent_admin_and_team_writes_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn grant_change_is_rejected_unless_the_parts_fit_it() {
+async fn grant_change_is_rejected_if_a_part_would_exceed_the_grant() {
     let (_node, changes) = start().await;
     let narrowed = SPEC.replace("10.20.0.0/16", "10.21.0.0/16");
     let rejected = errors(apply_spec(&changes, proposal(&narrowed)).await);
     assert!(rejected.starts_with("part shop/cart:4:"), "{rejected}");
 
-    // The same spec is accepted if the request also moves the part into the new network. The part must be submitted
-    // under its own name.
+    // The narrowed spec is accepted if the request also moves the part's server into the new network. The part's key in
+    // `parts` must match the name in its text.
     let moved = part("cart", 81).replace("10.20.", "10.21.");
     let with_part = |name: &str| v1::ApplySpecRequest {
         parts: [(name.to_owned(), moved.clone())].into(),
@@ -342,7 +342,7 @@ async fn grant_change_is_rejected_unless_the_parts_fit_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn part_change_during_a_canary_must_also_fit_the_candidate() {
+async fn part_change_during_a_canary_must_stay_within_the_candidates_grant() {
     let (_node, changes) = start().await;
     // Start a canary whose candidate narrows the team's network.
     let request = v1::StartRolloutRequest {
@@ -374,7 +374,7 @@ async fn part_change_during_a_canary_must_also_fit_the_candidate() {
         "{rejected:?}"
     );
 
-    // A change that both grants allow survives the promotion.
+    // Both the current spec and the candidate allow this change. It is accepted, and survives the promotion.
     apply_part(&changes, "ada", part("cart", 82)).await.unwrap();
     let (rollout, _) = changes.fleet.rollout().expect("the canary continues");
     let promoted = changes
@@ -388,7 +388,7 @@ async fn part_change_during_a_canary_must_also_fit_the_candidate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn part_change_is_rejected_during_a_last_wave() {
     let (_node, changes) = start().await;
-    // A single node has no canary, so this apply goes directly to the last wave.
+    // A single-node fleet has no canary. This apply starts the last wave, which is then monitored for 30 s.
     let monitored = format!("{}rollout: {{settle: 30s}}\n", changed_spec());
     apply_spec(&changes, proposal(monitored)).await.unwrap();
     let rejected = remove_cart(&changes, "ada").await.unwrap_err();

@@ -31,7 +31,8 @@ impl Changes {
         loaded.map_err(Failure::InvalidSpec)
     }
 
-    /// Makes the files and parts of `backup` available through the spec cache, until the returned value is dropped.
+    /// Registers the files and parts of `backup` so that its spec can refer to them. Dropping the result ends the
+    /// registration.
     fn register_attachments(&self, backup: &Backup) -> Attachments {
         let mut attachments = Attachments::default();
         block_in_place(|| {
@@ -43,8 +44,8 @@ impl Changes {
         attachments
     }
 
-    /// Validates the spec of `backup`, whose certificates must already be stored. Like a rollback, this skips the
-    /// routing tests.
+    /// Validates the spec of `backup`. The backup's certificates must already be stored. As in a rollback, the routing
+    /// tests are skipped.
     pub async fn validate_backup<'a>(
         &self,
         backup: &'a Backup,
@@ -82,7 +83,7 @@ impl Changes {
         if replaced.is_some() {
             self.add_endpoints(endpoints, intent).await?;
         }
-        // A new revision ends a rollout implicitly. If the spec is unchanged, the rollout must be aborted explicitly.
+        // A new revision ends a rollout implicitly. An unchanged spec gets no new revision, so abort explicitly.
         if let Some((rollout, _)) = self.fleet.rollout().filter(|_| written.is_unchanged) {
             let store = &self.rollouts.store;
             let warning = store.abort_for_current_spec(&rollout, &intent.author);

@@ -1,7 +1,7 @@
 //! Interactive confirmation prompts.
 //!
-//! A command must request confirmation if its change affects HAProxy's clients or is irreversible. No confirmation is
-//! needed if the command would revert a bad change before it affects clients.
+//! A command must request confirmation if its change affects HAProxy's clients or is irreversible. The exception is a
+//! command that checks its own change, and reverts a bad change before clients are affected.
 
 use std::io::{self, IsTerminal as _};
 

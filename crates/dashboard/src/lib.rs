@@ -1,7 +1,7 @@
 //! The web dashboard. Its server-rendered pages show and change the fleet. They make the same gRPC calls as the CLI,
 //! with the signed-in user's permissions.
 //!
-//! Both `hafleet dashboard` and the agent's HTTP listener serve [`router`], and each implements two traits.
+//! Both `hafleet dashboard` and the agent's HTTP listener serve [`router`]. Each of these hosts implements two traits:
 //! [`SessionProvider`] maps login links and client certificates to a [`Session`]. [`Connector`] connects to an agent.
 //!
 //! - `auth` and `browser_session` sign browsers in and reject cross-site requests.

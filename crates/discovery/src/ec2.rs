@@ -36,7 +36,7 @@ impl Ec2Source {
 
     async fn poll(&self) -> Result<SourceResponse, SourceError> {
         let time_limit = self.settings.timeout;
-        // Reuse another caller's cached result if it is younger than half the interval.
+        // The shared client caches results. Reuse a result that is younger than half the poll interval.
         let max_age = self.settings.interval / 2;
         let request = self.client.cached_instances(&self.query, max_age);
         let instances = timeout(time_limit, request).await;

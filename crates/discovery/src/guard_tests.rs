@@ -1,5 +1,5 @@
-//! Tests of the removal guard, which defers suspicious removals of discovered servers (*items*). In these tests, three
-//! consecutive polls must confirm any removal of more than half of the items within one interval.
+//! Tests of the removal guard, which defers suspicious removals of discovered servers (*items*). In these tests, up to
+//! 50% of the items may be removed per interval. A larger removal waits until three consecutive polls confirm it.
 
 use proptest::prelude::*;
 
@@ -60,7 +60,7 @@ fn additions_and_small_removals_apply_immediately() {
 }
 
 #[test]
-fn recently_added_items_count_toward_the_shrink_limit() {
+fn removal_of_recently_added_items_is_also_limited() {
     let mut fixture = Fixture::new("");
     assert_eq!(fixture.respond("abcd"), ("abcd".into(), None));
     fixture.now += INTERVAL / 2;
@@ -92,7 +92,7 @@ fn large_removal_is_deferred_while_additions_apply() {
         );
     }
     assert_eq!(fixture.poll("ax"), ("ax".into(), None));
-    // Removing `x` is within the 50% limit, because the confirmed removal no longer counts toward that limit.
+    // The confirmed removal of `b`, `c` and `d` no longer counts toward the 50% limit, so `x` is removed immediately.
     assert_eq!(fixture.poll("a"), ("a".into(), None));
 }
 
@@ -215,7 +215,7 @@ fn removal_of_a_flapping_item_is_deferred() {
 }
 
 proptest! {
-    /// The guard never withholds a reported item. If a response is repeated, all other items are eventually removed.
+    /// Every item in a response is served immediately. If the response is repeated, all other items are removed.
     #[test]
     fn converges_to_a_stable_response(responses in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
         let mut fixture = Fixture::new("abcdef");

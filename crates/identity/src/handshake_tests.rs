@@ -108,7 +108,7 @@ fn echo_user_name(request: tonic::Request<()>) -> Result<tonic::Request<()>, ton
     }
 }
 
-/// Expects the connection to fail. Returns the client's error and the number of handshakes that the server accepted.
+/// Attempts a connection that must fail. Returns the client's error and the server's count of accepted handshakes.
 async fn connect_error(
     client: &Credentials,
     server: &Credentials,
@@ -244,7 +244,7 @@ async fn other_fleet_is_rejected_even_if_it_has_the_same_ca() {
     assert_eq!(accepted, 0);
 }
 
-/// Connects without verifying the server. Returns the server's rejection and the number of handshakes it accepted.
+/// Connects without verifying the server. Returns the server's rejection and its count of accepted handshakes.
 async fn server_side_rejection(client: &Credentials, server: &Credentials) -> (TlsRejection, u64) {
     let test_server = serve(server).await;
     let mut config = (*client.client_config(ExpectedPeer::AnyNode).unwrap()).clone();
@@ -487,7 +487,7 @@ fn errors_for_invalid_credentials_include_the_file_path() {
     };
     let now = SystemTime::now();
     let ca = shop.certificate_pem();
-    // Each case has the error for one wrong argument, and a fragment of its expected message.
+    // Each case passes one wrong argument to `load_error`. The string is a fragment of the expected message.
     let cases = [
         (
             load_error(ca, &issued.certificate_pem, &other_issued.key_pem, now),

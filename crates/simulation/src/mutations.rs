@@ -12,7 +12,7 @@ pub fn plan_with_flaw(seed: u64, flaw: Flaw) -> Plan {
     }
 }
 
-/// Returns the first of `seeds` in which `flaw` violates one of its expected invariants.
+/// Returns the first of `seeds` whose run violates an invariant that `flaw` is expected to break.
 pub fn detect_flaw(flaw: Flaw, seeds: impl IntoIterator<Item = u64>) -> Option<(u64, Violation)> {
     seeds.into_iter().find_map(|seed| {
         let violation = run(&plan_with_flaw(seed, flaw)).violation?;

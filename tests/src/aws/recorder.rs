@@ -146,10 +146,10 @@ impl Route53Recorder {
         self.shared.batches().clone()
     }
 
-    /// Asserts that no write of a superseded leader was applied. For each name:
+    /// Asserts that no write of a superseded leader was applied. For each DNS name:
     ///
     /// - Every batch that changes the name also changes its ownership record.
-    /// - Each write replaces exactly the previous ownership value.
+    /// - The ownership value that a batch deletes is the value that the previous batch created.
     /// - The term never decreases, and each term has only one writer.
     /// - No ownership value is reused.
     #[track_caller]
@@ -239,7 +239,6 @@ impl RecordedChange {
         self.name.strip_prefix("_hafleet.").unwrap_or(&self.name)
     }
 
-    /// Returns whether this change performs `action` on the ownership record of `name`.
     fn is_ownership_change(&self, name: &str, action: &str) -> bool {
         self.record_type == "TXT"
             && self.action == action
@@ -272,7 +271,7 @@ fn assert_valid_successor(before: &str, after: &str) {
     );
 }
 
-/// Returns the field `name` of an ownership record, or an empty string if it is absent.
+/// Returns one field of an ownership record, or an empty string if the field is absent.
 fn ownership_field<'a>(ownership: &'a str, name: &str) -> &'a str {
     let fields = ownership.trim_matches('"').split(',');
     fields

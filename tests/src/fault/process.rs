@@ -249,7 +249,7 @@ fn set_fd_limit(process: &Process, descriptors: u64) -> u64 {
     };
     let previous = prlimit(pid, Resource::Nofile, limit);
     let previous = previous.expect("prlimit should succeed on a child process");
-    // `None` means that there was no limit.
+    // `None` means that the previous limit was unlimited. In that case, return the new limit.
     previous.current.unwrap_or(descriptors)
 }
 

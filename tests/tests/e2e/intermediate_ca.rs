@@ -1,5 +1,5 @@
-//! With an intermediate CA, any node can admit new nodes, and can issue or revoke certificates. Commands and the API
-//! also call this CA the `issuer`.
+//! Tests of the intermediate CA, which lets any node admit new nodes, and issue or revoke certificates. Commands and
+//! the API also call this CA the `issuer`. `--authority` is the directory of the root CA.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -134,8 +134,8 @@ fn any_node_issues_and_revokes_certificates() {
         assert_eq!(exit_code, Some(EXIT_REFUSED), "{args:?}");
     }
 
-    // carol's admin certificate comes from the old intermediate CA. Revoking n2 replaces that CA, but carol must keep
-    // her access.
+    // carol revokes n2, which replaces the intermediate CA. Her own admin certificate comes from the old CA, but she
+    // must keep her access.
     let carol = fleet.ca().directory().with_file_name("carol");
     let args = ["pki", "issue", "--person", "carol", "--role", "admin"];
     let issued = fleet
@@ -178,8 +178,8 @@ fn late_joiner_promptly_rejects_a_revoked_user() {
     run(&[&issue[..], &["--out", path_str(&bob)]].concat());
     run(&["pki", "revoke", "--person", "bob"]);
 
-    // n3 receives the encrypted intermediate CA before the key that decrypts it. n3 must load the CA as soon as that
-    // key arrives, not at its next periodic check 60 s later.
+    // n3 must load the intermediate CA to learn of the revocation. It receives the encrypted CA first, and the key that
+    // decrypts it later. n3 must load the CA as soon as that key arrives, not at its next periodic check 60 s later.
     fleet.node(3).start_agent();
     wait_until("n3 rejects bob", Duration::from_secs(30), || {
         let output = fleet.client_as("bob", &[3]).run(&["nodes"]);
@@ -189,7 +189,7 @@ fn late_joiner_promptly_rejects_a_revoked_user() {
 
 #[test]
 #[ignore = "needs root"]
-fn ca_saved_by_init_is_kept_while_no_agent_runs() {
+fn intermediate_ca_from_init_is_not_replaced_without_an_agent() {
     let site = Site::new();
     let Some(machine) = site.boot_with_services(1, &[]) else {
         return;

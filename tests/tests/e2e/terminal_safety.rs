@@ -62,7 +62,7 @@ fn untrusted_text_is_escaped() {
     let (fleet, _server) = fleet_with_malicious_server();
     let client = fleet.client();
 
-    // Store the sequences as `-m` comments. Also pass them as invalid arguments, because error messages echo arguments.
+    // Store the control sequences as `-m` comments. Then pass them as invalid arguments, which error messages echo.
     client
         .run(&["server", "maint", "app/s0", "-m", CONTROL_SEQUENCES])
         .expect_code(0);
@@ -113,10 +113,10 @@ fn untrusted_text_is_escaped() {
         "JSON preserves the original text"
     );
 
-    // The interactive `top` escapes them too.
+    // The interactive `hafleet top` also escapes the control sequences.
     let mut terminal = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
     terminal.wait_for_text("app/s2");
-    // Filter for the server, and open its last check result.
+    // Filter the list for `s2`. The next Enter opens that server's last health check result.
     terminal.press("/s2\r");
     // Retry, because HAProxy clears the result when the next health check starts.
     wait_until("the last check result is shown", FLEET_TIMEOUT, || {

@@ -20,8 +20,8 @@ use crate::{AcmeError, AcmeErrorKind, CaSettings, Registration};
 /// The bounds of the retry delay that the fleet computes. A longer `Retry-After` from the CA takes precedence.
 const MIN_DELAY: SignedDuration = SignedDuration::from_secs(10);
 const MAX_DELAY: SignedDuration = SignedDuration::from_hours(1);
-/// The number of consecutive failures for which a CA's `Retry-After` alone sets the delay, down to [`MIN_DELAY`].
-/// Further failures increase the delay as usual, because each failure causes a write of the secrets.
+/// If a CA sends `Retry-After`, the fleet's own delay stays at [`MIN_DELAY`] for this many consecutive failures. After
+/// that the delay grows, because each failure causes a write of the secrets document.
 const MAX_FAILURES_AT_MIN_DELAY: u32 = 3;
 
 /// A CA, together with the settings and the account through which the fleet uses it.
@@ -54,7 +54,7 @@ impl Ca {
     }
 }
 
-/// An entry in a certificate's `issuers`.
+/// An entry in the `issuers` of a certificate in the spec: a production CA, and its staging environment if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Issuer {
     pub(super) name: String,
@@ -101,8 +101,8 @@ struct Connection {
 pub(super) struct Connections {
     /// The connections by [`Ca::id`].
     by_id: BTreeMap<String, Connection>,
-    /// The backoffs of all CAs. The key is [`Ca::id`] after a failed connection, and [`Ca::account_id`] after an order
-    /// failed with an account-wide error.
+    /// The backoffs of all CAs. A failed connection is recorded under [`Ca::id`]. An order's account-wide error is
+    /// recorded under [`Ca::account_id`].
     pub(super) backoffs: BTreeMap<String, OrderBackoff>,
     /// The account details that are not yet stored in the secrets, by directory URL.
     pub(super) unsaved_registrations: BTreeMap<String, Registration>,
@@ -157,7 +157,7 @@ impl Connections {
         }
     }
 
-    /// Drops the expired backoffs of CAs and accounts that the spec no longer uses.
+    /// Drops each backoff that has expired and belongs to a CA or account that the spec no longer uses.
     fn prune_backoffs(&mut self, now: Timestamp) {
         let is_in_use = |key: &String| {
             self.by_id
@@ -190,7 +190,7 @@ impl Connections {
             .max_by_key(|backoff| backoff.ends_at())
     }
 
-    /// Returns the resulting backoff if the last attempt to connect failed.
+    /// Returns the backoff from the last attempt to connect to `ca`, if that attempt failed.
     pub(super) fn connect_failure(&self, ca: &Ca) -> Option<&OrderBackoff> {
         self.backoffs.get(&ca.id)
     }
@@ -223,7 +223,7 @@ impl Connections {
         result: Result<Registration, AcmeError>,
         now: Timestamp,
     ) {
-        // The connection no longer exists if the settings changed while the task was running.
+        // The connection no longer exists if the settings changed during the attempt to connect.
         let Some(connection) = self.by_id.get_mut(&ca.id) else {
             return;
         };
@@ -247,7 +247,7 @@ impl Connections {
     /// Updates the CA's backoff and connection state after an order task. `error` is `None` if the task succeeded.
     pub(super) fn record_order(&mut self, ca: &Ca, error: Option<&AcmeError>, now: Timestamp) {
         use AcmeErrorKind::{AccountDeactivated, AccountUnknown, Unreachable};
-        // A task that finishes during a backoff was started before the backoff. Its result must not change the backoff.
+        // No task starts during a backoff. A result that arrives then is outdated, and must not change the backoff.
         let backoff = self.backoffs.get(&ca.account_id);
         let is_backing_off = backoff.is_some_and(|backoff| backoff.ends_at() > now);
         if !is_backing_off {

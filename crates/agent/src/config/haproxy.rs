@@ -1,4 +1,4 @@
-//! The `[haproxy]` section.
+//! The `[haproxy]` section of `agent.toml`.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use serde::Deserialize;
 pub struct HaproxyConfig {
     /// The path of the binary. Defaults to a search of `PATH`.
     pub binary: Option<PathBuf>,
-    /// The address that clients connect to. It replaces the keyword `node` in a bind. Defaults to the agent's address.
+    /// The address that clients connect to, and that a bind with `address: node` uses. Defaults to the agent's address.
     pub address: IpAddr,
     /// Whether other nodes run on this machine. If so, wildcard binds listen only on `address`.
     #[serde(default)]
@@ -46,7 +46,7 @@ pub struct HaproxyConfig {
     /// The minimum interval between reloads, before jitter. Changes within the interval are batched.
     #[serde(default = "default_reload_min_interval")]
     pub reload_min_interval: TimeSpan,
-    /// How long to wait for pending handshakes before stopping the old process. Only some handover methods wait.
+    /// How long to wait for pending TCP handshakes before stopping the old process. Only some handover methods wait.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
 }
@@ -60,7 +60,7 @@ fn default_reload_min_interval() -> TimeSpan {
     TimeSpan::from_secs(2)
 }
 
-/// 200 ms exceeds the round-trip time of nearly all clients.
+/// A pending handshake completes within one round trip, and 200 ms exceeds the round-trip time of nearly all clients.
 fn default_settle() -> TimeSpan {
     TimeSpan::from_millis(200)
 }

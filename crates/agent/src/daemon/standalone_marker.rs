@@ -1,5 +1,5 @@
-//! A marker file that records why the agent cannot participate in its fleet. Local commands read the file, because an
-//! agent in standalone mode does not serve the API.
+//! A marker file that records why the agent is in *standalone mode*: it manages HAProxy, but cannot participate in its
+//! fleet. Local commands read the file, because an agent in standalone mode does not serve the API.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
-/// The state of an agent that manages HAProxy but does not participate in its fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandaloneMarker {
     /// The error that prevents participation, including its remedy.

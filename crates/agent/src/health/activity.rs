@@ -62,7 +62,7 @@ impl ActivityHistory {
         self.0.lock().latest_timings = timings.collect();
     }
 
-    /// Appends a sample with the rates since the previous call. `counters` are the totals of all HAProxy processes.
+    /// Appends a sample with the rates since the previous call. `counters` is summed over all HAProxy processes.
     fn record_sample(&self, counters: TrafficTotals, now: Instant) {
         let mut state = self.0.lock();
         let last = state.last_counters.replace((now, counters));
@@ -90,13 +90,13 @@ impl ActivityHistory {
     }
 }
 
-/// Returns the mean response time of all backends, weighted by their request counts since `before`.
+/// Returns the mean response time of all backends. Each backend is weighted by its number of requests since `before`.
 fn response_ms(timings: &BackendTimings, before: &BackendTimings) -> Option<f64> {
     let (mut requests, mut total_time_ms) = (0, 0.0);
     for (name, timing) in timings {
         let total = timing.total_requests;
         let earlier = before.get(name).map_or(0, |timing| timing.total_requests);
-        // If the counter has decreased, a reload has reset it, and all its requests are new.
+        // A lower total means that a reload has reset the counter. In that case, all counted requests are new.
         let new_requests = total.checked_sub(earlier).unwrap_or(total);
         requests += new_requests;
         total_time_ms += saturating_f64(new_requests) * saturating_f64(timing.recent_mean_ms);
@@ -182,7 +182,7 @@ mod tests {
             activity.record_sample(counters(number * number, 0), at);
         }
         let samples = activity.samples();
-        // The oldest remaining sample is number 10: (10² - 9²) requests in 10 s.
+        // The oldest remaining sample comes from iteration 10: 10² - 9² = 19 requests in 10 s.
         assert_eq!((samples.len(), samples[0].requests), (MAX_SAMPLES, 1.9));
     }
 }

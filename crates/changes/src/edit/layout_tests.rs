@@ -39,8 +39,8 @@ fn spec() -> Value {
 struct Writer {
     /// The state of the pseudo-random number generator.
     random: u64,
-    /// The number of random choices that are left. All later choices select the simplest layout, so proptest can
-    /// shrink a failure by lowering this number.
+    /// The number of random choices that are left. Once it is 0, every choice selects the simplest layout. Proptest
+    /// can therefore shrink a failure by lowering this number.
     remaining_choices: usize,
     text: String,
     /// The anchored values, by anchor name. A later anchor may reuse a name, which replaces the earlier value.
@@ -121,8 +121,8 @@ impl Writer {
         self.text += "\n";
     }
 
-    /// Returns the entries of a collection. A mapping's keys are rotated randomly. A mapping may also merge in an
-    /// anchored mapping, the *base*, with `<<`. It then omits the entries that the base supplies.
+    /// Returns the entries of a collection. A mapping's entries start at a random key. A mapping sometimes gets a merge
+    /// key (`<<`) that refers to an anchored mapping, the *base*. Entries that the base supplies are then omitted.
     fn children(&mut self, value: &Value, path: &str) -> Vec<Child> {
         let Value::Object(fields) = value else {
             let items = value.as_array().into_iter().flatten();
@@ -158,7 +158,7 @@ impl Writer {
         self.text += &format!("{quote}{key}{quote}");
     }
 
-    /// Sometimes writes an alias instead of `value`, if an equal value has an anchor. Returns whether it did.
+    /// If a value equal to `value` has an anchor, sometimes writes an alias to it. Returns true if it wrote an alias.
     fn try_write_alias(&mut self, value: &Value) -> bool {
         let anchor = self.anchors.iter().find(|(_, anchored)| *anchored == value);
         let Some((name, _)) = anchor else {
@@ -180,8 +180,8 @@ impl Writer {
         let name = self.one_in(3).then(|| format!("n{}", self.choose(24)));
         if let Some(name) = &name {
             self.text += &format!(" &{name}");
-            // The anchor gets its value at the end, unless a nested anchor has reused the name by then. The placeholder
-            // detects that case.
+            // Store a placeholder until `value` is completely written. If a nested anchor reuses the name meanwhile, it
+            // overwrites the placeholder, and the name keeps the nested value.
             self.anchors.insert(name.clone(), placeholder.clone());
         }
         match value {
@@ -196,7 +196,7 @@ impl Writer {
         }
     }
 
-    /// Writes the entries of a block collection. If the current line ends with `- `, the first entry continues it.
+    /// Writes the entries of a block collection. If the current line ends with `- `, the first entry goes on that line.
     fn block_collection(&mut self, children: &[Child], column: usize) {
         for (key, value, path) in children {
             if !self.text.ends_with("- ") {
@@ -241,7 +241,7 @@ impl Writer {
         }
     }
 
-    /// Writes the value of an entry in a block collection. A *compact* collection starts on the line of its `-`.
+    /// Writes the value of an entry in a block collection. A *compact* value starts right after the `-`: `- a: 1`.
     fn block_value(
         &mut self,
         value: &Value,
@@ -385,7 +385,7 @@ fn edit_strategy() -> impl Strategy<Value = v1::SpecEdit> {
     ]
 }
 
-/// Returns `text` after `edit`. `apply_edits` ignores file edits, so those use the `files` module instead.
+/// Returns `text` after `edit`. `apply_edits` ignores edits of the spec's `files`, so the `files` module applies them.
 fn apply(text: &str, edit: &v1::SpecEdit) -> Result<String, Failure> {
     let file = edit.file.as_str();
     if file.is_empty() {
@@ -436,7 +436,7 @@ proptest! {
         random_choices in 0..3000_usize,
         edits in prop::collection::vec(edit_strategy(), 1..6),
     ) {
-        // The JSON spec is the test oracle. It is edited as parsed values, which does not involve the YAML editor.
+        // The same spec in JSON is the test oracle. Edits to JSON work on parsed values, and bypass the YAML editor.
         let (mut json, mut yaml) = (spec().to_string(), Writer::write(&spec(), seed, random_choices));
         prop_assert_eq!(parse(&yaml), spec(), "the writer changed the spec:\n{}", yaml);
         for edit in &edits {

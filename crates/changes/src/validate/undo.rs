@@ -1,7 +1,7 @@
 //! Detects when a spec would undo the changes of other users, typically because it was edited from an outdated copy.
 //!
-//! A proposed spec *undoes* a past change if it sets an item back to the value that the item had before that change.
-//! This does not count if the current spec already has the old value.
+//! Suppose that a past change set an item from A to B. A proposed spec *undoes* that change if it sets the item to A,
+//! unless the item is already A in the current spec.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -17,14 +17,15 @@ use crate::parts;
 
 /// The maximum number of revisions that are examined individually. Each requires parsing a spec.
 const MAX_REVISIONS: usize = 10;
-/// The maximum number of changes that are examined, summed over all parts. Each requires reading a revision's parts.
+/// The maximum number of changes to examine across all parts. Each change requires reading a revision's parts.
 const MAX_PART_CHANGES: usize = 50;
 const MAX_LISTED_PATHS: usize = 3;
 
-/// Returns a warning for each revision that `spec` undoes. The search stops at the last revision by `author`.
+/// Returns a warning for each revision that `spec` undoes. Searches from the newest revision back to the last revision
+/// that `author` wrote.
 ///
-/// `base_revision` is the revision that the caller started editing from. Later revisions are *unseen*, and are searched
-/// even if `author` wrote them. Undoing an unseen revision is an error. So is a timeout while parsing.
+/// `base_revision` is the revision that `author` started editing from. Later revisions are *unseen*, and are searched
+/// even if `author` wrote them. Fails if `spec` undoes an unseen revision, or if parsing times out.
 pub(crate) async fn check_undo(
     fleet: &Fleet,
     spec: &str,
@@ -40,7 +41,8 @@ pub(crate) async fn check_undo(
     if newest_text == proposed_text {
         return Ok(Vec::new());
     }
-    // The search skips revisions that only changed a part. Such a revision does not stop it, even if `author` wrote it.
+    // There is nothing to search if `author` wrote and has seen the newest revision. The exception is a revision that
+    // only changed a part, because the search skips such revisions.
     let is_part_change = newest.header().part().is_some();
     if !is_part_change && !is_unseen_or_by_other_author(&newest, author, base_revision) {
         return Ok(Vec::new());
@@ -63,7 +65,7 @@ fn is_unseen(document: &Document, base_revision: Option<Revision>) -> bool {
     base_revision.is_some_and(|base_revision| document.revision() > base_revision)
 }
 
-/// Returns a function that finds the last spec change at or before a given revision. It skips changes to parts.
+/// Returns a function that walks back from a given revision, skipping every revision that only changed a part.
 fn spec_change_finder(fleet: &Fleet) -> impl Fn(Arc<Document>) -> Option<Arc<Document>> {
     let history = LazyCell::new(|| {
         fleet
@@ -100,7 +102,7 @@ fn search_history(
     else {
         return Ok(Vec::new());
     };
-    // Bypass the spec cache. It would replace each file's digest with the file's content, and only digests are needed.
+    // Bypass the spec cache, which would load the content of each attached file. Comparing their digests is enough.
     let parse_items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
     let (Some(proposed), Some(current)) = (parse_items(spec), parse_items(child.body())) else {
         return Ok(Vec::new());
@@ -111,7 +113,7 @@ fn search_history(
     let mut warnings = Vec::new();
     for step in 1..=MAX_REVISIONS {
         let direct_parent = child.header().parent.map(|parent| parent.revision);
-        // The last step compares `child` with `base_revision`, which covers all remaining unseen revisions together.
+        // If unseen revisions remain at the last step, compare `child` with `base_revision` to cover them all at once.
         let skips_to_base = step == MAX_REVISIONS
             && is_unseen(&child, base_revision)
             && direct_parent != base_revision;
@@ -227,8 +229,8 @@ fn undone_removals(
     let warnings = added.filter_map(|id| {
         let mut headers = history.iter();
         let last_change = headers.find(|header| header.part() == Some(id.as_str()))?;
-        // `last_change` removed the part only if the part is absent from that revision. If the part is present, it was
-        // removed later by a change of the whole spec, which causes no warning here.
+        // Check that `last_change` is what removed the part. If that revision still has the part, a later change of the
+        // whole spec removed it, and this function gives no warning.
         let document = fleet.revision(Some(last_change.id.revision)).ok()?;
         let is_removal = !parts::read(&fleet.specs, document.body())
             .ok()?
@@ -259,8 +261,8 @@ fn part_changes(
     })
 }
 
-/// Formats the message that `document` is undone. `includes_earlier` means that an earlier revision may be the one
-/// that changed `paths`.
+/// Formats the message that the spec undoes `document`. `includes_earlier` means that either `document` or an earlier
+/// revision changed `paths`.
 fn describe_undo(document: &Document, includes_earlier: bool, paths: &[String]) -> String {
     let listed_paths = abridged(paths, MAX_LISTED_PATHS);
     let earlier = if includes_earlier {

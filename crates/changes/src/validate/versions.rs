@@ -18,7 +18,7 @@ use hafleet_state::{Peer, PeerCallError, Permit};
 
 use super::{HaproxyReport, Validator};
 
-/// The timeout for getting one verdict for an HAProxy version, across all nodes that are queried.
+/// The total time to wait for a verdict for one HAProxy version, regardless of how many of its nodes are queried.
 const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the request is also sent to the next node of the same version.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
@@ -54,9 +54,10 @@ enum Verdict {
 impl Validator {
     /// Validates the spec with the local HAProxy, and on one node for each other HAProxy version.
     ///
-    /// Fails if the local HAProxy rejects the spec. Another version's rejection is also an error, unless the spec is
-    /// already stored or the rejecting node is behind (see [`merge_checks`]). `permit` limits concurrent validations on
-    /// this node, so it is released after the local check.
+    /// Fails if any version rejects the spec. A peer's rejection is only a warning if the spec comes from the fleet's
+    /// history, or if that peer is behind (see [`merge_checks`]).
+    ///
+    /// `permit` limits concurrent validations on this node only, so it is released after the local check.
     pub(crate) async fn check_all_versions(
         &self,
         rendered: &RenderedSpec,
@@ -71,11 +72,11 @@ impl Validator {
         };
         let request = PeerRequest {
             spec,
-            // A peer runs either all tests or none. If the teams' tests must be skipped, it runs none.
+            // A peer cannot skip only the teams' routing tests. If they must be skipped, the peer runs no tests at all.
             without_tests: !rendered.enforces_tests || origin.skips_team_tests(),
         };
-        // A witness is a node without HAProxy, so it delegates the local check to a peer. It must wait for that peer's
-        // report to learn which version has been checked. Other nodes run all checks concurrently.
+        // A witness is a node without HAProxy, so a peer runs its `local_check`. The witness must wait for that report
+        // to learn which versions remain to be checked. Any other node runs all checks concurrently.
         let (mut report, mut other_checks) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
@@ -87,8 +88,8 @@ impl Validator {
                 try_join(local_check, other_checks.map(Ok)).await?
             }
         };
-        // Peers also warn about rules that no routing test covers. Drop those warnings: `report.untested` already has
-        // them, and only `spec validate` shows them.
+        // Peers also warn about routing rules that no test covers. Drop those warnings. They belong only in
+        // `report.untested`, which already has them, because only `spec validate` should show them.
         for check in &mut other_checks {
             if let Verdict::Accepted(warnings) = &mut check.verdict {
                 warnings.retain(|warning| !report.untested.contains(warning));
@@ -219,8 +220,8 @@ fn has_failed_to_apply(member: &Member) -> bool {
 /// Adds the diagnostics of other versions to `warnings`, omitting warnings that it already contains.
 ///
 /// # Errors
-/// Fails if `is_strict` is set and another version rejects the spec. If the rejecting node has also failed to apply the
-/// current spec, its rejection is only a warning, because that node would otherwise block all changes.
+/// Fails if `is_strict` is set and another version rejects the spec. A node is *behind* if it has failed to apply the
+/// current spec. Its rejection is only a warning, because that node would otherwise block all changes.
 fn merge_checks(
     warnings: &mut Vec<Diagnostic>,
     others: Vec<VersionCheck>,

@@ -2,7 +2,7 @@
 //!
 //! A *block* rejects one network, optionally until an expiry time. A program can label its blocks with an *owner*, and
 //! later remove only the blocks with that label. A network can therefore have several blocks, one per owner.
-//! *Longer* and *shorter* compare the expiry times of blocks, not their prefix lengths.
+//! A *longer* block is one that expires later. The term does not refer to the prefix length.
 
 use std::net::IpAddr;
 
@@ -188,8 +188,8 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
 
 /// Puts the CIDRs into exactly one of two request fields: the plain `networks` list, or a `BlockSelection`.
 ///
-/// `--owner` and `--exact` use the `BlockSelection`, which an older leader ignores. That leader then finds the plain
-/// list empty and rejects the request. If the list were filled too, it would change the blocks of other owners.
+/// `--owner` and `--exact` use the `BlockSelection`, which an older leader ignores. The plain list stays empty so that
+/// such a leader rejects the request. Otherwise that leader would change the blocks of other owners.
 fn request_fields(
     networks: &[NetworkArg],
     owner: Option<&str>,

@@ -36,8 +36,8 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
         };
         return Err(Failure::invalid(format_args!("{} {reason}", file.name)));
     };
-    // Import referenced files only if the input is a plain haproxy.cfg. A spec already has the shared files in its
-    // `files` section. Any other file that a spec references is local to each node, so this machine's copy may differ.
+    // Import referenced files only for a plain haproxy.cfg. If the input is a spec, its shared files are already in its
+    // `files` section. Its other files are local to each node, so this machine's copies may differ.
     let referenced = match args.leave_files || !file.is_haproxy_cfg() {
         true => ReferencedFiles::default(),
         false => ReferencedFiles::collect(&text, args)?,
@@ -54,7 +54,7 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
             spec.insert("files".to_owned(), json!(referenced.files));
         }
     }
-    // Add a note for each skipped file, unless a note from `import` already names it, as for a bind's certificate.
+    // Add a note for each skipped file. `import` has already written a note for some files, such as certificates.
     let mut skipped = referenced.skipped;
     let mentions = |note: &ImportNote, file: &str| note.message.split(' ').any(|word| word == file);
     skipped.retain(|(file, _)| !notes.iter().any(|note| mentions(note, file)));
@@ -82,7 +82,7 @@ fn copy_sections(source: &Spec, imported: &mut Map<String, Value>) {
 struct ReferencedFiles {
     /// The entries for the spec's `files`.
     files: BTreeMap<String, Value>,
-    /// Maps the name of each imported file in the haproxy.cfg to its name in the spec.
+    /// For each imported file, maps its name in the haproxy.cfg to its name in the spec.
     names: BTreeMap<String, String>,
     /// A `(file name, note)` pair for each file that is not imported and must therefore exist on each node.
     skipped: Vec<(String, ImportNote)>,

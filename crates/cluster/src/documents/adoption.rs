@@ -49,8 +49,8 @@ fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptErr
 impl Documents {
     /// Stores a peer's conflict locally, so that every node can list and restore it.
     ///
-    /// Returns `Ahead` and stores nothing if the revision is newer than the head and is not foreign. Such a revision
-    /// may still enter the history.
+    /// Returns `Ahead` and stores nothing if the revision belongs to this fleet and is newer than the head. Such a
+    /// revision may still enter the history.
     pub fn adopt_conflict(&self, document: Document) -> Result<AdoptConflictOutcome, StoreError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let history = self.lock_for_update(kind)?;
@@ -77,8 +77,8 @@ impl Documents {
         Ok(AdoptConflictOutcome::Stored)
     }
 
-    /// Adopts a revision from a peer. `is_ancestry_final` means that the peer cannot supply a longer ancestry. In that
-    /// case, a local revision becomes a conflict unless `ancestry` proves that it is an ancestor.
+    /// Adopts `document` from a peer. `is_ancestry_final` means that the peer cannot supply a longer ancestry. In that
+    /// case, a local revision becomes a conflict unless `ancestry` proves that `document` descends from it.
     pub fn adopt(
         &self,
         document: Document,
@@ -117,7 +117,7 @@ impl Documents {
                 Ok(AdoptOutcome::Known)
             }
             Classification::NeedsAncestry => Ok(AdoptOutcome::NeedsAncestry),
-            // The revision predates the retained history, so it may be an ancestor and is not a conflict.
+            // The revision predates the retained history. It may be an ancestor of the head, so it is not a conflict.
             Classification::Older => Ok(AdoptOutcome::Superseded),
             Classification::Lost => {
                 self.store_conflict(document, ConflictReason::Fork)?;
@@ -134,7 +134,7 @@ impl Documents {
     }
 
     /// Makes `document` the head. `adoption.between` lists the ancestors of `document` that the history lacks.
-    /// `adoption.lost` lists the local revisions that are not its ancestors.
+    /// `adoption.lost` lists the local revisions that `document` does not descend from.
     fn apply_adoption(
         &self,
         history: &mut History,

@@ -10,12 +10,12 @@
 //! - A delta that declares a maximum version below the version of one of its values.
 //! - A version that is close to overflowing.
 //! - More nodes than fit in a digest. Every node must be able to send its digest in one message.
-//! - *Forged state*: a version of this node's own state that this node has not published. Published versions are
-//!   accepted, because peers harmlessly send them back in reply to an outdated digest.
+//! - *Forged state*: state of this node, with a higher version than this node has published. A peer may send back
+//!   versions that this node did publish, in reply to an outdated digest. That is harmless.
 //! - A newer generation of this node.
 //!
-//! In the last two cases, peers ignore this agent until it restarts. [`FrameRules::saw_forged_state`] and
-//! [`FrameRules::newer_generation`] report these cases.
+//! A peer that holds forged state or a newer generation considers this node's real updates outdated, and ignores them
+//! until the agent restarts. [`FrameRules::saw_forged_state`] and [`FrameRules::newer_generation`] report these cases.
 //!
 //! A peer also relays the state of other nodes. That state cannot be verified here, so readers must not trust it.
 
@@ -36,10 +36,10 @@ use crate::limits::MAX_FRAME_LEN;
 const MAX_KEY_LEN: usize = 64;
 /// The upper bound for versions and heartbeats. At one increment per microsecond, reaching it takes 146,000 years.
 const MAX_COUNTER: u64 = 1 << 62;
-/// The upper bound for generations, which are normally close to the Unix time in milliseconds. Only a forged generation
-/// can be higher, and accepting it could make the node's next generation overflow.
+/// The upper bound for generations, which are normally close to the Unix time in milliseconds. A higher generation must
+/// be forged. Accepting it could cause an overflow when that node increments its generation.
 const MAX_GENERATION: u64 = 1 << 52;
-/// The maximum total size of a digest's entries. This leaves room for a delta in a message of 65,507 bytes.
+/// The maximum total size of a digest's entries. A message has at most 65,507 bytes, and the rest is left for a delta.
 const MAX_DIGEST_LEN: usize = 48_000;
 /// The maximum decompressed size of a message's values.
 const MAX_DECOMPRESSED_LEN: usize = 1024 * 1024;
@@ -101,11 +101,11 @@ pub(crate) struct FrameRules {
     fleet: FleetName,
     local_id: NodeId,
     local_generation: u64,
-    /// The serialized IDs of the nodes accepted so far. Together they fit in one digest.
+    /// The serialized `ChitchatId`s of the nodes accepted so far. Together they fit in one digest.
     known_nodes: Arc<Mutex<HashSet<Box<[u8]>>>>,
     /// The version of this node's latest change to its own keys.
     local_version: Arc<AtomicU64>,
-    /// The highest of this node's newer generations that a peer has reported, or 0 if there was none.
+    /// The highest generation above `local_generation` that a peer has reported for this node, or 0 if there was none.
     newer_generation: Arc<AtomicU64>,
     saw_forged_state: Arc<AtomicBool>,
 }
@@ -128,18 +128,17 @@ impl FrameRules {
         self.local_version.fetch_max(version, Ordering::SeqCst);
     }
 
-    /// Returns the highest generation of this node that a peer has reported, if it is above the current generation.
     pub(crate) fn newer_generation(&self) -> Option<u64> {
         Some(self.newer_generation.load(Ordering::SeqCst))
             .filter(|generation| *generation > self.local_generation)
     }
 
-    /// Returns whether a peer has sent forged state for this node, as defined in the module documentation.
     pub(crate) fn saw_forged_state(&self) -> bool {
         self.saw_forged_state.load(Ordering::SeqCst)
     }
 
-    /// Replaces `known_nodes` with `ids`, so that nodes that chitchat has forgotten no longer count towards the limit.
+    /// Replaces `known_nodes` with chitchat's current `ids`. Nodes that chitchat has forgotten then no longer count
+    /// towards [`MAX_DIGEST_LEN`].
     pub(crate) fn set_known_nodes<'a>(
         &self,
         ids: impl ExactSizeIterator<Item = &'a ChitchatId> + Clone,
@@ -173,7 +172,7 @@ impl FrameRules {
             .get(PREAMBLE_LEN - 1)
             .ok_or_else(|| malformed("too short"))?;
         let mut input = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
-        // `ChitchatMessage::deserialize` checks the magic number, the protocol version and all other message types.
+        // `ChitchatMessage::deserialize` below checks the magic number, the protocol version and other message types.
         match message_type {
             MESSAGE_SYN => {
                 self.check_digest(&mut input)?;
@@ -232,7 +231,6 @@ impl FrameRules {
         Ok(())
     }
 
-    /// Consumes and validates a delta.
     fn check_delta(&self, input: &mut &[u8]) -> Result<(), FrameError> {
         let decompressed = read_blocks(input)?;
         let mut input = decompressed.as_slice();
@@ -273,8 +271,8 @@ impl FrameRules {
         Ok(())
     }
 
-    /// Validates `id`, and returns the highest version that a peer may send for that node. If `id` is this agent, the
-    /// limit is the latest version that this agent has published.
+    /// Validates `id`, and returns the highest version that a peer may send for `id`. For the current generation of
+    /// this node, that is the latest published version.
     fn check_delta_node(&self, id: &ChitchatId) -> Result<u64, FrameError> {
         check_node(id)?;
         self.reject_newer_generation(id)?;
@@ -299,8 +297,8 @@ impl FrameRules {
     }
 }
 
-/// Reports forged state if `version` exceeds `limit`, which comes from [`FrameRules::check_delta_node`]. This can fail
-/// only for this node's own state: for other nodes the limit is [`MAX_COUNTER`], which has already been checked.
+/// Fails with `ForgedLocalState` if `version` exceeds `limit`, the result of [`FrameRules::check_delta_node`]. Other
+/// nodes' versions always pass: their limit is [`MAX_COUNTER`], and `check_counter` has already enforced it.
 fn reject_unpublished_version(version: u64, limit: u64) -> Result<u64, FrameError> {
     if version <= limit {
         Ok(version)
@@ -355,7 +353,7 @@ fn check_counter(counter: u64, field: &'static str) -> Result<u64, FrameError> {
     }
 }
 
-/// Consumes a node ID from a digest and returns its serialized bytes.
+/// Consumes a `ChitchatId` (node name, generation and address) from a digest, and returns its serialized bytes.
 fn take_serialized_id<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     let start = *input;
     let name_len = usize::from(read::<u16>(input)?);

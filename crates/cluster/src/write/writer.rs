@@ -40,7 +40,7 @@ pub(crate) struct Writer {
     pub(crate) view: watch::Receiver<Arc<View>>,
     /// The timeout of each request to a peer. It also limits how long a write is retried.
     pub(crate) push_timeout: Duration,
-    /// For each document, the term in which promises were last collected. Each lock serializes its document's writes.
+    /// For each document, the last term for which this leader collected promises. A write holds its document's lock.
     pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
     /// A new leader's attempt to fetch the revisions that it missed. Concurrent requests wait for the same attempt.
     pub(crate) catch_up: Mutex<Option<CatchUp>>,
@@ -87,8 +87,8 @@ impl Writer {
     /// Returns `false` immediately if no later term is known.
     ///
     /// A peer may have promised a later term to a node that then lost the election. The peer keeps that promise, and
-    /// rejects the current leader's next write. The rejected write has stored nothing, so the leader can repeat it
-    /// after claiming a higher term.
+    /// rejects this leader's next write. This leader then claims an even higher term. Repeating the write is safe,
+    /// because the rejected attempt has stored nothing.
     async fn wait_for_reelection(&self, term: Term, deadline: tokio::time::Instant) -> bool {
         let is_superseded = self
             .documents
@@ -134,7 +134,7 @@ impl Writer {
         let document = self.append(&write).await?;
         let receipt = self.push(&write, &document).await;
 
-        // The write has succeeded even if the fleet ID cannot be persisted, so that error is only logged.
+        // The write may have established the fleet's ID. Persist the ID. If that fails, the write has still succeeded.
         let documents = Arc::clone(&self.documents);
         let task_receipt = receipt.clone();
         let commit = offload(move || write.commit_fleet_id(&documents, &task_receipt));
@@ -220,8 +220,8 @@ impl Writer {
         Some(PeerHandle::new(self.links.channel(id)?, self.push_timeout))
     }
 
-    /// Requests the heads of `peers`. If too few respond, retries until `push_timeout` while some peer is temporarily
-    /// unavailable, for example because that peer is starting.
+    /// Requests the heads of `peers`. Retries if no quorum responds and a peer is temporarily unavailable, for example
+    /// because it is starting. Gives up after `push_timeout`.
     async fn collect_heads(&self, write: &PendingWrite, peers: &[NodeId]) -> WriteStep {
         let deadline = Instant::now() + self.push_timeout;
         loop {

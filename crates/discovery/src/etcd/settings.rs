@@ -24,7 +24,7 @@ pub struct EtcdSettings {
     pub ca: Option<PathBuf>,
     /// The PEM file with the agent's client certificate and chain.
     pub certificate: Option<PathBuf>,
-    /// The PEM file with the client's private key, in any common format.
+    /// The PEM file with the private key of `certificate`, in any common format.
     pub key: Option<PathBuf>,
 }
 
@@ -89,7 +89,7 @@ impl EtcdCredentials {
         user.map(|(name, password)| (name.as_str(), password))
     }
 
-    /// Builds the TLS configuration for etcd's v2 HTTP API, which the `etcd_client` crate does not support.
+    /// Builds the TLS configuration for calls to etcd's v2 HTTP API. The `etcd_client` crate supports only v3.
     pub(super) fn tls_config(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         let ca = self.ca.as_ref().map_or("", |ca| ca.expose());

@@ -6,8 +6,8 @@
 //! - `services/<name>/domain`, `url_beg`, `port`, `cert`, `balance`: an HTTP service. `port` and at least one of
 //!   `domain` and `url_beg` are required. If both are set, a request must match both.
 //! - `tcp-services/<name>/external_port`, `internal_port`, `balance`: a TCP service.
-//! - `upstreams/<any name>` under either kind of service: a server, as an address or `address:port`. If a service has
-//!   no upstreams, its name is resolved in DNS.
+//! - `upstreams/<server>` under either kind of service: a server, as an address or `address:port`. If a service has
+//!   no upstreams, the service's name is resolved in DNS.
 //!
 //! An invalid service is skipped and reported with all of its errors. It does not affect other services.
 
@@ -66,7 +66,7 @@ pub fn parse_keys(
     response
 }
 
-/// The names, ports and routes that are already in use. Each map value describes the owning service, for errors.
+/// The names, ports and routes that are already in use. Each maps to a description of its service, for error messages.
 #[derive(Debug, Default)]
 struct Claims {
     kind_by_name: BTreeMap<String, &'static str>,

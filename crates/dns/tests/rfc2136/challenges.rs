@@ -36,7 +36,7 @@ async fn challenge_zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
         ca_fingerprints: vec!["a1".to_owned()],
     };
     let zones = SingleZone(server.clone());
-    // `SingleZone` ignores the provider argument, so this opens the RFC 2136 server.
+    // `Route53` is only a placeholder. `SingleZone` ignores the provider, and always opens the RFC 2136 server.
     let opened = ChallengeZone::open(&zones, &DnsProvider::Route53, "example.com", owner).await;
     opened.unwrap()
 }
@@ -59,7 +59,7 @@ fn digest(number: usize) -> String {
     format!("{number:_>43}")
 }
 
-/// Builds the challenges of one ACME order. Each entry is a domain and a list of numbers that `digest` converts.
+/// Builds the challenges of one ACME order. Each entry is a domain and its digests, given as arguments for `digest`.
 fn challenges(entries: &[(&str, &[usize])]) -> ChallengeDigests {
     let entries = entries.iter().map(|(name, digests)| {
         let digests = digests.iter().copied().map(digest);
@@ -68,7 +68,6 @@ fn challenges(entries: &[(&str, &[usize])]) -> ChallengeDigests {
     entries.collect()
 }
 
-/// Returns the zone's unquoted TXT values, keyed by name.
 async fn txt_values(server: &SharedServer) -> BTreeMap<String, BTreeSet<String>> {
     let records = server.records().await.unwrap().into_iter();
     let txt_sets = records.filter(|set| set.key.record_type == RecordType::Txt);
@@ -160,13 +159,13 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
         .put(&challenges(&[("example.com", &[4])]))
         .await
         .unwrap();
-    // `sweep` keeps the given digests, and returns the number of names that it cleaned.
+    // The argument of `sweep` lists the digests to keep. The result is the number of record names that it cleaned.
     let swept = new_leader.sweep(&[digest(4)].into()).await.unwrap();
     assert_eq!(swept, 2);
     let values = txt_values(&server).await;
     assert_eq!(values.len(), 1, "{values:?}");
     let values = &values["_acme-challenge.example.com"];
-    // Keep only the digests. The longer values are markers that record which fleet wrote each digest.
+    // Compare only the digests. The longer values are markers that record which fleet wrote each digest.
     let digests = values.iter().filter(|text| text.len() == 43);
     assert_eq!(digests.collect::<Vec<_>>(), [&digest(3), &digest(4)]);
     assert_eq!(new_leader.sweep(&[digest(4)].into()).await, Ok(0));

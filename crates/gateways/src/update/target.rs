@@ -3,7 +3,7 @@
 //! The marker `haproxy.cfg.not-loaded` is created before the target is replaced, and removed after the reload.
 //! After a crash or a failed reload, the marker tells the next update that a reload is still pending.
 //!
-//! `haproxy.cfg.regions` lists the AWS regions that supplied the servers. A query of all regions creates it.
+//! `haproxy.cfg.regions` lists the AWS regions of the target's servers. An update that queries all regions creates it.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -99,8 +99,8 @@ impl Target {
         write().map_err(io_error("writing in", &self.dir))
     }
 
-    /// Marks a reload as pending, then replaces the file with an atomic, durable rename. Falls back to overwriting in
-    /// place if the file is a mount point, or if a rename would change its owner.
+    /// Marks a reload as pending, then replaces the target with an atomic, durable rename. Falls back to overwriting in
+    /// place if the target is a mount point, or if a rename would change its owner.
     pub(super) fn replace(&self, config: StagedConfig) -> Result<(), UpdateError> {
         let marker = self.marker_path();
         let StagedConfig {
@@ -115,7 +115,7 @@ impl Target {
                 return overwrite(&self.path, &text);
             }
             match staged.replace(&self.path) {
-                // The file is a mount point.
+                // The target is a mount point.
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                     overwrite(&self.path, &text)
                 }
@@ -134,7 +134,7 @@ impl Target {
         file::remove(&marker).map_err(io_error("removing", &marker))
     }
 
-    /// Returns the regions that supplied the servers in the file, if they were recorded.
+    /// Returns the AWS regions of the target's servers, or `None` if no regions were recorded.
     pub(super) fn read_regions(&self) -> Result<Option<BTreeSet<String>>, UpdateError> {
         let path = self.sibling(".regions");
         match fs::read_to_string(&path) {

@@ -14,7 +14,7 @@ use crate::process::{ProcessId, find_managed, foreign_listeners};
 use crate::render::{CertificateList, Listener, MAPS_DIR_VAR, Prelude, RenderedConfig};
 
 impl Inspector {
-    /// Returns the HAProxy processes that the agent manages, whether it or a service manager started them.
+    /// Returns the managed HAProxy processes, whether the agent or a service manager started them.
     pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
         if self.settings().process.is_service() {
             return self.service_processes();
@@ -31,8 +31,8 @@ impl Inspector {
     /// Returns a diagnostic for each new listener whose port another program uses. A listener of `desired` is new if it
     /// is not in `existing`.
     ///
-    /// Starting HAProxy would not reveal every conflict. If the other program is an HAProxy of the same user, the two
-    /// would silently share the port (`SO_REUSEPORT`) and split its connections.
+    /// Starting HAProxy would not reveal every conflict. If the other program is an HAProxy that runs as the same user,
+    /// both processes silently share the port (`SO_REUSEPORT`) and split its connections.
     pub fn port_conflicts(
         &self,
         desired: &RenderedConfig,
@@ -80,11 +80,11 @@ impl Inspector {
         conflicts
     }
 
-    /// Returns the binds in the configuration `text` that are unavailable, as far as is known without starting HAProxy.
+    /// Returns the unavailable binds in the configuration `text`. Uses only checks that need no running HAProxy.
     pub(super) fn unavailable_binds(&self, text: &str) -> UnavailableBinds {
         let mut unavailable = UnavailableBinds::default();
         if self.settings().process.allows_container() {
-            // The host cannot tell what is available inside a container.
+            // HAProxy may run in a container, and the host cannot tell what is available there.
             return unavailable;
         }
         self.add_port_conflicts(&mut unavailable, text);
@@ -120,7 +120,7 @@ impl Inspector {
         })
     }
 
-    /// Returns the parts of the configuration that the active process omits, each with the reason.
+    /// Returns the binds that the active process omits, each with the reason.
     pub fn omitted(&self) -> Vec<String> {
         self.live_process()
             .map_or_else(Vec::new, |current| current.omitted)

@@ -81,7 +81,7 @@ pub(super) struct Shared {
     pub(super) blocked: Mutex<BlockTally>,
     last_validation: Mutex<Option<Validation>>,
     last_render: Mutex<Option<Arc<CachedRender>>>,
-    /// The process and configuration of the last apply.
+    /// The configuration that was last applied, and the process that received it.
     pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
 }
 
@@ -162,7 +162,6 @@ impl Inspector {
         *self.shared.platform.lock()
     }
 
-    /// Sets the HAProxy version for which configurations are rendered.
     pub(super) fn set_target_version(&self, version: Version) {
         let mut platform = self.shared.platform.lock();
         *platform = HaproxyPlatform::new(platform.families, Some(version));
@@ -183,10 +182,10 @@ impl Inspector {
     /// Renders this node's configuration for `spec`.
     ///
     /// # Errors
-    /// Returns diagnostics for the parts of the spec that cannot be rendered.
+    /// Returns diagnostics for the fields of the spec that cannot be rendered.
     pub fn render(&self, spec: Spec) -> Result<RenderedConfig, RenderError> {
         let mut rendered = self.render_cached(spec)?;
-        // These adjustments are not cached, because `manual_states` can change while the spec stays the same.
+        // The following adjustments are not cached, because `manual_states` can change while the spec stays the same.
         if !self.settings().process.is_service() {
             rendered.disable_master_worker();
         }
@@ -253,7 +252,7 @@ impl Inspector {
         let socket = active_socket.unwrap_or_else(|| self.shared.files.socket(first_generation));
         match self.prelude(rendered, &socket) {
             Ok(prelude) => rendered.preview(&prelude),
-            // One of this node's paths cannot be quoted in HAProxy syntax. Omit the leading lines that contain them.
+            // One of this node's paths cannot be quoted in HAProxy syntax. Omit the node-specific lines at the top.
             Err(_) => rendered.body().to_owned(),
         }
     }
@@ -283,7 +282,7 @@ impl Inspector {
             .await?;
         warnings.extend(rendered.master_worker_warnings());
         warnings.extend(rendered.acme_listener_warning());
-        // An apply skips its own validation if this one is cached. Cache it only if the caller may apply the spec.
+        // A cached result lets the next apply skip validation. Therefore cache it only if the caller may apply specs.
         if permission == SpecPermission::Apply {
             *self.shared.last_validation.lock() = Some(Validation {
                 digest: rendered.digest(),
@@ -362,7 +361,7 @@ impl Inspector {
         }
     }
 
-    /// Validates `rendered` unless the result is cached. On the leader it usually is, from accepting the spec.
+    /// Validates `rendered` unless the result is cached. A leader usually cached the result when it accepted the spec.
     pub(super) async fn check_cached(&self, rendered: &RenderedConfig) -> Result<(), CheckError> {
         let is_fresh = |validation: &Validation| {
             validation.digest == rendered.digest()
@@ -382,8 +381,8 @@ impl Inspector {
 
     /// Returns the warnings of the last validation, or `None` if `rendered` needs a new validation.
     ///
-    /// No validation is needed if HAProxy is certain to accept every change from the running configuration. That is
-    /// never certain if a server has a host name, because only a validation shows whether the name resolves.
+    /// No validation is needed if HAProxy is certain to accept every difference from the running configuration. A
+    /// server with a host name always needs validation, because only HAProxy can show whether the name resolves.
     pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
         let current = self.live_process()?;
         if !is_known_valid(&current, rendered)
@@ -420,7 +419,8 @@ impl Inspector {
         Ok(self.adapt_prelude(prelude, rendered.body_without_servers()))
     }
 
-    /// Adds the settings that depend on the machine, the HAProxy version and `body`, which is the rest of the file.
+    /// Adds to `prelude` the settings that depend on the machine, on the HAProxy version or on `body`. `body` is the
+    /// text that follows the prelude.
     pub(super) fn adapt_prelude(&self, prelude: Prelude, body: &str) -> Prelude {
         let prelude = match self.shared.privilege_drop.run_as(body) {
             RunAs::Account { account, has_group } => {
@@ -479,7 +479,7 @@ impl Inspector {
         })
     }
 
-    /// Queries HAProxy's runtime state and plans the least disruptive change to `rendered`.
+    /// Queries HAProxy's runtime state, and plans the least disruptive way to apply `rendered`.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
@@ -498,8 +498,8 @@ impl Inspector {
         let Some(binary) = &self.shared.binary else {
             return Ok(plan::plan(None, rendered));
         };
-        // HAProxy may have started without some parts of its configuration, such as a bind whose port was in use.
-        // Reload once any of them is available.
+        // HAProxy may have started without some of its binds, for example because a port was in use. Reload as soon as
+        // any omitted bind is available.
         if !current.omitted.is_empty() && !self.omissions_persist(&current) {
             let reason = format!("HAProxy was started without {}", current.omitted.join("; "));
             return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
@@ -587,7 +587,7 @@ fn is_passed_to_validation(variable: &OsStr) -> bool {
     // The dynamic linker's variables (ld.so(8)) would also affect the program that launches the validation,
     // which runs with the agent's privileges.
     let is_linker_variable = name.starts_with("LD_") || name == "GLIBC_TUNABLES";
-    // The service manager sets these two variables, and HAProxy sets `HAPROXY_*` itself.
+    // The service manager sets the two `reserved` variables, and HAProxy sets `HAPROXY_*` itself.
     let reserved = ["NOTIFY_SOCKET", "PATH"];
     !is_linker_variable && !name.starts_with("HAPROXY_") && !reserved.contains(&&*name)
 }
@@ -606,8 +606,8 @@ const CLOSE_SPREAD_TIME: Version = Version::new(2, 6, 0);
 /// Removes optional settings that `version` does not support from `spec`.
 ///
 /// During an upgrade, nodes with different HAProxy versions share one spec. Only settings that are safe to ignore are
-/// removed. Any other unsupported setting stays, and HAProxy rejects it. The renderer does not remove settings itself,
-/// so that its output always matches its input spec.
+/// removed. Any other unsupported setting stays, and HAProxy rejects it. This step is separate from the renderer, so
+/// that the renderer's output always matches its input spec.
 fn drop_unsupported_settings(spec: &mut Spec, version: Version) {
     if version < CLOSE_SPREAD_TIME {
         spec.global.close_spread_time = None;

@@ -53,6 +53,7 @@ fn consistent_hash_ignores_server_order_and_reloads() {
 
         let changed = apply(&mut proxy, &spec(8080, 100, &[a, b, c]), 2).await;
         assert_eq!(changed.change, ApplyMethod::Runtime, "{changed:?}");
+        // A second HAProxy starts with the same servers in the opposite order.
         let (_other_home, mut other) = Home::with_proxy().await;
         apply(&mut other, &spec(8081, 100, &[c, b, a]), 1).await;
         let expected = servers_by_key(8081).await;

@@ -25,7 +25,7 @@ fn supports_http3() -> bool {
     is_supported
 }
 
-/// Builds the spec under test, which responds with the request's HTTP version. Changing `maxconn` forces a reload.
+/// Builds the spec under test. Its frontend returns the request's HTTP version. Changing `maxconn` forces a reload.
 fn server_spec(maxconn: u16) -> String {
     format!(
         "version: 1\nglobal: {{maxconn: {maxconn}}}\nfrontends:\n- name: web\n  binds: [{{port: 443, http3: true, tls: {{certificates: [app.pem]}}}}]\n\

@@ -1,4 +1,4 @@
-//! Changes that need no reload: servers, routes and drift repair. The last argument of `apply` is the spec's revision.
+//! Tests of changes that need no reload: servers, routes and drift repair. The number passed to `apply` is a revision.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -83,8 +83,8 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
         }
         let (assigned_ids, explicit_ids) = (&ids_by_run[0], &ids_by_run[1]);
         assert!(assigned_ids.len() >= 499);
-        // IDs follow the alphabetical order of the server names. The second run inserts `s500` after `s50`, which
-        // shifts all later IDs. Therefore compare only the names before `s50`.
+        // IDs follow the alphabetical order of the server names. Only the second run has `s500`, which sorts right
+        // after `s50` and shifts all later IDs. Therefore compare only the names that sort before `s50`.
         let ids_before_s50 = |ids: &BTreeMap<String, String>| -> Vec<_> {
             let ids = ids.iter().take_while(|(name, _)| *name < &"s50".to_owned());
             ids.map(|(name, id)| (name.clone(), id.clone())).collect()
@@ -347,7 +347,7 @@ fn reload_keeps_server_health_unless_the_address_changed() {
             assert_eq!(served_by(web(), "x", "/").await, "up");
         }
 
-        // In the next reload, the server `down` moves to a port that has a listener.
+        // The next reload moves the server named `down` to a port that has a listener.
         apply(&mut proxy, &spec_with(12, address.port()), 3).await;
         let stat = socket(&home, 3).stat().await.unwrap();
         assert_ne!(

@@ -32,7 +32,7 @@ const GRANTED: [&str; 5] = [
     "www.shop.example.com",
 ];
 
-/// Hosts outside that grant, including lookalikes of granted hosts. Both requests and generated parts use them.
+/// Hosts outside the grant of team `shop`, including lookalikes. They appear in test requests and in generated parts.
 const FOREIGN: [&str; 12] = [
     "blog.example.com",
     "BLOG.example.com.:8080",
@@ -56,7 +56,6 @@ const PATHS: [&str; 5] = [
     "/.well-known/acme-challenge/token",
 ];
 
-/// The admin's spec, the part of team `blog`, and the test servers.
 struct Fixture {
     spec: String,
     blog_part: Value,
@@ -107,7 +106,7 @@ impl Fixture {
         }
     }
 
-    /// Merges the blog's part and `shop_part`, if any, into the spec. Fails if a part is invalid or exceeds its grant.
+    /// Merges `blog_part` and the optional `shop_part` into the spec. Fails if a part is invalid or exceeds its grant.
     fn merge(&self, shop_part: Option<&Value>) -> Result<LoadedSpec, Diagnostics> {
         let parts = shop_part.into_iter().chain([&self.blog_part]);
         let parts = parts.map(|part| load_part(&part.to_string()).map(Arc::new));
@@ -229,7 +228,7 @@ fn accepted_part_changes_no_response_outside_its_grant() {
         for name in ["shop.example.com", "a.shop.example.com"] {
             home.write_certificate(&format!("shop@{name}"), name);
         }
-        // With an ACME account thumbprint, HAProxy responds to ACME challenges.
+        // Set an account thumbprint, so that HAProxy responds to the ACME challenge path in `PATHS`.
         let inspector = proxy.inspector();
         inspector.certificates().set_acme_thumbprint(Some("THUMB"));
         // Record the baseline without any part of the team `shop`.
@@ -255,7 +254,7 @@ fn accepted_part_changes_no_response_outside_its_grant() {
                 default_certificate,
                 "{part}"
             );
-            // Even on its own hosts, a part cannot bypass the admin's password rule for `/private`.
+            // Request the team's own hosts. Even there, a part cannot bypass the admin's password rule for `/private`.
             for host in [
                 "shop.example.com",
                 "A.shop.example.com.:8080",

@@ -16,14 +16,14 @@ use crate::harness::{
     Home, apply, render_spec, revision, sandboxed_as_root, wait_for_old_processes,
 };
 
-/// The approximate length of the window. It is much longer than a normal connect, and much shorter than the 1 s SYN
-/// retransmission timeout.
+/// The approximate length of the window. It is much longer than a normal connect time, and much shorter than the 1 s
+/// SYN retransmission timeout.
 const WINDOW_DURATION: Duration = Duration::from_millis(400);
 
-/// A connect that takes at least this long counts as held by the firewall.
+/// A connect time of at least this length indicates that the firewall held the SYN.
 const HELD_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// A connect that takes at least this long counts as a SYN retransmission.
+/// A connect time of at least this length indicates that the SYN was dropped and retransmitted.
 const RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(950);
 
 /// The number of connections that may be slow because the machine is busy, and not because of the window.

@@ -20,14 +20,14 @@ pub enum BinaryFormatError {
     UnknownFormat,
 }
 
-/// The format of an ASN.1 file, detected from its first element.
+/// The format of an ASN.1 file. Each format is one outer sequence, whose first element identifies the format.
 #[derive(Debug, PartialEq, Eq)]
 enum Format {
-    /// A PFX structure starts with its version, 3 (RFC 7292, section 4).
+    /// The first element is the version, 3 (RFC 7292, section 4).
     Pkcs12,
-    /// A certificate starts with a sequence (RFC 5280, section 4.1).
+    /// The first element is a nested sequence (RFC 5280, section 4.1).
     Certificate,
-    /// A key starts with its version, 0 or 1 (RFC 5208, section 5; RFC 8017, appendix A.1.2; RFC 5915, section 3).
+    /// The first element is the version, 0 or 1 (RFC 5208, section 5; RFC 8017, appendix A.1.2; RFC 5915, section 3).
     Key,
 }
 

@@ -36,7 +36,6 @@ fn params(name: &str, days: ValidityDays) -> CertificateParams {
     params
 }
 
-/// Generates a certificate, which is self-signed if there is no `signer`.
 fn generate(name: &str, days: ValidityDays, signer: Option<&TestCertificate>) -> TestCertificate {
     let mut params = params(name, days);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -107,7 +106,7 @@ fn leaf_has_names_fingerprints_and_key_type() {
 }
 
 #[test]
-fn mismatched_or_missing_parts_are_rejected_but_duplicates_are_not() {
+fn wrong_or_missing_inputs_are_rejected_but_duplicates_are_accepted() {
     let [leaf, intermediate, root] = full_chain();
     let (www, key) = (leaf.certificate.as_str(), leaf.key.as_str());
     let other = generate("other", VALID, None);
@@ -140,7 +139,7 @@ fn mismatched_or_missing_parts_are_rejected_but_duplicates_are_not() {
 }
 
 #[test]
-fn ca_with_issuer_name_but_different_key_is_rejected() {
+fn ca_with_matching_name_but_wrong_key_is_rejected() {
     let old = generate("root", VALID, None);
     let new = generate("root", VALID, None);
     let leaf = generate("www", VALID, Some(&new));
@@ -200,7 +199,7 @@ fn cross_signed_ca_appears_in_the_chain_once() {
     let old = generate("old root", VALID, None);
     let root = generate("root", VALID, None);
     let leaf = generate("www", VALID, Some(&root));
-    // Issue a second certificate for `root`, signed by the old root. It expires earlier, so the bundle omits it.
+    // Cross-sign `root` with the old root. The cross-signed certificate expires first, so the bundle omits it.
     let mut cross_signed = params("root", -1..9);
     cross_signed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let cross_signed = cross_signed

@@ -10,7 +10,7 @@ use super::sections::Certificate;
 pub(super) struct OrderedChain<'c> {
     pub(super) leaf: &'c Certificate,
     pub(super) chain: Vec<&'c Certificate>,
-    /// Certificates that are left out: alternative (cross-signed) certificates of the chain's CAs, and their issuers.
+    /// Certificates that are left out of the chain: extra (cross-signed) certificates of its CAs, and their issuers.
     pub(super) redundant: Vec<&'c Certificate>,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn order<'c>(
 
     let mut chain = Vec::new();
     let mut related_cas = Vec::new();
-    // Walk from the leaf towards the root. If several issuers have the latest expiry, use the first in the input.
+    // Walk from the leaf towards the root. Choose the issuer that expires last, or on a tie the first in the input.
     loop {
         let signers = (0..remaining.len()).filter(|index| {
             let signer = &remaining[*index].links;
@@ -66,7 +66,7 @@ pub(super) fn order<'c>(
         links = signer.links;
     }
 
-    // Collect the alternative certificates of the chain's CAs, and their issuers. Any other certificate is unrelated.
+    // Collect the extra certificates of the chain's CAs, and their issuers. Any other certificate is unrelated.
     let mut redundant = Vec::new();
     while let Some(index) = remaining.iter().position(|other| {
         related_cas

@@ -20,7 +20,7 @@ pub struct BundleCertificate {
     /// The subject's distinguished name, such as `CN=www.example.com`.
     pub subject: String,
     pub issuer: String,
-    /// The subject alternative names, such as `www.example.com` or `192.0.2.1`. `x509_parser` formats unusual types.
+    /// The subject alternative names, such as `www.example.com` or `192.0.2.1`.
     pub names: Vec<String>,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
@@ -36,7 +36,7 @@ pub struct BundleCertificate {
     pub is_self_issued: bool,
 }
 
-/// The fields that link a certificate to its issuer. Names and the public key are DER-encoded.
+/// The fields that link a certificate to its issuer. `subject`, `issuer` and `public_key` are DER-encoded.
 #[derive(Clone)]
 pub(super) struct ChainLinks {
     pub(super) subject: Vec<u8>,

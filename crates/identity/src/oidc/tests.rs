@@ -1,6 +1,7 @@
 //! Tests of ID token verification, and of the cache of providers' signing keys.
 //!
-//! A user's token is *bound* to a certificate signing request (CSR): its `nonce` claim is the digest of that CSR.
+//! A user's token is tied to a certificate signing request (CSR): its `nonce` claim is the digest of that CSR.
+//! A user's token may be up to 5 minutes old. All time checks allow 60 s of clock skew.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +23,6 @@ const ISSUER: &str = "https://login.example.com";
 const NOW: i64 = 1_800_000_000;
 const CSR: &[u8] = b"signing request";
 
-/// A provider's private signing key, with its optional key ID.
 struct Signer {
     id: Option<String>,
     key: EncodingKey,
@@ -50,7 +50,6 @@ impl Signer {
         header
     }
 
-    /// Returns a token with valid claims, except for `changes`.
     fn sign(&self, changes: &Value) -> String {
         jsonwebtoken::encode(&self.header(), &claims(changes), &self.key).unwrap()
     }
@@ -71,7 +70,7 @@ fn key_set(keys: &[Value]) -> KeySet {
     KeySet::parse(json!({"keys": keys}).to_string().as_bytes()).unwrap()
 }
 
-/// Returns a provider for users if `audience_field` is `client_id`, or for CI jobs if it is `audience`.
+/// Returns a sign-in provider. `audience_field` is `client_id` for a provider for users, and `audience` for CI jobs.
 fn provider(audience_field: &str) -> SignInProvider {
     let fields =
         json!({"name": "company", "issuer": ISSUER, audience_field: "hafleet", "rules": []});
@@ -252,7 +251,7 @@ struct CacheFixture {
 }
 
 impl CacheFixture {
-    /// Verifies a token from `signer`. `published` is the key that the provider serves, or `None` if it is down.
+    /// Verifies a token from `signer`. `published` is the provider's current key, or `None` if the provider is down.
     async fn verify(
         &self,
         signer: &Signer,

@@ -9,7 +9,7 @@ use super::{Event, StepResult, World};
 use crate::packet::Request;
 use crate::plan::{MAX_NODES, Millis};
 
-/// The revoked node's index, which is outside every fleet.
+/// The revoked node's index. No member of a simulated fleet has this index.
 const REVOKED_NODE: usize = MAX_NODES;
 const PUSH_INTERVAL: Millis = 70;
 const PUSH_DURATION: Millis = 20_000;

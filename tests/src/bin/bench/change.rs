@@ -1,4 +1,4 @@
-//! Small changes: the latency of adding a server, the throughput of changes, and their effect on client latency.
+//! Benchmarks of small changes: the latency of adding a server, change throughput, and the effect on request latency.
 //!
 //! Changes are submitted through the gRPC API. A change is complete when every node's HAProxy has the new server.
 //! The environment variable `BASELINE` can name another `hafleet` binary to compare with.
@@ -29,7 +29,7 @@ const CONCURRENT_CALLERS: u32 = 20;
 /// The pause after a change that may cause a reload. It exceeds the minimum reload interval of 2 s plus 20% jitter.
 const PAUSE_BETWEEN_RELOADS: Duration = Duration::from_secs(3);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The `services` argument of [`spec`] for a spec without additional backends.
+/// The `services` argument of [`spec`] for a spec that has only the backends `big` and `app`.
 const NO_SERVICES: u32 = 0;
 
 /// Runs the measurements whose names contain `name_filter`. `scale` reduces the number of rounds in a quick run.
@@ -79,7 +79,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
 /// Returns a spec with these backends:
 /// - `big`, which has `servers` servers and gets no traffic.
 /// - `app`, the default backend, which responds with an `x-from` header.
-/// - `services` additional backends, with one route each.
+/// - `new1`, `new2` and so on, with one route each. `services` is the number of these backends.
 pub(crate) fn spec(fleet: &Fleet, servers: usize, services: u32) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n");
     let mut line =
@@ -105,7 +105,7 @@ pub(crate) fn spec(fleet: &Fleet, servers: usize, services: u32) -> String {
         "  - name: app\n    raw: [http-request return status 200 hdr x-from {server}]\n  - name: big\n    servers:"
     ));
     for number in 0..servers {
-        // The last two bytes of a unique address.
+        // The last two bytes of the server's unique IP address.
         let (high, low) = (number / 250, number % 250 + 1);
         line(format!(
             "      - {{ name: s{number}, address: 10.9.{high}.{low}, port: 8080 }}"
@@ -228,7 +228,7 @@ fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Du
     )
 }
 
-/// Like [`add_server_latency`], but runs `binary` as the agent, and adds each server by applying a whole spec.
+/// Like [`add_server_latency`], but for the `BASELINE` agent `binary`. Each server is added by applying a whole spec.
 fn baseline_latency(binary: PathBuf, name: &str, servers: usize, rounds: u32) -> Measurement {
     let fleet = Fleet::builder().nodes(1);
     let fleet = fleet.settings(move |settings| settings.binary.clone_from(&binary));

@@ -3,7 +3,7 @@
 //!
 //! The interfaces are the gRPC protocol, the spec schema and the command line. To record the stored formats, this tool
 //! creates fleets with `hafleet` and archives their files. It then restarts agents from those archives, and records
-//! their responses.
+//! their responses. The *basic* fleet and the *extended* fleet are archived separately. The latter uses more features.
 
 #![allow(clippy::expect_used, reason = "a command-line tool for developers")]
 
@@ -20,7 +20,7 @@ use hafleet_tests::released::responses::{RecordedCommand, RecordedExchange};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use jiff::Timestamp;
 
-/// Commands that show stored data. Later releases must return the same values.
+/// Commands that show the stored data of the basic fleet. Later releases must return the same values.
 const SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["spec", "history"],
     &["spec", "get", "1.1"],
@@ -63,8 +63,7 @@ const SAME_SHAPE_COMMANDS: [&[&str]; 18] = [
     &["pki", "show", "@DIR@/admin"],
 ];
 
-/// Commands that show the data of the *extended* fleet, a second archived fleet with more features. Later releases must
-/// return the same values.
+/// Commands that show the stored data of the extended fleet. Later releases must return the same values.
 const EXTENDED_SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["spec", "history"],
     &["spec", "get"],

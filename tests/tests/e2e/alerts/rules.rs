@@ -34,7 +34,8 @@ fn test_rules(directory: &Path, tests: &str) {
     assert!(output.status.success(), "{stderr}");
 }
 
-/// A problem fires only one alert per severity, even if it spreads to more nodes and a different agent reports it.
+/// A *problem* is a condition that agents report. It fires only one alert per severity, even if it spreads to more
+/// nodes and a different agent reports it.
 #[test]
 fn each_documented_problem_fires_one_alert() {
     let mut ids = documented_problems();
@@ -42,7 +43,7 @@ fn each_documented_problem_fires_one_alert() {
     for id in ["no-agent", "no-majority"] {
         assert!(ids.remove(id), "{id}");
     }
-    // A problem that a later version might add must also fire an alert.
+    // A later version may report a problem that the rules do not know. That problem must also fire an alert.
     ids.insert("future-problem".to_owned());
     let (mut input_series, mut expected) = (String::new(), String::new());
     for (id, severity) in ids
@@ -50,7 +51,8 @@ fn each_documented_problem_fires_one_alert() {
         .flat_map(|id| [(id, "warning"), (id, "critical")])
     {
         let subject = format!("{id} {severity}");
-        // lb1 reports the problem first, then lb2. In promtool's notation, `1x30` repeats 1, and `_x30` is a gap.
+        // lb1 reports the problem first, then lb2. In promtool's notation, `1x30` repeats the value 1 for 30 steps, and
+        // `_x30` is a gap of 30 steps.
         for (name, node, nodes, values) in [
             ("hafleet_problem", "lb1", "lb1", "1x30"),
             ("hafleet_problem_seen", "lb2", "lb1,lb2", "_x30 1x30"),

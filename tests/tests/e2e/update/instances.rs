@@ -18,7 +18,7 @@ fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> C
 }
 
 #[test]
-fn honours_group_region_key_and_format_options() {
+fn honours_group_region_credential_and_format_options() {
     let fixture = UpdateFixture::new();
     let (web, api) = (
         fixture.cloud.add_security_group("web"),
@@ -66,7 +66,7 @@ fn honours_group_region_key_and_format_options() {
     assert_eq!(outcome["pid"], fixture.pid().unwrap());
     assert!(fixture.config().contains("us-east-1a"));
 
-    // Without the key options there are no credentials, so the update fails.
+    // Without `--access-key` and `--secret-key` there are no credentials, so the update fails.
     fixture
         .run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
         .expect_failure(EXIT_REFUSED, &["denied access", "nothing was changed"]);
@@ -91,8 +91,8 @@ fn queries_all_regions_by_default() {
     let result = update(&[]).expect_code(0);
     assert!(result.stderr.contains("ap-south-1"), "{result}");
     fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
-    // Remove the `us-east-1` instance from the configuration. Otherwise the next update would fail for another reason:
-    // it refuses to skip a region that has servers in the current configuration.
+    // The next case skips `us-east-1`, and the command refuses to skip a region that has servers in the current
+    // configuration. Therefore remove that region's instance from the configuration first.
     fixture.cloud.clear_fault();
     update(&["--region", REGION]).expect_code(0);
 
@@ -234,7 +234,7 @@ fn uses_the_standard_aws_credential_and_region_chain() {
 }
 
 #[test]
-fn standby_instances_are_excluded_on_request() {
+fn standby_instances_are_excluded_only_with_leave_out_standby() {
     let fixture = UpdateFixture::new();
     let instances = fixture.cloud.add_auto_scaling_group("blue", 2);
     fixture.cloud.enter_standby("blue", &instances[0]);

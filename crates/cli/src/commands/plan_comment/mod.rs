@@ -26,8 +26,8 @@ const MAX_SECTION_BYTES: usize = 5_000;
 pub(crate) async fn run(args: &PlanArgs, target: &Target) -> Result<ExitCode, Failure> {
     let paths = args.files.iter().map(|path| path.display().to_string());
     let subject = paths.collect::<Vec<_>>().join(" ");
-    // A CI job may have only the viewer role. A viewer's changed `raw` text is never passed to HAProxy for validation,
-    // but the comment should still show the diff.
+    // A CI job may have only the viewer role, and HAProxy never validates `raw` text that a viewer has changed. Accept
+    // an unvalidated plan, so that the comment still shows the diff.
     let allow_unvalidated = true;
     match request_plan(args, target, allow_unvalidated).await {
         Ok((file, plan)) => {
@@ -42,8 +42,8 @@ pub(crate) async fn run(args: &PlanArgs, target: &Target) -> Result<ExitCode, Fa
     }
 }
 
-/// Returns a hidden HTML marker and the heading. `subject` lists the planned files. A CI job uses the marker to find
-/// its earlier comment about the same files.
+/// Returns a hidden HTML marker and the heading. `subject` is the list of file paths passed to `hafleet plan`. A CI job
+/// uses the marker to find its earlier comment about the same files.
 fn heading(subject: &str, outcome: &str) -> String {
     let (id, subject) = (Digest::of(subject.as_bytes()), code(subject));
     format!("<!-- hafleet plan {id} -->\n### Plan for {subject}: {outcome}")

@@ -167,7 +167,7 @@ fn parse_location(url: &str) -> Result<StatsLocation, SourceError> {
     })
 }
 
-/// Masks the longest possible password in `USER:PASSWORD@REST`. Returns `None` if `text` does not have that form.
+/// Masks the password in `USER:PASSWORD@REST`, up to the last `@`. Returns `None` if `text` does not have that form.
 fn mask_password(text: &str) -> Option<String> {
     let (userinfo, rest) = text.rsplit_once('@')?;
     let (user, _) = userinfo.split_once(':')?;
@@ -175,8 +175,8 @@ fn mask_password(text: &str) -> Option<String> {
 }
 
 /// Returns `url` with its password masked, if the parsed `path` contains `@`. Such a URL is ambiguous. For example,
-/// `ada:12/34@lb1/stats` parses as host `ada` and port 12, but the user may have meant the password `12/34`. The parsed
-/// host and port must therefore not be shown.
+/// `ada:12/34@lb1/stats` parses as host `ada` and port 12, but the user may have meant the password `12/34`. Showing
+/// the parsed host and port would then reveal the start of the password.
 fn mask_ambiguous_url(url: &str, path: &str) -> Option<String> {
     if !path.contains('@') {
         return None;

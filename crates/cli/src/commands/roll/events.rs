@@ -23,7 +23,7 @@ pub(super) enum Event<'a> {
     /// The server is skipped, because it was already out of service.
     #[serde(rename = "left_alone")]
     Skipped { server: &'a str, reason: &'a str },
-    /// The safety check allows these servers to be taken out of service.
+    /// A check has confirmed that these servers can safely be taken out of service.
     Safe {
         servers: &'a [String],
         summary: &'a str,
@@ -45,11 +45,11 @@ pub(super) enum Event<'a> {
     CommandSucceeded { server: &'a str, seconds: f64 },
     /// The server is back in service, and up on all load balancers.
     Up { server: &'a str },
-    /// The command removed the server from the backend.
+    /// The user's command removed the server from the backend.
     Replaced { server: &'a str },
     /// The server failed, and stays out of service.
     Failed { server: &'a str, reason: &'a str },
-    /// The server was returned to service before its command ran.
+    /// The server was returned to service, and the user's command was not run for it.
     #[serde(rename = "put_back")]
     Restored { server: &'a str },
     Done {

@@ -12,7 +12,7 @@ use super::table::{self, Row, Subject, View};
 
 /// The number of rows by which Page Up and Page Down move the selection.
 const PAGE_ROWS: isize = 10;
-/// A lower bound on the interval of a rate, to prevent a division by zero.
+/// The minimum divisor when a rate is computed, to prevent a division by zero.
 const MIN_RATE_INTERVAL_SECONDS: f64 = 0.001;
 
 /// The side effect that a key press requests.
@@ -59,7 +59,7 @@ pub(super) struct Model {
     /// The index of each view's sort column. The default is the first column.
     sort_columns: BTreeMap<View, usize>,
     is_reversed: bool,
-    /// The node, backend or server of the selected row. A row index would become wrong when the rows are reordered.
+    /// The node, backend or server of the selected row. Unlike a row index, it stays valid when rows are reordered.
     selected: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
     /// The time from the last successful refresh to the last attempt. This is zero unless refreshes are failing.
@@ -147,8 +147,8 @@ impl Model {
     }
 
     pub(super) fn handle_key(&mut self, key: KeyEvent) -> Effect {
-        // Ignore Ctrl+letter, so that it does not trigger the letter's action. Apart from Ctrl+C, there are two
-        // exceptions: terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for Backspace.
+        // Terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for Backspace. Ctrl+C quits. Any other
+        // Ctrl+letter is ignored, so that it does not trigger the letter's action.
         let code = match key.code {
             code if !key.modifiers.contains(KeyModifiers::CONTROL) => code,
             KeyCode::Char('c') => return Effect::Quit,

@@ -1,8 +1,8 @@
-//! Detects other routers that use the virtual router ID (VRID) of a VIP.
+//! Detects *foreign* routers, which are outside the fleet but use the same virtual router ID (VRID) as one of its VIPs.
 //!
-//! Before 2.3.3, keepalived ignores the advertisements of such a router. Later versions yield to the router, and no
-//! node then holds the VIP. `hafleet agent vrrp` reads the advertisements itself instead of relying on keepalived's
-//! log, because that log differs between versions and does not show when a conflict ends.
+//! Before 2.3.3, keepalived ignores a foreign router's advertisements. Later versions yield to that router, and no
+//! node then holds the VIP. keepalived's log differs between versions, and does not show when a conflict ends.
+//! `hafleet agent vrrp` therefore reads the advertisements itself.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,8 +21,8 @@ const VRRP_PROTOCOL: NonZeroU32 = NonZeroU32::new(112).unwrap();
 const V2_ADVERTISEMENT: u8 = 0x21;
 const V3_ADVERTISEMENT: u8 = 0x31;
 
-/// Shorter conflicts are ignored. When the spec replaces a VIP, the fleet's own nodes briefly advertise different
-/// addresses under the same ID.
+/// A conflict is reported only after this time. When the spec replaces a VIP, the fleet's own nodes briefly advertise
+/// different addresses under the same VRID.
 const MIN_CONFLICT_DURATION: Duration = Duration::from_secs(2);
 /// Bounds the work that a flood of packets can cause.
 const MAX_PACKETS_PER_POLL: usize = 1_000;
@@ -30,7 +30,7 @@ const MAX_PACKETS_PER_POLL: usize = 1_000;
 /// Listens for advertisements that conflict with one virtual router.
 pub(super) struct IdConflictDetector {
     router: VirtualRouter,
-    /// A raw socket. tokio has no type for those, but they are read like UDP sockets.
+    /// A raw socket. tokio has no raw socket type, but `UdpSocket` can read from a raw socket.
     socket: UdpSocket,
     conflict: Option<Conflict>,
 }
@@ -39,7 +39,7 @@ struct Conflict {
     source: IpAddr,
     first_seen: Instant,
     last_seen: Instant,
-    /// The interval at which the other router advertises.
+    /// The interval at which the foreign router advertises.
     interval: Duration,
 }
 
@@ -55,8 +55,8 @@ impl IdConflictDetector {
         detectors.collect()
     }
 
-    /// Opens a raw socket on the router's interface. The socket need not join a multicast group, because Linux also
-    /// delivers the packets of the groups that keepalived has joined.
+    /// Opens a raw socket on the interface of `router`. keepalived has already joined the VRRP multicast group, so
+    /// Linux delivers that group's packets to this socket too.
     fn open(router: &VirtualRouter) -> io::Result<Self> {
         let family = match router.address {
             IpAddr::V4(_) => AddressFamily::INET,
@@ -74,7 +74,7 @@ impl IdConflictDetector {
         })
     }
 
-    /// Reads pending advertisements, and returns the source address of the conflicting router, if any.
+    /// Reads pending advertisements, and returns the address of the foreign router, if any.
     fn poll(&mut self) -> Option<IpAddr> {
         let now = Instant::now();
         let mut packet = [0; 1_500];
@@ -94,7 +94,7 @@ impl IdConflictDetector {
                 });
             }
         }
-        // As in VRRP, a router is gone after three missed advertisements.
+        // As in VRRP, the foreign router counts as gone after three missed advertisements, plus a margin.
         self.conflict.take_if(|conflict| {
             now - conflict.last_seen > conflict.interval * 3 + MIN_CONFLICT_DURATION
         });
@@ -104,7 +104,7 @@ impl IdConflictDetector {
     }
 }
 
-/// Polls `detectors`, and returns the address of the conflicting router for each affected VIP.
+/// Polls `detectors`, and returns a map from each affected VIP to the address of the foreign router.
 pub(super) fn poll_all(detectors: &mut [IdConflictDetector]) -> BTreeMap<IpAddr, IpAddr> {
     let conflicts = detectors
         .iter_mut()
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_other_routers_with_the_same_id_conflict() {
+    fn only_foreign_routers_with_the_same_vrid_conflict() {
         let router = VirtualRouter {
             address: [192, 0, 2, 20].into(),
             id: 20,
@@ -167,10 +167,10 @@ mod tests {
             }
             conflicting_interval(&router, &packet).map(|interval| interval.as_millis())
         };
-        // The fleet's own advertisement and one with another ID are not conflicts.
+        // The fleet's own advertisement is not a conflict. Neither is an advertisement with another VRID.
         assert_eq!(interval_ms(0x31, 20, 30, [192, 0, 2, 20]), None);
         assert_eq!(interval_ms(0x31, 21, 30, [198, 51, 100, 20]), None);
-        // The same ID conflicts if the address or the VRRP version differs.
+        // The same VRID conflicts if the address or the VRRP version differs.
         assert_eq!(interval_ms(0x31, 20, 30, [198, 51, 100, 20]), Some(300));
         assert_eq!(interval_ms(0x21, 20, 255, [192, 0, 2, 20]), Some(255_000));
     }

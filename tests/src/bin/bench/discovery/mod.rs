@@ -1,7 +1,7 @@
-//! Service discovery: latency, the cost of many instances, and the EC2 call rate.
+//! Benchmarks of service discovery: latency, the cost of many instances, and the EC2 call rate.
 //!
-//! Real agents and HAProxies discover servers in a real etcd, a real Docker engine, and a mock EC2 (the moto emulator). Latency is
-//! measured as a client sees it: until the new server responds on a new connection.
+//! Real agents and HAProxies discover servers in a real etcd, a real Docker engine, and a mock EC2 (the moto emulator).
+//! Latency is measured as a client sees it: until the new server responds on a new connection.
 
 mod docker;
 mod ec2;

@@ -1,6 +1,6 @@
-//! The time to plan DNS changes for a large fleet. Only the pure functions run, without agents or Route 53.
+//! Measures the time to plan DNS changes for a large fleet. Only the pure functions run, without agents or Route 53.
 //!
-//! Each published name has an *ownership record*: a TXT record that names the fleet, the leader and the term of the last write.
+//! Each published name has an *ownership record*: a TXT record with the fleet, leader and term of the last write.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -62,7 +62,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Computes the change batches that update `zone` for `nodes`. They also replace each ownership record (invariant I9).
+/// Computes the change batches that make `zone` match `nodes`. The batches also replace each ownership record (I9).
 fn plan_batches(
     names: &[PublishedName],
     owner: &Ownership,
