@@ -211,7 +211,6 @@ fn check_response(name: &str, bytes: &[u8]) -> bool {
     true
 }
 
-/// Decodes `bytes` as the protobuf message `M`, and converts it to the domain type `V`.
 fn decode_as<M, V>(bytes: &[u8]) -> Option<V>
 where
     M: Message + Default,

@@ -39,7 +39,6 @@ impl Terminal {
         Self::start_with_term("xterm-256color", client, columns, arguments)
     }
 
-    /// Like [`Self::start`], but sets the environment variable `TERM` to `term`.
     pub fn start_with_term(
         term: &str,
         client: &CliClient<'_>,

@@ -29,8 +29,8 @@ const GATE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(200);
 
-/// A lock that serializes new orders, so that concurrent orders do not all hit the same account limit.
-/// After an order fails with an account-wide error, the gate stores that error and blocks further orders.
+/// A lock that serializes new orders. If an order fails with an account-wide error, such as a rate limit, the gate
+/// stores that error. Later orders then fail with the stored error instead of contacting the CA.
 pub(crate) type OrderGate = Arc<Mutex<Option<AcmeError>>>;
 
 /// An order that the CA has accepted.
@@ -93,14 +93,14 @@ impl CaClient {
     /// such orders from rate limits.
     ///
     /// # Errors
-    /// Fails if the CA is unreachable or rejects the order. An account-wide error blocks this client and its clones:
-    /// they return that error without contacting the CA, until [`Self::resume_orders`] is called.
+    /// Fails if the CA is unreachable or rejects the order. After an account-wide error, this client and its clones
+    /// return the same error without contacting the CA. [`Self::resume_orders`] unblocks a client.
     pub async fn place_order(
         &self,
         request: &CertificateRequest,
         replaces: Option<&str>,
     ) -> Result<String, AcmeError> {
-        // If the CA hangs on one order, the others proceed without the gate.
+        // The gate stays locked while the CA hangs on an earlier order. After the timeout, proceed without the lock.
         let mut gate = timeout(GATE_TIMEOUT, self.order_gate.lock()).await.ok();
         if let Some(Some(account_error)) = gate.as_deref() {
             return Err(account_error.clone());
@@ -115,7 +115,7 @@ impl CaClient {
         url.ok_or_else(|| AcmeError::invalid_response("the order URL is missing"))
     }
 
-    /// Allows orders again after an error that affected the whole account. Existing clones stay blocked.
+    /// Unblocks this client after an account-wide error. Its existing clones keep the old gate, and stay blocked.
     pub fn resume_orders(&mut self) {
         self.order_gate = OrderGate::default();
     }

@@ -50,7 +50,7 @@ impl Service<Request<Body>> for MockService {
 }
 
 /// Starts a server that accepts and logs every call, and returns the log and a channel to the server. Each response
-/// carries the audit subject `Größe`, to test that non-ASCII text survives the header.
+/// has a header with the subject for the audit log. That subject is `Größe`, to test non-ASCII text.
 async fn start_remote_agent() -> (RequestLog, Channel) {
     let requests = RequestLog::default();
     let log = Arc::clone(&requests);
@@ -232,7 +232,8 @@ async fn no_leader_error_for_a_read_does_not_mention_writes() {
 async fn routes_call_to_named_node() {
     let (requests, channel) = start_remote_agent().await;
     let mut fixture = Fixture::new(&[Ok(None)], Some(channel));
-    // In protobuf, 0x0a starts field 1 and 0x12 starts field 2. The next byte is the length.
+    // The node ID is protobuf field 1 (tag 0x0a) for `GetNode`, and field 2 (tag 0x12) for `RenderSpec`. The byte after
+    // a tag is the field's length.
     assert_eq!(fixture.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
     assert_eq!(
         fixture.call("RenderSpec", b"\x0a\x01x\x12\x03lb2").await,
@@ -250,7 +251,7 @@ async fn routes_call_to_named_node() {
         (fixture.local_calls(), requests.lock().unwrap().len()),
         (4, 2)
     );
-    // The ID of an unknown node is valid, but has no destination.
+    // `lb9` is a valid ID, but the fleet has no such node.
     assert_eq!(
         fixture.call("GetNode", b"\x0a\x03lb9").await,
         Code::NotFound
@@ -294,6 +295,7 @@ async fn forwards_through_intermediary_during_partition() {
 
 #[tokio::test(start_paused = true)]
 async fn call_about_the_calling_node_never_uses_intermediary() {
+    // `AcceptLeave` acts on the node that calls the leader. Through an intermediary, it would act on the wrong node.
     let (requests, channel) = start_remote_agent().await;
     let mut fixture = partitioned_fixture(channel);
     let status = fixture

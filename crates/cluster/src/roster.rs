@@ -1,7 +1,8 @@
 //! The fleet's member list, which merges the nodes that gossip reports with the members persisted in the store.
 //!
 //! A dead node stays a member, and counts towards the size of the quorum, until the overrides list it as *removed*.
-//! A *link* is this node's connection to a peer.
+//! A *link* is this node's connection to a peer. *Alive* is the verdict of gossip's failure detector alone, whereas
+//! *live* also takes the link into account.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -24,7 +25,8 @@ use crate::view::{LinkState, PeerObservation};
 /// How often a live member's last-seen time is persisted.
 const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A peer that refuses connections counts as dead for this many gossip intervals, even if gossip reports it as alive.
+/// How long refused connections override gossip, in gossip intervals. During this time, a peer that refuses connections
+/// counts as dead, even if gossip reports it as alive.
 ///
 /// Gossip notices a real failure in about five intervals. If gossip still reports the peer as alive after this limit,
 /// the peer is running and the refusals have another cause, such as a firewall.
@@ -58,7 +60,7 @@ impl GossipState {
         }
     }
 
-    /// Returns the node that claims the highest term, among the live nodes that are eligible to lead. As in the
+    /// Returns the node that claims the highest term, among the alive nodes that are eligible to lead. As in the
     /// election, the lowest ID wins a tie.
     pub(crate) fn leader(&self) -> Option<(&NodeId, Term)> {
         let alive = self.nodes.iter().filter(|(_, node)| node.is_alive);
@@ -67,7 +69,7 @@ impl GossipState {
         claims.max_by_key(|(id, term)| (*term, Reverse(*id)))
     }
 
-    /// Returns whether a live leader gossips that it has admitted the new node `local_id` as a member of the fleet.
+    /// Returns whether a leader that is alive gossips that it has admitted the new node `local_id` to the fleet.
     pub(crate) fn has_admitted(&self, local_id: &NodeId) -> bool {
         let mut alive = self.nodes.values().filter(|node| node.is_alive);
         alive.any(|node| node.facts.admitted.contains(local_id))
@@ -107,7 +109,8 @@ impl Roster {
             .into_iter()
             .map(|member| (member.report.id.clone(), member))
             .collect();
-        // If no member has been seen for the whole retention period, the stored list no longer describes the fleet.
+        // If no member has been seen for the whole retention period, the stored list no longer describes the fleet. The
+        // node then starts as if it had never joined.
         let now_ms = clock.now_ms();
         let is_outdated = !stored_members.is_empty()
             && stored_members
@@ -125,7 +128,7 @@ impl Roster {
         })
     }
 
-    /// Returns whether this node has joined or founded a fleet.
+    /// Returns whether this node is *established*, which means that it has joined or founded a fleet.
     ///
     /// Until then, each *seed* (a peer address in the configuration) that this node has never reached counts as a dead
     /// member. Afterwards, only the stored members determine the quorum, and seeds serve only to find peers.
@@ -232,8 +235,8 @@ impl Roster {
                 .map_or_else(|| self.clock.now_ms(), |member| member.last_seen_ms),
         };
         if observation.liveness().is_live() {
-            // A live peer keeps the stored `last_seen_ms`, which rarely changes. The exact time would change the view
-            // at every refresh.
+            // For a live peer, use the stored `last_seen_ms`, which rarely changes. The exact time advances constantly,
+            // so every refresh would produce a different cluster view.
             return observation;
         }
         // A dead peer gets the exact time at which it was last live, because that time no longer changes.
@@ -244,11 +247,11 @@ impl Roster {
         }
     }
 
-    /// Persists the live members, writing only changes that matter after a restart. Deletes the `removed` members that
-    /// have not been seen for `member_retention`.
+    /// Persists each live member that is new, has another address or generation, or has a stale last-seen time. Deletes
+    /// the `removed` members that have not been seen for `member_retention`.
     ///
-    /// Other members are never deleted, because a node that forgot a member would compute a smaller quorum than its
-    /// peers. A `removed` member is retained for a while so that this node can reconnect if that member returns.
+    /// Only `removed` members are ever deleted. A node that forgot any other member would compute a smaller quorum than
+    /// its peers. The retention period lets this node reconnect to a removed member that returns.
     pub(crate) fn persist(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -322,7 +325,7 @@ fn link_state_for(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Opt
     }
 }
 
-/// Returns the highest term that any peer claims, or that appears in the revisions of its stored documents.
+/// Returns the highest term in the peers' claims and in the revisions that the peers have stored.
 pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> Term {
     let claims = observations
         .values()
@@ -444,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn node_stays_established_unless_no_member_was_seen_within_the_retention() {
+    fn outdated_member_list_makes_the_node_unestablished() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());

@@ -25,8 +25,8 @@ impl TermVote {
     /// Records this node's own promise, and starts a vote among `peers`.
     ///
     /// # Errors
-    /// Fails if this node has promised the term, or a later one, to another node, or if the promise cannot be
-    /// persisted.
+    /// Fails if this node has already promised `term` or a later term to another node. Also fails if the promise
+    /// cannot be persisted.
     pub fn start(
         local_id: &NodeId,
         view: &Arc<View>,
@@ -61,7 +61,7 @@ impl TermVote {
         is_expected
     }
 
-    /// Returns whether a quorum has promised the term, or `None` if there is no quorum yet and responses are pending.
+    /// Returns whether a quorum has promised the term. Returns `None` while the vote is still undecided.
     pub fn outcome(&self) -> Option<bool> {
         let is_won = self.view.forms_quorum(&self.promised);
         (is_won || self.pending.is_empty()).then_some(is_won)

@@ -31,7 +31,6 @@ impl Connector for OfflineConnector {
     }
 }
 
-/// A provider with a single login link, which grants `session`.
 struct SingleLink {
     unredeemed_digest: Mutex<Option<Digest>>,
     session: Arc<Session>,
@@ -70,7 +69,6 @@ struct Browser {
 struct TestResponse {
     status: u16,
     text: String,
-    /// The `Location` header, or empty.
     location: String,
     /// The `Set-Cookie` header, or empty.
     cookie: String,

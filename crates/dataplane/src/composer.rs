@@ -1,7 +1,7 @@
 //! Computes the desired HAProxy configuration from the spec, discovered endpoints, certificates and overrides.
 //!
 //! The spec is written by users and is applied as is. Endpoints come from discovery and must never block a node: if
-//! HAProxy cannot use a revision of the endpoints, the composer rejects it and falls back to an earlier one.
+//! HAProxy cannot use a revision of the endpoints, the composer *rejects* that revision and uses an earlier one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::renderer::Renderer;
 use crate::resolver::HostAddresses;
 use crate::server_overrides::{ActiveOverrides, ServerOverrides};
 
-/// Limits the fallback to earlier endpoints. If more revisions are rejected, the node keeps its running configuration.
+/// If more revisions of the endpoints than this are rejected, the node keeps its running configuration.
 const MAX_REJECTED_REVISIONS: usize = 4;
 
 /// A rendered configuration and all of its inputs. The composer compares the inputs to avoid rendering again.
@@ -70,7 +70,6 @@ struct InputRevisions {
     endpoints: Option<RevisionId>,
 }
 
-/// Combines the spec, endpoints, certificates and overrides, and renders again only when an input has changed.
 pub(crate) struct Composer {
     renderer: Renderer,
     spec: Option<Arc<LoadedSpec>>,
@@ -81,7 +80,6 @@ pub(crate) struct Composer {
     last_inputs: Option<InputRevisions>,
     /// The revisions of the endpoints that HAProxy cannot use, with the reasons. Cleared when `last_inputs` changes.
     rejected: BTreeMap<RevisionId, String>,
-    /// The reason why the latest endpoints cannot be parsed.
     endpoints_parse_error: Option<String>,
     /// The agent ports and resolved host names at the last call of [`Composer::compose`].
     addresses: AddressContext,
@@ -127,7 +125,7 @@ impl Composer {
         }
     }
 
-    /// Returns the configuration from the last successful [`Composer::compose`].
+    /// Returns the configuration that [`Composer::compose`] last rendered. A failed render clears it.
     pub(crate) fn desired(&self) -> Option<&ComposedConfig> {
         self.desired.as_ref()
     }
@@ -217,8 +215,8 @@ impl Composer {
         }
     }
 
-    /// Handles a render failure. If the spec renders without `endpoints`, marks them as rejected. Otherwise the spec is
-    /// at fault, and `reason` is returned as the error.
+    /// Handles a render failure by rendering the spec without endpoints. If that succeeds, `endpoints` caused the
+    /// failure and are rejected. Otherwise the spec is at fault, and `reason` is returned as the error.
     fn reject_unrenderable_endpoints(
         &mut self,
         endpoints: &EndpointsRevision,
@@ -249,8 +247,8 @@ impl Composer {
         self.applied_overrides
     }
 
-    /// Rejects the current endpoints if they caused `error`. Returns whether they were rejected, in which case the
-    /// caller retries with an earlier revision.
+    /// Rejects the endpoints of the desired configuration if they caused `error`. Returns `true` in that case, so that
+    /// the caller composes again with earlier endpoints.
     pub(crate) async fn reject_endpoints(&mut self, error: &ApplyError, reason: &str) -> bool {
         let Some(desired) = &self.desired else {
             return false;
@@ -301,7 +299,7 @@ impl Composer {
     }
 
     /// Returns the newest endpoints that were not rejected. Tries `endpoints`, the applied endpoints, and then earlier
-    /// revisions. Fails if too many revisions were rejected, or if this node does not have the revision it needs.
+    /// revisions. Fails if too many revisions were rejected, or if the earlier revisions are not in this node's store.
     fn newest_usable_endpoints(
         &self,
         mut endpoints: EndpointsRevision,

@@ -1,11 +1,12 @@
-//! The delays between the polls of a discovery source. After a response, the source waits for its poll interval. After
-//! an error, it backs off exponentially. Jitter keeps the agents from polling at the same time.
+//! The delays between the polls of a discovery source. After a response, the delay is the poll interval. After an
+//! error, polls back off exponentially, up to the interval. If the source *throttles* a poll (rejects it with a rate
+//! limit error), polls back off beyond the interval. Jitter keeps the agents from polling at the same time.
 
 use std::time::Duration;
 
 use hafleet_kit::backoff::{Backoff, with_jitter};
 
-/// The first delay after an error is the poll interval divided by this value.
+/// The initial backoff after an error is the poll interval divided by this value.
 const INITIAL_BACKOFF_DIVISOR: u32 = 16;
 
 /// The longest delay after throttling, in intervals.

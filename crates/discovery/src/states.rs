@@ -79,7 +79,6 @@ fn diff(before: &SourceResponse, after: &SourceResponse, at: Instant) -> Option<
     (change.added + change.removed + change.modified > 0).then_some(change)
 }
 
-/// An entry of a response that can be added, removed or modified.
 #[derive(PartialEq)]
 enum Item<'a> {
     Server(&'a DiscoveredServer),

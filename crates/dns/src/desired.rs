@@ -94,7 +94,7 @@ struct RecordSetBuilder<'a> {
 }
 
 impl RecordSetBuilder<'_> {
-    /// Builds the A and AAAA record sets of the name itself, according to its routing policy.
+    /// Builds the A and AAAA record sets of the main name, `spec_name`, according to its routing policy.
     fn address_sets(&self) -> Vec<RecordSet> {
         let in_service = &self.selection.published;
         let mut sets = Vec::new();
@@ -223,7 +223,8 @@ impl RecordSetBuilder<'_> {
         self.nodes.get(id).map_or(0, |node| node.weight)
     }
 
-    /// Builds the sets that point `name` at `spec_name`: either one CNAME, or one Route 53 alias per address type.
+    /// Builds the sets that point `name` at the main name, `spec_name`. Depending on `alias_type`, the result is one
+    /// CNAME, or one Route 53 alias record for each of `address_types`.
     fn alias_sets(
         &self,
         name: &str,

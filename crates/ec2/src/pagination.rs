@@ -8,7 +8,6 @@ use hafleet_aws::{Filters, Instance, SourceError};
 use crate::convert;
 use crate::region_client::RegionClient;
 
-/// The accumulated results of `DescribeInstances`.
 #[derive(Debug, Default)]
 pub(crate) struct Instances {
     pub(crate) all: BTreeMap<String, Instance>,
@@ -47,7 +46,6 @@ pub(crate) async fn states(
     Ok(states)
 }
 
-/// Calls `visit` with the ID and description of each instance on every page.
 async fn for_each_instance(
     client: &RegionClient,
     filters: &Filters,
@@ -86,7 +84,7 @@ async fn for_each_instance(
     }
 }
 
-/// The state of a paginated call. A page without a next token is the last page. An empty page may not be the last.
+/// The state of a paginated call. Only a page without a next token is the last. More pages can follow an empty page.
 #[derive(Debug, Default)]
 pub(crate) struct Paginator {
     token: Option<String>,

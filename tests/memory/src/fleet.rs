@@ -23,8 +23,8 @@ const PORT: u16 = 7440;
 const SEED_COUNT: usize = 3;
 /// How long the tasks of a killed node may take to release its store.
 const STORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Up to this many nodes start simultaneously. Larger fleets start with [`START_INTERVAL`] between nodes, because their
-/// connection setup would saturate the machine.
+/// The largest fleet whose nodes all start at once. In a larger fleet, the simultaneous connection setup would saturate
+/// the machine, so the nodes start [`START_INTERVAL`] apart.
 const MAX_UNSTAGGERED_NODES: usize = 50;
 const START_INTERVAL: Duration = Duration::from_millis(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

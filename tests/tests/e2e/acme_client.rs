@@ -142,8 +142,8 @@ fn orders_and_key_rotation_succeed_despite_rejected_nonces() {
             assert!(error.message.contains(fragment), "{error}");
         }
 
-        // Rotate the account key. The first iteration sends the new key to the CA. The second iteration repeats this,
-        // as would happen if the leader died before recording that the CA has the new key.
+        // Rotate the account key. In the first iteration, `connect` sends the new key to the CA. The second iteration
+        // repeats the rotation, as a new leader would if the old leader died before it recorded the result.
         account.registrations.get_mut(&directory).unwrap().account =
             Some(ca.registration().account_url);
         account.rotate_key(new_account().unwrap());
@@ -183,7 +183,7 @@ fn ca_failures_are_classified_with_their_retry_time() {
             Err(error) => error,
         }
     };
-    // Some of the delay has already elapsed, so add a minute before rounding down to whole hours.
+    // Rounds down to whole hours. A minute is added first, because time has passed since the CA's response.
     let hours_until_retry = |error: &AcmeError| {
         error
             .retry_after
@@ -217,7 +217,8 @@ fn ca_failures_are_classified_with_their_retry_time() {
             (AcmeErrorKind::RateLimited, Some(2))
         );
 
-        // The CA has paused the account until a user visits `link`. The client must therefore ignore `Retry-After`.
+        // The CA has paused the account until a user visits `link`. Waiting cannot help, so the client ignores
+        // `Retry-After` and sets the retry time to `Timestamp::MAX`.
         let link = "https://portal.ca.test/sfe/v1/unpause?jwt=a.b-c_d";
         let pause = Response::problem(
             429,

@@ -1,5 +1,5 @@
-//! Traffic analysis and its *verdicts*. Rollouts, `--rollback-on-failure` and `status` must never report success during
-//! an outage. Other tests here cover applies that are interrupted, or that wait for another rollout.
+//! Tests the verdicts of traffic analysis. Rollouts, `--rollback-on-failure` and `status` must never report success
+//! during an outage. Other tests here cover an `apply` that is interrupted, or that waits for another rollout.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::{CHECK_CRITICAL, EXIT_FAILED, EXIT_REFUSED, EXIT_TIMED_OUT};
 const ROLLOUT_POLICY: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
 const WAIT_ARGS: [&str; 2] = ["--wait", "120s"];
 
-/// Returns a spec with the frontend `web` and the backend `app`. A second frontend stands in for `app`'s server.
-/// The arguments add YAML fields to `web` and `app`, and may be empty.
+/// Returns a spec with the frontend `web` and the backend `app`. A second frontend, `application`, acts as the server
+/// of `app`. The arguments add YAML fields to `web` and `app`, and may be empty.
 fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
         "version: 1
@@ -99,12 +99,12 @@ fn wait_until_all_nodes_serve(fleet: &Fleet) {
 
 #[test]
 #[ignore = "needs root"]
-fn active_node_of_a_pair_is_the_canary() {
+fn only_node_with_traffic_is_chosen_as_the_canary() {
     let fleet = start_fleet(2, &base_spec_with_rollout());
     // The leader is normally not a canary, but here only the leader has traffic.
     let active = fleet.wait_leader();
     let _load = start_load(&fleet, &[active]);
-    // Renaming the frontend must not hide the regression.
+    // The new spec denies all requests and also renames the frontend. The rename must not hide the regression.
     let renamed = spec_with_rollout(DENY_ALL_REQUESTS, "").replace("name: web", "name: edge");
     let applied = fleet
         .client()
@@ -289,7 +289,7 @@ fn interrupted_apply_exits_with_status_1() {
         client.apply(&slow_spec(field), &["--now"]).expect_code(0);
     };
 
-    // An `apply --now` interrupts either wave. The `maxconn` values only make each spec different.
+    // An `apply --now` interrupts the rollout in either wave. The `maxconn` values serve only to make the specs differ.
     interrupt_apply(&slow_spec("maxconn: 501"), InterruptAt::FirstWave, &|| {
         apply_now("maxconn: 701");
     });
@@ -324,7 +324,8 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
     client
         .apply(&spec_with_rollout("maxconn: 500", ""), &[])
         .expect_code(0);
-    // The next apply waits for that rollout. Its spec lacks `maxconn: 500`, so it would undo the first change.
+    // The first apply has started a rollout, and the second apply waits for it. The second spec lacks `maxconn: 500`,
+    // so it would undo the first change.
     let stale_spec = spec_with_rollout("", "balance: leastconn");
     let queued = client.apply(&stale_spec, &WAIT_ARGS);
     assert!(queued.elapsed > Duration::from_secs(2), "{queued}");
@@ -377,7 +378,7 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
 
 #[test]
 #[ignore = "needs root"]
-fn plan_warns_that_access_rules_can_fail_a_rollout_only_if_there_are_waves() {
+fn plan_warns_about_access_rules_only_for_a_rollout() {
     const ACCESS: &str = "access: [{deny: [192.0.2.1]}]";
     let fleet = start_fleet(2, &spec("", ""));
     let plan = |spec: &str| {

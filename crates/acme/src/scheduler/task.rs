@@ -16,7 +16,7 @@ use crate::{AcmeError, Registration, RenewalInfo};
 pub enum Task {
     /// Finds or registers the fleet's account at a CA.
     Connect(Arc<Ca>),
-    /// Checks whether the challenges for the names in `order` would succeed.
+    /// Checks whether the challenges for a certificate would succeed. `order` is the certificate's entry in the spec.
     Preflight {
         name: CertificateName,
         order: Arc<CertificateOrder>,
@@ -51,7 +51,7 @@ pub enum OrderStep {
         /// is placed. Other staging errors are ignored.
         staging: Option<Arc<Ca>>,
     },
-    /// Continues the order at `url`, whose `key` the fleet has stored.
+    /// Continues the order at `url`. `key` is the certificate's private key, which the fleet has stored.
     Resume { url: String, key: Confidential },
 }
 
@@ -82,7 +82,7 @@ pub enum TaskResult {
 pub enum OrderOutcome {
     /// No order was placed, because CAA records do not permit the CA to issue. The message describes the records.
     ForbiddenByCaa(String),
-    /// The order at `url` was placed, and `key` was generated for it.
+    /// The order at `url` was placed. `key` is the newly generated private key for the certificate.
     Placed {
         url: String,
         key: Confidential,

@@ -92,7 +92,8 @@ impl TestLeader {
         leader
     }
 
-    /// Applies a spec with these `certificates` and runs until idle. The text can name the CAs as `FIRST` and `SECOND`.
+    /// Applies a spec and runs until idle. `certificates` holds the YAML entries of the spec's `certificates` list. In
+    /// that YAML, the words `FIRST` and `SECOND` stand for the definitions of the two CAs.
     pub(super) fn apply(&mut self, certificates: &str) {
         self.set_spec(certificates);
         self.run_until_idle();
@@ -109,7 +110,7 @@ impl TestLeader {
                 "SECOND",
                 &format!("{{name: second, directory: '{SECOND}'}}"),
             );
-        // A missing certificate is reported only if the spec references it, so mention a.example in `raw`.
+        // The comment in `raw` counts as a use of a.example. Only a certificate in use is reported as missing.
         let text = format!("version: 1\nraw: '# a.example'\ncertificates: [{certificates}]");
         self.spec = spec::load(&text).unwrap().spec;
         self.scheduler.sync(&self.spec, &self.secrets, self.now);
@@ -156,7 +157,6 @@ impl TestLeader {
         panic!("the scheduler is in a loop: {:?}", self.log.last());
     }
 
-    /// Counts the requests of one kind to all CAs.
     pub(super) fn count(&self, kind: &str) -> usize {
         self.log.iter().filter(|entry| entry.kind == kind).count()
     }
@@ -284,7 +284,6 @@ pub(super) fn name() -> CertificateName {
     CertificateName::new("a.example").unwrap()
 }
 
-/// Returns an error whose message is the name of `kind`.
 pub(super) fn error(kind: AcmeErrorKind) -> AcmeError {
     AcmeError::new(kind, format!("{kind:?}"))
 }

@@ -78,7 +78,7 @@ pub enum AgentError {
 
 impl AgentError {
     /// Returns whether the agent should keep managing HAProxy and retry joining the fleet, instead of exiting.
-    /// The agent exits if `agent.toml` is wrong or there is no HAProxy to manage.
+    /// Errors that are not retryable include a wrong `agent.toml`, a missing HAProxy and a failed task.
     pub(crate) fn is_retryable(&self) -> bool {
         match self {
             Self::Certificate(error) => matches!(

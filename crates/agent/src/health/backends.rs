@@ -1,5 +1,5 @@
-//! Reports backends whose servers are down, for `hafleet status`. The gossiped failures of all load balancers are
-//! merged into one problem per backend. The problem names the rollout or spec change that probably caused the failure.
+//! Reports backends whose servers are down, for `hafleet status`. Each node gossips the server failures that it sees.
+//! This module merges them into one problem per backend, and names the rollout or spec change that probably caused it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +30,7 @@ struct BackendFailures<'a> {
 struct FailureOrigin {
     /// When the failure started, such as "3 s after spec 1.4".
     timing: String,
+    /// The command that inspects the rollout or reverts the spec change.
     remedy: Option<String>,
 }
 
@@ -64,7 +65,7 @@ impl BackendFailures<'_> {
             .unwrap_or_else(|| self.failed_servers_problem(snapshot))
     }
 
-    /// Returns a critical problem if the backend has no server up on at least one node.
+    /// Returns a critical problem if any node reports an *outage*: none of the backend's servers is up on that node.
     fn outage_problem(&self, snapshot: &HealthSnapshot<'_>) -> Option<Problem> {
         let outages = self.reports.iter().filter(|(_, failure)| failure.is_down);
         let (nodes, failures): (Vec<&Member>, Vec<&DegradedBackend>) = outages.copied().unzip();
@@ -101,7 +102,7 @@ impl BackendFailures<'_> {
             .first()
             .map(|(_, failure)| format_names(&failure.down))
             .unwrap_or_default();
-        // If at most half of the nodes see the servers as down, report those nodes as outliers.
+        // If at most half of the nodes see the servers as down, the problem is `lb-differs` instead of `server-down`.
         let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
         let (problem_id, location) = if is_everywhere {
             ("server-down", "all load balancers".to_owned())
@@ -131,8 +132,8 @@ impl BackendFailures<'_> {
         self.with_cause(snapshot, base, &failures().collect::<Vec<_>>())
     }
 
-    /// Adds the health check result, the start time, and the rollout or spec change that probably caused the failure.
-    /// For a critical problem, the remedy then becomes the command that inspects that rollout or reverts that change.
+    /// Adds the health check result, the start time and the [`FailureOrigin`] to the problem `base`. If the problem is
+    /// critical, the origin's remedy replaces the remedy in `base`.
     fn with_cause(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -202,8 +203,8 @@ impl BackendFailures<'_> {
         })
     }
 
-    /// Returns whether all `nodes` were canaries at `since_ms`. Checks the current rollout and the last rolled-back
-    /// rollout, because servers stay down after a rollback until their health checks pass again.
+    /// Returns whether all `nodes` were canaries at `since_ms`, in the current rollout or in the last rolled-back one.
+    /// The latter matters because servers stay down after a rollback until their health checks pass again.
     fn began_on_canaries_only(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -239,8 +240,8 @@ impl BackendFailures<'_> {
     }
 }
 
-/// Returns whether the outage was caused by an override that took a server out of service, and not by the spec change.
-/// Only overrides that were set after the spec change at `changed_at_ms` count.
+/// Returns whether `failure` is an outage that an override caused by taking a server out of service. Only overrides
+/// that are newer than the spec change at `changed_at_ms` count.
 fn is_caused_by_override(
     snapshot: &HealthSnapshot<'_>,
     failure: &DegradedBackend,

@@ -30,8 +30,8 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
         }
     }
 
-    // Visit the most recently changed parts first, so that a team's first part is its latest change and sets its rank.
-    // `record.previous` orders the changes: it is the spec revision on which the part's last change was based.
+    // Visit the parts from newest to oldest. A team's newest part determines the team's rank in the result.
+    // `record.previous` is the spec revision on which a part's last change was based, so it is higher for newer parts.
     let mut parts: Vec<_> = spec.parts.iter().collect();
     parts.sort_by_key(|(_, record)| Reverse(record.previous));
     let mut ranks = BTreeMap::new();

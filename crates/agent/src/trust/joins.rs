@@ -1,7 +1,7 @@
-//! Issues certificates to new nodes that present a join token, and renews the certificates of callers.
+//! Issues certificates to new nodes that present a join token, and renews the certificates of nodes and users.
 //!
 //! New nodes connect to a dedicated port ([`super::join_listener`]). The fleet's intermediate CA signs certificates.
-//! If the fleet has none, a *per-node* intermediate CA signs them. The `issuer` section of `agent.toml` configures it.
+//! If the fleet has no such CA, this node signs with its *per-node* CA, from the `issuer` section of `agent.toml`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -98,7 +98,7 @@ impl Enrollment {
         }
     }
 
-    /// Returns whether new nodes can join through this node. That requires a per-node CA or a valid token.
+    /// Returns whether this node accepts joins. It does if it has a per-node CA, or if it stores a valid token.
     pub(crate) fn accepts_joins(&self) -> bool {
         self.config().issuer.local_ca_files().is_some() || self.tokens.has_valid(Timestamp::now())
     }
@@ -122,8 +122,8 @@ impl Enrollment {
             )
         })?;
 
-        // Store only the digest of the secret. The `author` is the caller who creates the token. Record the author's
-        // certificate, so that revoking that certificate also cancels the token.
+        // Store only the digest of the secret. Also record the certificate of the token's creator, `author`, so that
+        // revoking that certificate cancels the token.
         let (id, secret) =
             JoinToken::generate_secret().map_err(|error| Failure::Internal(error.to_string()))?;
         let stored = StoredToken {
@@ -216,7 +216,8 @@ impl Enrollment {
         };
         let same_names = IssueRequest::renewal_of(&details, valid_for)
             .map_err(|error| Failure::Internal(error.to_string()))?;
-        // Keep the issue time of the holder's first certificate, so that a renewal cannot evade a revocation.
+        // `held_since` is when this node or user got its first certificate. A revocation is compared with that time, so
+        // copying it keeps a renewal from evading the revocation.
         let issue_request = IssueRequest {
             held_since: Some(details.held_since),
             ..same_names
@@ -280,9 +281,9 @@ impl Enrollment {
         }
 
         let node = self.resolve_node_id(&token, requested_id)?;
-        // A token must not readmit a node that was revoked after the token was created. Each revocation has a *cutoff*
-        // time, `revoked_before`: the node's earlier certificates are invalid. `token.revoked_up_to_ms` is the latest
-        // cutoff that existed when the token was created. If the node's cutoff is later, the revocation is newer.
+        // Reject the token if the node was revoked after the token was created. A revocation invalidates the node's
+        // certificates from before a *cutoff* time, `revoked_before`. The token stores the latest cutoff that existed
+        // at its creation, as `revoked_up_to_ms`. A later cutoff means that the revocation is newer than the token.
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(JoinTokenError::Revoked(node).into());
@@ -312,8 +313,7 @@ impl Enrollment {
         }
     }
 
-    /// Records who obtained a new certificate and who authorized it. If recording fails, the caller must not hand out
-    /// the certificate.
+    /// Records who obtained a new certificate and who authorized it. If this fails, do not hand out the certificate.
     pub(crate) fn record_admission(
         &self,
         certificate_pem: &str,
@@ -325,7 +325,7 @@ impl Enrollment {
             .map_err(|error| format!("cannot record the certificate: {error}"))
     }
 
-    /// Returns the ID of the joining node. An existing ID can be reused only with a token that was created for that ID.
+    /// Returns the ID of the joining node. To reuse an existing node's ID, the token itself must name that ID.
     fn resolve_node_id(
         &self,
         token: &StoredToken,
@@ -484,7 +484,6 @@ fn parse_node_id(text: &str) -> Result<Option<NodeId>, Failure> {
         .map_err(|error| Failure::invalid("node_id", error.to_string()))
 }
 
-/// Parses IP addresses, and returns them sorted and without duplicates.
 fn parse_addresses(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
     let invalid = |problem: String| Failure::invalid("addresses", problem);
     if texts.len() > MAX_ADDRESSES {
@@ -549,7 +548,6 @@ impl JoinService {
         result
     }
 
-    /// Counts an invalid token against the rate limit of `address`. Logs a warning when the limit is reached.
     fn count_invalid_token(&self, address: IpAddr) {
         let source = SourceKey::from(address);
         let was_below_limit = self.invalid_tokens.allow(source, Instant::now());

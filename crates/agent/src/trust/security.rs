@@ -206,7 +206,7 @@ impl SecurityChecker {
         Some(self.problem("clients-reach-agent", Level::Warning, texts))
     }
 
-    /// Detects a binary that root runs and that other users can replace.
+    /// Detects that a non-root user can replace the agent's or HAProxy's binary. Called only if the agent runs as root.
     fn check_binary_permissions(&self, binaries: [Option<&Path>; 2]) -> Option<Problem> {
         let mut binaries = binaries.into_iter().flatten();
         let (binary, writable) = binaries.find_map(|binary| {
@@ -284,7 +284,7 @@ impl SecurityChecker {
         Some(self.problem(id, level, texts))
     }
 
-    /// Detects a peer that has a newer (higher-numbered) revocation list from some CA than this node has.
+    /// Detects that a peer has a newer revocation list than this node. Each CA numbers its lists in increasing order.
     fn check_revocations(&self, view: &View, local_crls: &Revocations) -> Option<Problem> {
         let numbers = local_crls.numbers();
         let local_number = |authority| numbers.get(authority).copied().unwrap_or_default();
@@ -352,8 +352,8 @@ impl SecurityChecker {
         })
     }
 
-    /// Detects secrets that a revoked node can decrypt. Even keys that are newer than the revocation can be affected,
-    /// because leaders up to version 0.2.0 kept encrypting for revoked nodes.
+    /// Detects secrets that a revoked node can decrypt. Leaders up to version 0.2.0 kept encrypting for revoked nodes,
+    /// so this can include secrets that were written after the revocation.
     fn check_secrets_recipients(
         &self,
         cluster: &Cluster,
@@ -378,7 +378,8 @@ impl SecurityChecker {
 }
 
 fn is_node_revoked(node: &NodeId, view: &View, revocations: &Revocations) -> bool {
-    // A new machine may have reused the ID of a revoked node. A node can connect only with an unrevoked certificate.
+    // A connected node is not revoked, because it needs a valid certificate to connect. Its ID can still be on a
+    // revocation list if a revoked machine had the same ID.
     let is_connected = view.members.iter().any(|member| {
         member.report.id == *node && (member.is_self || member.link == Some(LinkState::Connected))
     });

@@ -11,7 +11,7 @@ use hafleet_model::spec::Backend;
 use hafleet_model::{Endpoints, Spec};
 use hafleet_state::Fleet;
 
-/// Copies static servers into the endpoints if the spec `text` replaces them with discovery. Failures are only logged.
+/// Copies the static servers that the new spec, `text`, replaces with discovery. A failure is only logged.
 pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &str) {
     let (Some(before), Ok(after)) = (fleet.specs.newest(), fleet.specs.read_text(text)) else {
         return;

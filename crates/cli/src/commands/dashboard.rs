@@ -124,7 +124,6 @@ pub(crate) async fn run(
         )
     })?;
 
-    // Listen, and give the single-use login link to the user.
     let listener = TcpListener::bind(args.listen)
         .await
         .map_err(|error| Failure::invalid(format_args!("--listen {}: {error}", args.listen)))?;
@@ -171,8 +170,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Opens `url` through a private HTML redirect file. `url` contains a secret, which other users could read if it were
-/// on the browser's command line. Returns the file's directory, which is deleted when dropped.
+/// Opens `url` through a private HTML redirect file. This keeps the secret in `url` off the browser's command line,
+/// which other users can read. Returns the file's directory, which is deleted when dropped.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     builder
@@ -193,7 +192,7 @@ fn open_in_browser(url: &str) -> io::Result<TempDir> {
 }
 
 async fn remove_redirect_after_login(redirect_dir: TempDir, logged_in: Arc<Notify>) {
-    // After the timeout, the user can still open the printed URL.
+    // Delete the file after the timeout even without a login. The user can still open the printed URL.
     let _ = tokio::time::timeout(REDIRECT_FILE_LIFETIME, logged_in.notified()).await;
     drop(redirect_dir);
 }

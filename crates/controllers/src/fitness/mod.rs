@@ -4,9 +4,8 @@
 //! - Authenticating callers, which needs a correct clock (`Job::Identity`).
 //! - Accessing *resources*: discovery sources, DNS zones and Elastic IPs (`Job::Access`).
 //!
-//! If a job still fails after a grace period, the leader steps down. The node then stays unfit for a backoff period,
-//! called the *hold* (unrelated to the hold of a restored fleet). An impaired leader is better than none, so the leader
-//! does not step down if no other node can do better.
+//! If a job still fails after a grace period, the leader steps down. The node then stays unfit for a backoff period.
+//! An impaired leader is better than none, so the leader does not step down if no other node can do better.
 //!
 //! Independently of these jobs, a node never leads if its binary lacks a feature that the spec needs.
 
@@ -63,7 +62,6 @@ impl Fitness {
         );
     }
 
-    /// Records the fault of `job`, or clears it if `fault` is `None`.
     fn set(&self, job: &Job, fault: Option<JobFault>) {
         self.replace(
             |existing| existing == job,
@@ -206,8 +204,7 @@ impl HostCheck {
     }
 }
 
-/// Checks for free disk space by writing a temporary file. Waiting for a real write to fail would be too late, because
-/// a user's change would be rejected.
+/// Checks for free disk space by writing a temporary file. This detects a full disk before a user's change fails.
 fn check_disk_space(data_dir: &Path) -> Option<JobFault> {
     let result = tempfile::tempfile_in(data_dir).and_then(|mut file| {
         file.write_all(&[0; MIN_FREE_DISK_BYTES])?;
@@ -253,12 +250,12 @@ impl Reconcile for FitnessLoop {
         }
         let mut faults = self.faults.borrow_and_update().clone();
         let view = Arc::clone(&self.view.borrow());
-        // Stepping down for a resource helps only if a peer can access it.
+        // Ignore the faults for resources that no peer can access, because stepping down would not help.
         faults.retain(|job, _| {
             job.resource()
                 .is_none_or(|resource| resources::is_accessible_to_peer(&view, resource))
         });
-        // End the hold if the spec no longer uses the resource that caused it.
+        // End the backoff after a step-down (the rule's "hold") if the spec no longer uses the resource that failed.
         self.rule.release_hold_unless(|resource| {
             self.required_resources.current().contains_key(resource)
         });

@@ -34,7 +34,7 @@ pub(crate) struct Resource {
 }
 
 impl Resource {
-    /// Returns the key of this resource in `NodeReport::aws_access`.
+    /// Returns the key of this resource in `NodeReport::aws_access`. Despite its name, that map covers all resources.
     pub(crate) fn key(&self) -> String {
         let kind = match self.kind {
             ResourceKind::Source => "source",
@@ -140,8 +140,8 @@ fn probes(loaded: &LoadedSpec, fleet_name: &FleetName) -> Vec<(Resource, Probe)>
     probes
 }
 
-/// Returns whether any peer can access `resource`. Only peers that are directly reachable and fit to lead count. A peer
-/// with an older agent version does not probe resources, and is assumed to have access.
+/// Returns whether any peer can access `resource`. Only peers that are directly reachable and fit to lead count. An
+/// older agent does not report `aws_access`, and is assumed to have access.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
     let peers = view.live_peers();

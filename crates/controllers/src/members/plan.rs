@@ -9,8 +9,8 @@ use hafleet_model::overrides::{Removal, RemovalReason};
 
 use crate::instance::Ec2Instance;
 
-/// A change of the membership by one node. A quorum stores each change before the next one starts, so that quorums of
-/// the old and the new membership always overlap.
+/// A membership change that adds or removes one node. A quorum stores each change before the next change starts, so
+/// that quorums of the old and the new membership always overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MembershipChange {
     /// Readmits a removed node that has returned.
@@ -23,8 +23,8 @@ pub(crate) enum MembershipChange {
     },
 }
 
-/// Returns the next membership change. A dead node is removed once its EC2 instance is `terminated`, or once it has
-/// been dead for longer than `retention`.
+/// Returns the next membership change. A dead node is removed once it has been dead for longer than `retention`, or
+/// once it is in `terminated`, the set of nodes whose EC2 instances have been terminated.
 pub(crate) fn next_change(
     view: &View,
     removed: &BTreeMap<NodeId, Removal>,
@@ -77,8 +77,8 @@ pub(crate) fn removal_restoring_quorum(
 
 /// Returns whether a removed node has returned: it is live, and has either restarted or is connected to this node.
 ///
-/// Being live is not enough, because gossip shows a crashed node as live for a few more seconds. A node that left
-/// voluntarily must have restarted, because such a node is still connected while it shuts down.
+/// Being live is not enough, because gossip shows a crashed node as live for a few more seconds. For a node that left
+/// voluntarily, only a restart counts, because such a node is still connected while it shuts down.
 fn has_returned(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {
     let Some(removal) = removed.get(&member.report.id) else {
         return false;

@@ -121,6 +121,7 @@ fn dead_node_is_removed_after_retention_or_termination() {
             reason,
         })
     };
+    // At `NOW_MS`, b has been dead for 30 s. After another 31 s, that time exceeds `RETENTION`.
     let no_removals = BTreeMap::new();
     assert_eq!(plan_change(members(), &no_removals, &[], NOW_MS), None);
     assert_eq!(
@@ -137,7 +138,8 @@ fn dead_node_is_removed_after_retention_or_termination() {
 }
 
 #[test]
-fn only_dead_ec2_nodes_are_queried() {
+fn dead_instances_lists_only_dead_nodes_on_ec2() {
+    // A node is on EC2 if it reports an instance, or if its node ID is an instance ID.
     let mut with_instance = dead_member("lb1");
     std::sync::Arc::make_mut(&mut with_instance.report).instance =
         Some("eu-west-1/i-0123456789abcdef0".parse().unwrap());

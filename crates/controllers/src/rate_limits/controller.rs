@@ -18,7 +18,6 @@ use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The interval at which counts are exchanged with the leader.
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(1_000, 5_000);
 
 /// The leader discards a node's counts after this time.
@@ -154,6 +153,7 @@ mod tests {
     #[test]
     fn exchange_returns_recent_counts_of_other_nodes() {
         let (counts, start) = (FleetCounts::default(), Instant::now());
+        // Sends one client's `count` from `node` at time `seconds`. Returns the sum of the other nodes' counts.
         let exchange = |node: &str, count: u32, seconds: u64| {
             let client = "::ffff:192.0.2.7".parse().unwrap();
             let local = [("web:limit:0".to_owned(), [(client, count)].into())];
@@ -165,7 +165,6 @@ mod tests {
         assert_eq!(exchange("n2", 20, 0), 100);
         assert_eq!(exchange("n3", 3, 1), 120);
         assert_eq!(exchange("n1", 101, 1), 23);
-        // At 3 s the response sums the counts that n1 and n3 sent at 1 s: 101 + 3.
         assert_eq!(exchange("n2", 20, 3), 104);
         assert_eq!(
             exchange("n3", 3, 30),

@@ -47,7 +47,6 @@ fn scale_weight(weight: u16, largest: u16) -> u16 {
     // The divisor is at least HAProxy's maximum, which leaves the weights unscaled if they all fit.
     let divisor = u32::from(largest).max(max);
     let rounded = (u32::from(weight) * max + divisor / 2) / divisor;
-    // The clamped value always fits.
     u16::try_from(rounded.clamp(1, max)).unwrap_or(Server::MAX_WEIGHT)
 }
 

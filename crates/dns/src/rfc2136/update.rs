@@ -1,7 +1,8 @@
-//! Encodes a batch of changes as one dynamic update.
+//! Encodes a batch of changes to record sets as one dynamic update message.
 //!
 //! A server silently ignores a conflicting update, such as a CNAME at a name that has other records (RFC 2136 section
-//! 3.4.2.2). To get an error instead, each change states the records that it expects as *prerequisites* (section 2.4).
+//! 3.4.2.2). To get an error instead, each `Create` and `Delete` states the records that it expects as *prerequisites*
+//! (section 2.4).
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -19,7 +20,7 @@ const MAX_TXT_STRING_LEN: usize = 255;
 
 /// Builds the update message. An error describes the first change that cannot be encoded.
 pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, String> {
-    // An update names its zone in the form of an SOA query (RFC 2136 section 2.3).
+    // The message names its zone in the form of an SOA query (RFC 2136 section 2.3).
     let mut query = Query::new();
     query
         .set_name(zone.clone())
@@ -50,7 +51,8 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
             }
             Change::Create(_) => {
                 for (absent_type, record_type) in conflicting_types(set, wire_type) {
-                    // The server checks prerequisites first, when the sets that this batch deletes still exist.
+                    // The server checks all prerequisites before it applies any update. A set that this batch deletes
+                    // still exists at that point, so do not require that set to be absent.
                     if !deleted.contains(&(&set.key.name, &record_type)) {
                         message.add_pre_requisite(require_absent(&name, absent_type));
                     }
@@ -86,12 +88,10 @@ fn conflicting_types(set: &RecordSet, own_type: WireType) -> Vec<(WireType, Reco
     types
 }
 
-/// Builds the update that deletes an entire set.
 fn delete_set(name: &Name, wire_type: WireType) -> Record {
     whole_set_record(name, wire_type, DNSClass::ANY)
 }
 
-/// Builds the prerequisite that a set does not exist.
 fn require_absent(name: &Name, wire_type: WireType) -> Record {
     whole_set_record(name, wire_type, DNSClass::NONE)
 }

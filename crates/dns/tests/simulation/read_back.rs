@@ -1,4 +1,5 @@
-//! Status reflects the provider's actual records, and the publisher detects external changes to the zone.
+//! Tests that the DNS publisher reads records back from the provider, to report their status and to detect external
+//! changes. A *round* is one run of the publisher.
 //!
 //! `publication_input(leader, term)` describes the nodes n1 to n3 (192.0.2.1 to .3) and three DNS names, including
 //! `www.test`. In the log from `take_calls`, `records` reads the whole zone, and `records_at` reads specific names.
@@ -49,7 +50,7 @@ async fn names_are_reread_every_five_seconds_while_a_member_is_unreachable() {
     let reads = calls.iter().filter(|call| **call == "records").count();
     assert!((11..=14).contains(&reads), "{calls:?}");
 
-    // An external change is therefore repaired within seconds.
+    // The frequent reads let the publisher repair an external change within seconds.
     harness.zone.put(address_record("www.test", "198.51.100.1"));
     harness.run_for(&input, Duration::from_secs(6)).await;
     assert_eq!(harness.zone.values("www.test"), ["192.0.2.1", "192.0.2.2"]);
@@ -133,11 +134,11 @@ async fn leader_without_quorum_creates_no_name_while_another_holds_a_lease() {
     assert!(zone.owner("removed.test").is_some());
 }
 
-/// A hosted zone whose ID changes when the zone is recreated. The type acts both as a `ZoneLookup` and as the
-/// `Provider` that the lookup opens.
+/// A hosted zone whose ID changes when the zone is recreated. The test passes one instance to the publisher as its
+/// `ZoneLookup`. Each `open` returns a copy that acts as the `Provider` for the zone's current ID.
 #[derive(Clone)]
 struct HostedZone {
-    /// The zone's ID at the time when this `Provider` was opened. Empty in the `ZoneLookup`.
+    /// The zone's ID when `open` created this copy. Empty in the original instance.
     id: String,
     /// The ID and the client of the zone that exists now.
     current: Arc<Mutex<(String, Arc<FaultyClient>)>>,

@@ -54,7 +54,6 @@ pub(super) fn unknown_action(action: &str) -> ElbError {
     ElbError::new(400, "InvalidAction", message)
 }
 
-/// Returns the load balancer specified by the request's `LoadBalancerName`.
 pub(super) fn requested_balancer<'a>(
     form: &Form,
     fleet: &'a FleetSnapshot,
@@ -102,7 +101,7 @@ fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbEr
     Ok(json!({"LoadBalancerDescriptions": descriptions, "NextMarker": next_marker}))
 }
 
-/// Builds a `LoadBalancerDescription`. All elements are included, because clients fail on missing ones.
+/// Builds a `LoadBalancerDescription`. Even empty elements are included, because clients fail if an element is missing.
 fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
     let dns_name = fleet.dns_name(balancer);
     let listeners = balancer.listeners.iter();

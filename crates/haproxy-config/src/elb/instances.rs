@@ -4,8 +4,8 @@
 //! Forbidden addresses, such as agent ports, are always removed.
 //!
 //! A user who edits the spec may add an instance with a literal loopback address, but an API client may not. The spec
-//! does not record who added an instance. Therefore [`compose`] keeps every such instance, and [`invalid_instances`]
-//! reports it so that the API can reject the registration.
+//! does not record who added an instance, so [`compose`] keeps all instances with a literal loopback address.
+//! [`invalid_instances`] reports those instances, so that the API can reject their registration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -40,7 +40,7 @@ pub struct InvalidInstance {
 pub enum InstanceAddressError {
     /// The address is always forbidden, for the given reason.
     Forbidden(String),
-    /// The address is on loopback, and no backend has a server with the same address and port.
+    /// The address is on loopback, and no backend in `Spec::backends` has a server with the same address and port.
     Loopback(SocketAddr),
     Unresolved,
 }
@@ -127,8 +127,8 @@ pub fn invalid_instances(
     instances
 }
 
-/// Builds the spec that a node in `zone` renders. Load balancers become frontends and backends, discovered services and
-/// servers are added ([`effective_spec`]), and instances with forbidden addresses are removed.
+/// Builds the spec that a node in `zone` renders. Expands load balancers into frontends and backends, adds discovered
+/// services and servers ([`effective_spec`]), and removes instances with forbidden addresses.
 pub fn compose(
     spec: &Spec,
     endpoints: &Endpoints,

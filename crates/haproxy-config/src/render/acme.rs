@@ -12,7 +12,8 @@ use super::condition::{HostPattern, normalize_host};
 use super::routes::RenderedMap;
 use crate::certificates::InstalledCertificates;
 
-/// The name of the HAProxy map from each domain that uses HTTP-01 to the thumbprint of the account key.
+/// The name of the thumbprint map. Its keys are the domains that use HTTP-01, and each value is the thumbprint of the
+/// account key.
 pub(super) const MAP_NAME: &str = "acme";
 
 /// The frontend rules that respond to challenges for the domains in the map. Challenges for other domains are forwarded

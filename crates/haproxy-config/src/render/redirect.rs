@@ -7,22 +7,24 @@ use super::forwarded::SchemeSource;
 use super::lines::{Line, Lines};
 use crate::text::escape_log_format;
 
-/// Writes the rules for `redirect`, whose spec path is `path`. A redirect to HTTPS replaces the port in the `Host`
-/// header with `tls_port`. Callers pass `None` if the only plaintext port is 80; the rule then just removes `:80`.
+/// Writes the rules for `redirect`. `spec_path` is the redirect's location in the spec, for error messages.
+///
+/// A redirect to HTTPS replaces the port in the `Host` header with `tls_port`. If the frontend's only plaintext port is
+/// 80, `tls_port` is `None`, and the rule just removes `:80` from the header.
 pub(super) fn write_redirect(
     lines: &mut Lines,
-    path: &str,
+    spec_path: &str,
     redirect: &Redirect,
     scheme_source: SchemeSource,
     tls_port: Option<u16>,
 ) {
     let condition = Condition::new(
         lines,
-        path,
+        spec_path,
         redirect.host.as_deref(),
         redirect.path_prefix.as_deref(),
     );
-    let condition = condition.with_exact_path(lines, path, redirect.path.as_deref());
+    let condition = condition.with_exact_path(lines, spec_path, redirect.path.as_deref());
     let end_with_condition = |line: Line<'_>| {
         let line = except_paths(condition.append(line), &redirect.except_paths);
         except_hosts(line, &redirect.except_hosts).end();
@@ -30,7 +32,7 @@ pub(super) fn write_redirect(
 
     if redirect.scheme == Some(RedirectScheme::Https) {
         // Rewrite the port, or clients would attempt TLS on the plaintext port.
-        let line = lines.line(path, "http-request replace-header host");
+        let line = lines.line(spec_path, "http-request replace-header host");
         let line = match tls_port {
             None => line.literal(r"(.*):80$ \\1"),
             Some(443) => line.literal(r"(.*):[0-9]+$ \\1"),
@@ -48,7 +50,7 @@ pub(super) fn write_redirect(
             (scheme_source.tls_condition(), "https"),
             (scheme_source.plaintext_condition(), "http"),
         ] {
-            let line = lines.line(path, "http-request redirect prefix");
+            let line = lines.line(spec_path, "http-request redirect prefix");
             let line = line.word(match www {
                 Www::Add => format!("{url_scheme}://www.%[req.hdr(host)]"),
                 Www::Remove => format!(r"{url_scheme}://%[req.hdr(host),regsub(^www\.,,i)]"),
@@ -60,7 +62,7 @@ pub(super) fn write_redirect(
         return;
     }
 
-    let line = lines.line(path, "http-request redirect");
+    let line = lines.line(spec_path, "http-request redirect");
     let line = append_target(line, redirect)
         .literal("code")
         .word(redirect.code);

@@ -14,7 +14,7 @@ use crate::version::Version;
 /// The property by which HAProxy places a server on the hash ring.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ServerHashKey {
-    /// The server's ID, which is the only choice up to HAProxy 2.9.
+    /// The server's ID, which hafleet derives from the address. This is the only choice up to HAProxy 2.9.
     #[default]
     Id,
     /// The server's address and port (`hash-key`).

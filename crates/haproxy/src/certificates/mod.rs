@@ -3,8 +3,8 @@
 //! A bind refers to a certificate by name. If the fleet has a certificate with that name, the name resolves to a file
 //! that hafleet manages below the data directory. Otherwise it resolves to a file in the node's certificate directory.
 //!
-//! HAProxy reads the files at startup; [`crate::runtime`] queries the certificates of a running process, and
-//! [`crate::plan`] replaces them. A *placeholder* stands in for an ACME certificate that is ordered but not yet issued.
+//! HAProxy reads the files only at startup; [`crate::plan`] replaces certificates in a running process. A *placeholder*
+//! stands in for an ACME certificate that is ordered but not yet issued.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -51,7 +51,7 @@ struct Shared {
 struct FileState {
     /// The content digest and the metadata of each file, by path. Files with unchanged metadata are not read again.
     files: BTreeMap<String, (Digest, FileFingerprint)>,
-    /// Whether the directory may contain files that no current certificate uses.
+    /// Whether the directory may contain files that belong to no stored certificate. If not, `sweep` skips its scan.
     may_have_stale_files: bool,
     /// When each placeholder file was last needed, by path.
     placeholders_needed_at: BTreeMap<String, Instant>,
@@ -93,7 +93,8 @@ impl FileState {
 }
 
 impl Certificates {
-    /// Opens `dir`, creating it if necessary, and makes it accessible only to the agent's user. The store starts empty.
+    /// Opens `dir`, creating it if necessary, and makes it accessible only to the agent's user. Existing files are not
+    /// loaded.
     pub(crate) fn open(dir: &Path) -> Result<Self, FileError> {
         let dir = dir.to_owned();
         let result = file::create_private_dir(&dir);
@@ -260,8 +261,8 @@ impl Certificates {
         Arc::clone(&self.shared.installed.read())
     }
 
-    /// Removes certificate files, except those of stored certificates, of recently used placeholders, and of the
-    /// running configuration `applied`. A failed removal is only logged, because nothing reads the file.
+    /// Removes unused certificate files. A file is kept for a stored certificate, for a recently used placeholder, or
+    /// for the running configuration, `applied`. A failed removal is only logged, because nothing reads an unused file.
     pub(crate) fn sweep(&self, applied: &RenderedConfig) {
         let mut file_state = self.shared.file_state.lock();
         if let Some(previous_dir) = &self.shared.previous_dir {
@@ -308,7 +309,7 @@ impl Certificates {
     }
 }
 
-/// Removes `previous_dir` and its keys, unless the running configuration still refers to it.
+/// Removes `previous_dir` with all its certificates, unless the running configuration still refers to the directory.
 fn remove_previous_dir(previous_dir: &Path, applied: &RenderedConfig) {
     let is_referenced = applied.body().contains(&*previous_dir.to_string_lossy());
     if is_referenced || !previous_dir.is_dir() {

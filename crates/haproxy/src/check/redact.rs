@@ -1,8 +1,8 @@
 //! Redacts HAProxy's messages for users who may not apply a spec.
 //!
-//! HAProxy quotes what it reads, such as a line of a map or the value of a variable. Redaction keeps the error and
-//! its location. Quoted text is kept only if it consists of HAProxy keywords, or of words from the configuration, which
-//! these users may see anyway.
+//! HAProxy's messages quote the text that it reads, such as a line of a map or the value of a variable. Redaction keeps
+//! the error and its location, but removes the quotations. A quotation is kept only if it consists of HAProxy keywords,
+//! or of words from the configuration. These users are allowed to read the configuration anyway.
 
 use std::collections::BTreeSet;
 

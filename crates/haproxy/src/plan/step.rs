@@ -50,8 +50,8 @@ impl MapRef {
         format!("#{}", self.id)
     }
 
-    /// Returns the category under which the map appears in a plan's summary. It follows from the last part of the name,
-    /// which has the form `FRONTEND.PURPOSE`, such as `web.paths`. A suffix, as in `web.paths:1`, is ignored.
+    /// Returns the category under which the map appears in a plan's summary. A map's name is `FRONTEND.PURPOSE`, such
+    /// as `web.paths`, and `PURPOSE` determines the category. A suffix, as in `web.paths:1`, is ignored.
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
@@ -259,8 +259,8 @@ impl Step {
         }
     }
 
-    /// Returns whether the step has taken effect by the time HAProxy confirms it. After any other step, the caller must
-    /// poll for the effect. Address changes, for example, are asynchronous since HAProxy 2.9.
+    /// Returns whether the step has taken effect by the time HAProxy confirms it. If not, the caller must poll for the
+    /// effect. Address changes, for example, are asynchronous since HAProxy 2.9.
     pub(crate) fn is_immediate(&self) -> bool {
         matches!(
             self,

@@ -32,8 +32,8 @@ impl Inspector {
     }
 }
 
-/// Returns the directory in which the service manager starts HAProxy. This is the master's working directory; a worker
-/// may have changed its own. Returns `None` if there is no master, or if it runs in a container.
+/// Returns the directory in which the service manager starts HAProxy. It is read from the master process, because a
+/// worker may have changed directory. Returns `None` if there is no master, or if the master runs in a container.
 pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     let mut masters = processes.iter().filter(|process| is_master(**process));
     let master = masters.find(|process| shares_pid_namespace(**process));

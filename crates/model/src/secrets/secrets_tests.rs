@@ -68,7 +68,8 @@ fn intermediate_ca_round_trips_and_is_not_stored_as_pem() {
     assert!(!format!("{parsed:?}").contains("a2V5"));
     // The CA must not be stored as PEM, because older agents would write it to a file that HAProxy can read.
     assert!(!intermediate.encode().expose().contains("-----"));
-    // The CA is stored under the certificate name `@issuer`, so it cannot coexist with a certificate of that name.
+    // The CA is stored under the certificate name `@issuer`. It conflicts with a certificate of that name, whichever
+    // is stored first.
     let reserved = name("@issuer");
     let result = secrets.put(reserved.clone(), Confidential::new(KEY));
     assert_eq!(result, Err(SecretsError::NameInUse(reserved.clone())));

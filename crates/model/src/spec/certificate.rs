@@ -74,7 +74,6 @@ impl CertificateOrder {
         vec![AcmeDirectory::Known(KnownIssuer::LetsEncrypt)]
     }
 
-    /// Lets serde omit `issuers` if it has its default value.
     pub(super) fn is_default(issuers: &[AcmeDirectory]) -> bool {
         issuers == Self::default_issuers()
     }
@@ -148,8 +147,8 @@ impl Spec {
         zones
     }
 
-    /// Returns the names of the frontends that refer to the certificate `name`, in a bind or in a raw line. If the
-    /// spec's template refers to it, the list also has `template`. If `raw` or `haproxy_cfg` does, it has `raw text`.
+    /// Lists the places in the spec that refer to the certificate `name`. An entry is a frontend's name (for its binds
+    /// and raw lines), `"template"`, or `"raw text"` (for `raw` and `haproxy_cfg`).
     pub fn certificate_users(&self, name: &str) -> Vec<String> {
         let mentions =
             |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains(name));
@@ -263,7 +262,7 @@ impl AcmeDirectory {
         }
     }
 
-    /// Returns the entry in `files` that verifies the ACME server's certificate, or `None` for the system trust store.
+    /// Returns the entry in `files` with the ACME server's CA certificate, or `None` for the system trust store.
     pub fn ca(&self) -> Option<&str> {
         match self {
             Self::Known(_) => None,

@@ -1,6 +1,6 @@
-//! The built-in checks. Each load balancer contributes a *part*: its data for the check. The check turns each part into
-//! a *verdict*, which has a Nagios-style status ([`CheckStatus`]). The overall [`CheckResult`] has the worst status of
-//! all verdicts. CRITICAL is worse than UNKNOWN, and UNKNOWN is worse than WARNING.
+//! The built-in checks. Each node sends its data for a check as a [`Part`], which is unrelated to a team's spec part.
+//! The check turns each part into a *verdict* with a Nagios-style status ([`CheckStatus`]). The [`CheckResult`] has the
+//! worst status of all verdicts. From worst to best, the statuses are CRITICAL, UNKNOWN, WARNING and OK.
 //!
 //! In the protobuf messages, the status field is named `standing`.
 
@@ -41,7 +41,7 @@ impl Check {
         }
     }
 
-    /// Returns the data that the check needs from each load balancer at time `now`.
+    /// Returns the request for the data that the check needs from each node at time `now`.
     pub fn part_request(&self, now: Timestamp) -> PartRequest {
         let mut request = PartRequest::default();
         match self {
@@ -93,7 +93,7 @@ fn unknown_result(summary: impl Into<String>) -> CheckResult {
     CheckResult::unknown("", summary)
 }
 
-/// Builds a result with the worst status among `verdicts`, listed worst first. `performance` is Nagios perfdata.
+/// Builds a result that lists `verdicts` worst first and has their worst status. `performance` is Nagios perfdata.
 fn from_verdicts(
     mut verdicts: Vec<Verdict>,
     summary: String,
@@ -130,7 +130,7 @@ fn backend_verdicts(
         ))));
     }
     let verdict = |part: &Part| {
-        // Only `backend` was requested, so a part has at most one tally.
+        // A tally holds one backend's server counts. Only `backend` was requested, so a part has at most one tally.
         part.verdict(match part.message.tallies.first() {
             Some(tally) => evaluate(tally),
             None => (

@@ -1,5 +1,5 @@
-//! A node that ran as a single-node fleet before joining, and still has that fleet's documents.
-//! Despite their higher term, these *foreign* revisions must not replace the main fleet's documents (invariant I14).
+//! A node that ran as a single-node fleet, the *foreign* fleet, before it joined the main fleet. It still has the
+//! foreign fleet's documents. They have a higher term, but must not replace the main fleet's documents (invariant I14).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,13 +10,12 @@ use hafleet_model::{Digest, Document, DocumentKind, FleetId, Header, Revision, R
 
 use super::{StepResult, World};
 
-/// The last term of the single-node fleet. It is higher than any term that the main fleet reaches before the node
-/// joins.
+/// The last term of the foreign fleet. It is higher than any term that the main fleet reaches before the node joins.
 const FOREIGN_TERM: Term = Term(20);
 const FOREIGN_REVISIONS: u64 = 3;
 
 impl World<'_> {
-    /// Writes the other fleet's documents to the last node's disk, before that node first starts.
+    /// Writes the foreign fleet's documents to the last node's disk, before that node first starts.
     pub(super) fn prepare_foreign_node(&mut self) -> StepResult {
         let foreign_node = self.plan.nodes - 1;
         let machine = &self.machines[foreign_node];
@@ -44,7 +43,7 @@ fn write_foreign_documents(
     fleet_id: FleetId,
 ) -> Result<BTreeSet<RevisionId>, StoreError> {
     storage.raise_term(FOREIGN_TERM)?;
-    // Mark the node as an established member of its old fleet. Otherwise it would start as a brand-new node.
+    // Mark the node as an established member of the foreign fleet. Otherwise it would start as a brand-new node.
     storage.establish()?;
     let documents = Documents::load(storage, clock, HISTORY_LIMIT, Arc::default())?;
     let mut revisions = BTreeSet::new();

@@ -23,8 +23,8 @@ pub struct StoredPart {
     pub text: Arc<str>,
     /// The author of the last change.
     pub author: String,
-    /// The time of the last change. `None` if the part was submitted together with the spec, so that resubmitting the
-    /// same files gives the same spec digest. That digest covers the parts, and it identifies a rollout.
+    /// The time of the last change, or `None` if the part was submitted together with the spec. The spec digest covers
+    /// this field and identifies a rollout. Without a time, resubmitting the same files gives the same digest.
     pub changed_at: Option<Timestamp>,
     /// The spec revision that the last change was based on.
     pub previous: Option<Revision>,

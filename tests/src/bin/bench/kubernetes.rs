@@ -22,7 +22,7 @@ const REQUESTS_PER_SECOND: u32 = 500;
 const ENDPOINTS_PER_SERVICE: u32 = 25;
 const MEMORY_LIMIT_MB: f64 = 50.0;
 const WATCHED_RESOURCES: [&str; 3] = ["endpointslices", "services", "nodes"];
-/// The time over which memory and watches are sampled. It includes one renewal of the watches.
+/// The time over which memory and Kubernetes watches are sampled. It is long enough to include one watch renewal.
 const SAMPLE_TIME: Duration = Duration::from_secs(20);
 
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
@@ -44,7 +44,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
 fn measure_ready_pod(rounds: u32) -> Vec<Measurement> {
     let name = "pod ready until served by all nodes";
     let (fleet, cluster) = start_fleet();
-    // With two permanent pods, removing a third stays within `max_shrink`, so discovery does not delay the removal.
+    // Discovery delays the removal of too large a fraction of the servers (`max_shrink`). Two permanent pods keep the
+    // removal of each round's pod below that limit.
     let _permanent = cluster.serve_pods(&fleet, 2);
     let run_round = |round| {
         let pod = cluster.create_pod();

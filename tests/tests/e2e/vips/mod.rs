@@ -33,14 +33,14 @@ fn spec(fleet: &Fleet) -> String {
     format!("{spec}addresses: [{{ip: {ipv4_vip}}}, {{ip: '{IPV6_VIP}'}}]\n")
 }
 
-/// Waits until `address` responds and has exactly one holder, which must be in `numbers`. Returns the holder.
-fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
+/// Waits until exactly one node holds `address` and responds on it. Returns that node's number.
+fn wait_for_holder(fleet: &Fleet, address: IpAddr, allowed_holders: &[usize]) -> usize {
     wait_for("one node holds the VIP", FLEET_TIMEOUT, || {
         let holders = fleet.holders_of(address);
         let [holder] = holders.as_slice() else {
             return Err(format!("{address} is held by {holders:?}"));
         };
-        if !numbers.contains(holder) {
+        if !allowed_holders.contains(holder) {
             return Err(format!("{address} is held by node {holder}"));
         }
         let target = SocketAddr::new(address, 80);
@@ -160,7 +160,7 @@ fn vip_fails_over_to_a_healthy_node() {
         wait_for("the agent has written its files", FLEET_TIMEOUT, || {
             std::fs::write(vrrp_dir.join("vrrp.pid"), "1\n").map_err(|error| error.to_string())
         });
-        // The process keeps running without its handle, until the node's namespace is destroyed.
+        // Dropping the handle does not stop keepalived. It runs until the node's namespace is destroyed.
         drop(fleet.start_vrrp(number));
     }
     wait_for_problem(&fleet, "address-twice", ProblemState::Reported);
@@ -191,7 +191,7 @@ fn vip_fails_over_to_a_healthy_node() {
     drained.expect_code(0);
     wait_for_holder(&fleet, ipv6_vip, &others);
     let second_holder = wait_for_holder(&fleet, ipv4_vip, &others);
-    // Wait until every node reports the new holder, because the partition below blocks that holder's gossip.
+    // Wait until every node reports the new holder. The next step partitions the holder, which blocks its gossip.
     for number in fleet.node_numbers() {
         wait_for("the status gives the cause", FLEET_TIMEOUT, || {
             let reported = reported_holder(&fleet, number, ipv4_vip)?;

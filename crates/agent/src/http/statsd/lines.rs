@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn proxy_appears_in_statsd_name_or_dogstatsd_tags() {
+    fn statsd_uses_dotted_names_and_dogstatsd_uses_tags() {
         let batch = MetricBatch {
             gauges: [server_up_gauge("web1.example.com")].into(),
             counters: [((Subject::Frontend("web".into()), "sessions"), 40)].into(),

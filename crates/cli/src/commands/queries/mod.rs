@@ -1,8 +1,8 @@
 //! `hafleet check` and `hafleet query`: evaluates checks and CEL expressions across all load balancers. The data comes
 //! from a fleet's agents, or from the statistics of standalone HAProxies.
 //!
-//! Output and exit statuses follow the convention for Nagios plugins: 0 OK, 1 WARNING, 2 CRITICAL and 3 UNKNOWN. The
-//! API calls this status of a check its `standing`.
+//! Output and exit statuses follow the convention for Nagios plugins: 0 OK, 1 WARNING, 2 CRITICAL and 3 UNKNOWN. In the
+//! API, the field that holds this status is named `standing`.
 
 pub(crate) mod args;
 mod netrc;
@@ -139,7 +139,7 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
             by_life: days.is_none() && critical_days.is_none(),
         }),
         CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
-        // `dns` and `sources` filter the result of the health check; see `HealthSubset`.
+        // `dns` and `sources` run the `health` check and then filter its result; see `HealthSubset`.
         CheckCommand::Dns | CheckCommand::Sources | CheckCommand::Health => {
             Check::Health(v1::HealthCheck {})
         }

@@ -56,8 +56,8 @@ async fn get(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(http_error)?;
-    // hyper needs a task to drive the connection. The request runs in an async block, so that an early return cannot
-    // skip the `abort` of that task.
+    // hyper needs a task to drive the connection, and that task must be aborted afterwards. The request runs in an
+    // async block, so that a `?` or `return` leaves only the block and still reaches the `abort`.
     let connection_task = tokio::spawn(connection);
     let fetch_body = async {
         let response = sender

@@ -44,7 +44,6 @@ pub async fn watch<A: Admin>(
     Ok(Response::new(stream::unfold(Some(watcher), next).boxed()))
 }
 
-/// The state of one `WatchDeparture` stream.
 struct DepartureWatcher<A> {
     fleet: Fleet,
     client: InProcessClient<A>,
@@ -72,7 +71,7 @@ impl<A: Admin> DepartureWatcher<A> {
         }
     }
 
-    /// Queries the leader for the DNS status and the node for its connections. The next poll retries transient errors.
+    /// Refreshes the node's DNS status, connections and VIPs. Fails only on a permanent error.
     async fn poll(&mut self) -> Result<(), Status> {
         let client = &mut self.client;
         match split_transient(client.list_dns(v1::ListDnsRequest {}).await)? {

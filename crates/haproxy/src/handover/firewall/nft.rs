@@ -1,5 +1,6 @@
 //! The nftables rules that drop or queue SYNs while a new HAProxy replaces the old one. A rule matches only while its
-//! port is in the set `armed`. *Arming* adds the ports to that set, and the kernel expires them (nft(8), "Sets").
+//! port is in the set `armed`. *Arming* adds the ports to that set, and the kernel removes them after a timeout
+//! (nft(8), "Sets").
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,7 +15,8 @@ pub(crate) struct NftTable {
 }
 
 impl NftTable {
-    /// Atomically installs a table with unarmed rules for `sockets`. The table's name is derived from `chain`.
+    /// Atomically installs a table with unarmed rules for `sockets`. `chain` is the name that the node uses for its
+    /// iptables chain. The table gets the same name in lowercase.
     pub(super) async fn install(
         chain: &str,
         target: Target,

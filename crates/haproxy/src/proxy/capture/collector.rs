@@ -1,7 +1,7 @@
 //! The task that coordinates live traffic capture on this node.
 //!
 //! The collector starts one *tap* per HAProxy process. A tap is a task that reads a *record* for each captured request.
-//! It also renews the process's *lease*; without a lease, the process captures nothing. The collector publishes the
+//! The tap also renews the process's *lease*, without which the process captures nothing. The collector publishes the
 //! records to subscribers in batches, and adjusts the sampling rate. A *gap* is a period in which nothing was captured.
 
 use std::sync::Arc;
@@ -34,8 +34,8 @@ struct Collector {
     published: Totals,
 }
 
-/// Runs until the last subscription is dropped, which closes the `unsampled` channel. That channel carries the number
-/// of subscribers that want every request.
+/// Runs the collector. The `unsampled` channel carries the number of subscribers that want every request. Dropping the
+/// last subscription closes that channel, and this function then returns.
 pub(super) async fn run(
     inspector: Inspector,
     updates: broadcast::Sender<Update>,
@@ -71,7 +71,6 @@ pub(super) async fn run(
             },
         }
 
-        // Update the sampling rate, and wake the taps only if it has changed.
         let adaptive = collector.sampler.one_in(Instant::now());
         let one_in = if *unsampled.borrow() > 0 { 1 } else { adaptive };
         let update = |current: &mut u32| std::mem::replace(current, one_in) != one_in;
@@ -90,8 +89,8 @@ impl Collector {
         if previous == Some(current.process) {
             return;
         }
-        // If the process started after the capture did, it has served requests without a lease. Pass its start time
-        // to the tap, so that the tap reports that period as a gap.
+        // A process that started during the capture has had no lease so far, so its requests were missed. Pass its
+        // start time as `covered_until`, so that the tap reports the time since then as a gap.
         let started_during_capture = previous.is_some() || self.state.is_some();
         let age = current.process.age().filter(|_| started_during_capture);
         let tap = Tap {

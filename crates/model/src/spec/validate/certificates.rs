@@ -85,7 +85,8 @@ impl Validator<'_> {
             }
         }
 
-        // Only the first name must be in a known zone. Other names can delegate their challenges to that zone by CNAME.
+        // Without `zone`, a zone in `dns.records` must contain the first entry of `names`. The other entries are not
+        // checked, because they can delegate their challenges to that zone with a CNAME.
         if uses_dns_challenge
             && order.zone.is_none()
             && let Some(first_name) = order.names.first()
