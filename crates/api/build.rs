@@ -14,7 +14,7 @@ use protox::prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto};
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from("../../proto");
     println!("cargo:rerun-if-changed={}", root.display());
-    // The peer descriptors are only for the access table's tests. `hafleet-cluster` generates that protocol's code.
+    // `hafleet-cluster` generates the peer protocol's code. Only the tests of `api::access` need its descriptors here.
     let peer_files = protox::compile([root.join("hafleet/v1/peer.proto")], [&root])?;
     let join_files = protox::compile([root.join("hafleet/v1/join.proto")], [&root])?;
     let api_paths = ["admin", "query"].map(|name| root.join(format!("hafleet/v1/{name}.proto")));

@@ -133,7 +133,7 @@ impl ElasticIpFleet {
             .run(|| self.cloud.set_tag(instance, tag, value));
     }
 
-    /// Returns the association ID of an Elastic IP, which changes whenever the address is disassociated.
+    /// Returns the association ID of an Elastic IP. The ID changes whenever the Elastic IP is disassociated.
     pub fn association(&self, allocation_id: &str) -> Option<String> {
         self.elastic_ip_field(allocation_id, "associationId")
     }
@@ -153,7 +153,6 @@ impl ElasticIpFleet {
         })
     }
 
-    /// Returns the field `element` of the mock EC2's description of an Elastic IP.
     fn elastic_ip_field(&self, allocation_id: &str, element: &str) -> Option<String> {
         self.fleet
             .outside()
@@ -170,7 +169,6 @@ impl ElasticIpFleet {
         format!("{spec}addresses: [{}]\n", addresses.join(", "))
     }
 
-    /// Creates a hosted zone in the mock Route 53.
     pub fn add_zone(&self, name: &str) {
         self.fleet
             .outside()

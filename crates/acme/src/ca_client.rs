@@ -37,9 +37,9 @@ pub struct CaSettings {
 }
 
 impl CaSettings {
-    /// Returns the settings for the production (not staging) environment of `issuer`.
+    /// Returns the settings for the CA `issuer`, in its production (not staging) environment.
     ///
-    /// Several certificates in `spec` can use this CA. They share one account, so their contacts are merged.
+    /// All certificates in `spec` that use this CA share one account. The account gets the contacts of all of them.
     pub fn new(spec: &Spec, issuer: &AcmeDirectory) -> Self {
         let entries = spec.certificates.iter().flat_map(|order| &order.issuers);
         let same_ca = entries.filter(|entry| entry.directory() == issuer.directory());

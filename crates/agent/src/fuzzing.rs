@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use crate::config::Config;
 use crate::trust::tokens::TokenStore;
 
-/// Checks that `agent.toml` either loads or fails with an error that names its source.
+/// Checks that `agent.toml` either loads, or fails with an error that names the file or the environment.
 pub fn agent_config(path: &Path) {
     match Config::load(path) {
         Ok(config) => {

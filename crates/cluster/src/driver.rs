@@ -35,8 +35,8 @@ use crate::view::{LinkState, Member, View};
 const COALESCE_WINDOW: Duration = Duration::from_millis(2);
 /// The amount that each member adds to [`COALESCE_WINDOW`], because a refresh costs more in a larger fleet.
 const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
-/// After a refresh, gossip triggers no new refresh for this duration times the number of members. This batches the
-/// updates that all nodes send at the same time, such as after a write.
+/// The minimum interval, per member, between a refresh and the next refresh that gossip triggers. For example, 50
+/// members give 100 ms. This batches the updates that all nodes send at the same time, such as after a write.
 const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
 /// How long an unreachable node stays listed in [`Facts::gone`], so that every node has time to try reaching it.
@@ -56,8 +56,8 @@ pub(crate) struct Driver {
     pub(crate) local_id: NodeId,
     pub(crate) gossip_interval: Duration,
     pub(crate) chitchat: Arc<ChitchatHandle>,
-    /// The validator of incoming gossip. It also detects forged state or a newer generation of this node. In either
-    /// case, this agent must exit.
+    /// The validator of incoming gossip. This agent must exit if the validator sees forged gossip about this node, or a
+    /// newer generation of this node.
     pub(crate) frame_rules: FrameRules,
     pub(crate) links: Arc<Links>,
     pub(crate) seeds: Arc<Seeds>,
@@ -81,9 +81,9 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Runs until the cluster is stopped. Fails if peers ignore this agent's generation; the agent must then restart.
+    /// Runs until the cluster is stopped. Fails if `frame_rules` finds a reason to exit. The agent must then restart.
     pub(crate) async fn run(mut self) -> Result<(), ClusterError> {
-        // Tick several times per gossip interval. The election would interpret a long gap as a stall of this node.
+        // Tick several times per gossip interval. After a long gap, the election would assume that this node had hung.
         let mut ticks = tokio::time::interval(self.gossip_interval / 4);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -127,7 +127,7 @@ impl Driver {
         }
     }
 
-    /// Persists `newer_generation`, so that the next start exceeds it. Returns the error with which the agent exits.
+    /// Persists `newer_generation`, so that the next start picks a higher generation. Returns the error to exit with.
     ///
     /// Peers ignore this agent once they know a newer generation of this node. That happens if another agent uses the
     /// same node ID, or if the store was lost and the clock was set back.
@@ -159,7 +159,7 @@ impl Driver {
     }
 
     /// Records that the driver is running, so that an idle period is not mistaken for a *stall*, such as a paused VM.
-    /// If the membership is locked, the refresh in progress detects stalls itself.
+    /// Skips `membership` if it is locked, because the refresh that holds the lock detects stalls itself.
     fn record_activity(&mut self) {
         self.gossip_reader.record_activity();
         if let Some(mut membership) = self.membership.try_lock() {
@@ -213,7 +213,7 @@ impl Driver {
 
         let peers = self.reconcile_links(&update);
         update.facts.gone = self.gone_nodes_to_advertise(&update.view, &peers);
-        // Update the view before gossiping, so that peers never learn of this node's new state before this agent does.
+        // Update the view before gossiping, so that the rest of this agent sees each change before the peers do.
         self.view.send_if_modified(|current| {
             let has_changed = **current != update.view;
             if has_changed {
@@ -334,7 +334,7 @@ impl Driver {
             .copied()
             .collect();
 
-        // Also link to peers that gossip with this node. `retain` does not close these links while they are in use.
+        // Also link to peers that gossip with this node. `Links::retain` keeps their links open while they are in use.
         for address in desired.iter().chain(&self.links.take_unlinked_peers()) {
             self.links.ensure(*address);
         }
@@ -386,8 +386,8 @@ impl Driver {
                 for (key, value) in &values {
                     local_state.set(key, value);
                 }
-                // Tell the validator the new version while chitchat is locked. Otherwise a peer could echo that version
-                // first, and the validator would treat it as forged.
+                // Each `set` may raise the version of this node's gossip state. The validator treats a version that it
+                // does not know as forged. Pass it the new version while chitchat is locked, before a peer can echo it.
                 rules.set_local_version(local_state.max_version());
             })
             .await;
@@ -397,7 +397,7 @@ impl Driver {
     }
 
     /// Gossips immediately with all connected peers. In a large fleet, a change that is not urgent goes only to the
-    /// leader. Otherwise the nodes would flood each other when they all make a change at the same time.
+    /// leader. This prevents a flood of messages when all nodes make a change at the same time.
     fn push(&self, is_urgent: bool) {
         let view = Arc::clone(&self.view.borrow());
         let live = view.live_peers().map(|peer| peer.report.address);

@@ -25,7 +25,7 @@ pub trait Network: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// An implementation must return [`ConnectError::Refused`] only if nothing listens on the port, because the cluster
-    /// treats it as proof that the peer's process has exited.
+    /// treats that error as proof that the peer's process has exited.
     async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError>;
 
     /// Returns a channel that connects to `address` on first use, and accepts only `node`.

@@ -1,8 +1,8 @@
 //! Plausibility checks for terms.
 //!
-//! The term increases by one per leader change, and a node never returns to a lower term (invariant I1). Accepting a
-//! forged term would therefore isolate a node permanently, because no peer would follow it. A term far above all known
-//! terms is rejected, both in RPCs and in gossip. This module performs no I/O.
+//! The term increases by one per leader change, and a node never returns to a lower term (invariant I1). A node that
+//! accepted a forged, very high term would be isolated permanently, because no peer would follow it to that term. Nodes
+//! therefore reject a term far above all known terms, both in RPCs and in gossip. This module performs no I/O.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use hafleet_model::report::NodeReport;
 /// The largest accepted increase over the highest known term.
 ///
 /// The limit must be high, because a new node jumps from term 0 to the fleet's term. Even with one election per minute,
-/// a fleet takes two years to reach this term. The limit still means that an attacker needs billions of messages to
-/// exhaust the terms.
+/// a fleet takes two years to reach term 1,000,000. An attacker still needs billions of messages to reach the highest
+/// valid term.
 pub const MAX_TERM_STEP: u64 = 1_000_000;
 
 pub fn is_far_above(term: Term, known: Term) -> bool {
@@ -37,7 +37,7 @@ pub(crate) fn majority_term(mut terms: Vec<Term>) -> Term {
     terms.get(terms.len() / 2).copied().unwrap_or_default()
 }
 
-/// Removes the claim and revisions with terms far above `known` from `report`. Returns whether it removed anything.
+/// Removes from `report` any claim or revision whose term is far above `known`. Returns whether it removed anything.
 pub(crate) fn strip_implausible(report: &mut Arc<NodeReport>, known: Term) -> bool {
     if !is_far_above(highest_reported(report), known) {
         return false;

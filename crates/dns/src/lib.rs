@@ -4,7 +4,7 @@
 //!
 //! Planning is pure:
 //!
-//! - [`service`] selects the nodes to publish, and [`capacity`] limits them to what a name can hold.
+//! - [`service`] selects the nodes to publish, and [`capacity`] limits their number per DNS name.
 //! - [`desired`] converts the selected nodes into record sets.
 //! - [`plan`] compares the desired record sets with the zone's current records, and builds batches of changes. Removals
 //!   go first. If the provider rejects the other changes, the removals are sent separately.
@@ -18,8 +18,8 @@
 //! publisher when the node becomes leader, and drops it when the node loses leadership. In between, the caller runs
 //! *rounds*:
 //!
-//! 1. Build a [`PublicationInput`] from the [`Claimant`](lease::Claimant), a [`service::NodeObservation`] for each
-//!    node, and the spec's `dns` section.
+//! 1. Build a [`PublicationInput`] from this leader's identity ([`Claimant`](lease::Claimant)), a
+//!    [`service::NodeObservation`] for each node, and the spec's `dns` section.
 //! 2. Call [`Publisher::run_round`] and inspect the [`RoundReport`](publisher::RoundReport). If the report names a
 //!    [`rival`](publisher::RoundReport::rival) leader, this node must step down or claim a higher term.
 //!    [`zone_errors`](publisher::RoundReport::zone_errors) shows whether this node can publish at all, and

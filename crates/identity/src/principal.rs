@@ -5,7 +5,8 @@
 //! and empty or extra segments.
 //!
 //! A *temporary* certificate must never be renewed. Its URI has `temporary` in place of `person`, so agents before
-//! 0.4.0 reject it. If an X.509 extension were the marker, those agents would ignore it and renew the certificate.
+//! 0.4.0 reject it. The marker is not an X.509 extension, because those agents would ignore an extension and renew the
+//! certificate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -75,10 +76,8 @@ impl FromStr for Role {
 pub struct UserName(String);
 
 impl UserName {
-    /// Validates `text` as a user name.
-    ///
     /// # Errors
-    /// Fails if it is empty or too long, or contains a character that is not allowed in a SPIFFE path segment.
+    /// Fails if `text` is empty or too long, or contains a character that is not allowed in a SPIFFE path segment.
     pub fn new(text: impl Into<String>) -> Result<Self, IdentityError> {
         let text = text.into();
         let has_valid_start = text
@@ -204,7 +203,7 @@ impl Identity {
         let rest = uri.strip_prefix("spiffe://").ok_or_else(malformed)?;
         let mut parts = rest.split('/');
         let fleet = FleetName::new(parts.next().ok_or_else(malformed)?)?;
-        // Read one segment more than the longest form has, so that extra segments are rejected.
+        // A valid path has at most three segments. Read a fourth, to reject extra segments.
         let principal = match (parts.next(), parts.next(), parts.next(), parts.next()) {
             (Some("node"), Some(id), None, None) => Principal::Node(NodeId::new(id)?),
             (Some("person" | TEMPORARY), Some(role), Some(name), None) => Principal::User {

@@ -24,7 +24,7 @@ fn saved_root_ca_loads_and_its_key_file_has_mode_0600() {
 }
 
 #[test]
-fn error_for_missing_root_ca_includes_the_directory_and_flag() {
+fn missing_root_ca_error_names_the_directory_and_cli_flag() {
     let directory = tempfile::tempdir().unwrap();
     let error = RootCa::load(directory.path()).unwrap_err().to_string();
     let path = directory.path().display().to_string();
@@ -122,7 +122,7 @@ fn saved_identity_loads_and_is_never_overwritten() {
 }
 
 #[test]
-fn certificate_is_renewable_before_it_is_reported_as_expiring() {
+fn renewal_window_opens_before_the_expiry_warning() {
     use hafleet_model::report::CertificateState;
 
     const DAY: u64 = 24 * 3600;

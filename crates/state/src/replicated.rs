@@ -40,14 +40,13 @@ struct Cache<T> {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Author<'a> {
-    /// The name in the document's history.
+    /// The name that the document's history records for the write.
     pub name: &'a str,
     /// Whether the write proceeds without a quorum.
     pub force: bool,
 }
 
 impl<'a> Author<'a> {
-    /// Returns an author whose writes need a quorum.
     pub fn named(name: &'a str) -> Self {
         Self { name, force: false }
     }
@@ -141,8 +140,8 @@ impl<T: Content> Replicated<T> {
         MutexGuard::map(cache, |cache| &mut cache.content)
     }
 
-    /// Serializes this node's updates. Hold the guard while calling [`Self::update`]. Locking is optional, but unlocked
-    /// concurrent updates may conflict until they exhaust [`Content::MAX_ATTEMPTS`].
+    /// Acquires the lock that makes this node's updates run one at a time. Hold the guard while calling
+    /// [`Self::update`]. The lock is optional, but without it concurrent updates may exhaust [`Content::MAX_ATTEMPTS`].
     pub async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.update_lock.lock().await
     }
@@ -176,7 +175,6 @@ impl<T: Content> Replicated<T> {
             };
             match self.cluster.write(request).await {
                 Ok(written) => return Ok(Some(written)),
-                // Another write came first, so retry with the newer revision.
                 Err(WriteError::PreconditionFailed { .. }) => {}
                 Err(error) => return Err(UpdateError::Write(error).into()),
             }

@@ -1,4 +1,4 @@
-//! Tests of parsing, selecting from and serializing statistics pages.
+//! Tests for parsing, filtering and serializing HAProxy's CSV statistics, which the tests call a *page*.
 
 use proptest::prelude::*;
 
@@ -128,7 +128,7 @@ proptest! {
 }
 
 #[test]
-fn values_beyond_header_are_ignored() {
+fn fields_without_a_header_column_are_ignored() {
     let page = "# pxname,svname,type\napp,s1,2,more\napp,BACKEND,1\n";
     let parsed = Statistics::parse(page).unwrap();
     let reparsed = Statistics::parse(&parsed.to_csv()).unwrap();

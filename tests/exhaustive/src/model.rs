@@ -19,7 +19,7 @@ pub struct Bounds {
     pub claims: usize,
     pub writes: usize,
     pub crashes: usize,
-    /// The maximum number of elections. In an election, a node tries to take over from an unreachable leader.
+    /// The maximum number of [`Step::StartElection`] steps, in which a node tries to succeed an unreachable leader.
     pub successions: usize,
 }
 
@@ -48,10 +48,11 @@ pub struct FleetModel {
     pub shares_terms: bool,
 }
 
-/// A state transition. Each `usize` is the index of a node, a write or an election.
+/// A state transition. Each `usize` is the index of a node, a write or an election. A step that delivers a request also
+/// delivers the reply, unless `is_reply_delivered` is false.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// A node claims the next term and becomes a leader.
+    /// This node claims the next term and becomes a leader.
     Claim(usize),
     /// Neither `node` nor `peer` can reach a leader, so `node` requests a promise from `peer`.
     StartElection { node: usize, peer: usize },
@@ -60,7 +61,7 @@ pub enum Step {
         election: usize,
         is_reply_delivered: bool,
     },
-    /// A leader starts a client's write.
+    /// This leader starts a client's write.
     BeginWrite(usize),
     /// A leader's request for heads arrives at `peer`.
     DeliverHeadsRequest {
@@ -68,7 +69,7 @@ pub enum Step {
         peer: usize,
         is_reply_delivered: bool,
     },
-    /// The leader stops waiting for heads for the write with this index.
+    /// The leader of this write stops collecting heads.
     FinishHeads(usize),
     /// A pushed revision arrives at `peer`.
     DeliverPush {
@@ -76,11 +77,11 @@ pub enum Step {
         peer: usize,
         is_reply_delivered: bool,
     },
-    /// The leader stops waiting for push replies, and acknowledges the write with this index to the client.
+    /// The leader of this write stops waiting for push replies, and acknowledges the write to the client.
     Acknowledge(usize),
     /// `node` fetches a revision from `peer`.
     Repair { node: usize, peer: usize },
-    /// A leader restarts and keeps only what is on its disk.
+    /// This leader restarts and keeps only the state on its disk.
     Crash(usize),
 }
 

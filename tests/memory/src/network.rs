@@ -22,7 +22,7 @@ use tower::service_fn;
 
 use crate::stream::MemoryStream;
 
-/// The network that connects the nodes of one process. Clones are cheap and share their state.
+/// The network that connects the simulated agent processes of one test. Clones are cheap and share their state.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryNetwork {
     shared: Arc<Shared>,
@@ -36,7 +36,7 @@ struct Shared {
     deferred_closes: Mutex<Vec<DuplexStream>>,
 }
 
-/// The process that listens at one address.
+/// The simulated process that listens at one address.
 #[derive(Debug)]
 struct Host {
     identity: Identity,
@@ -139,7 +139,6 @@ impl MemoryNetwork {
             host.side.store(0, Ordering::Relaxed);
         }
         let deferred = std::mem::take(&mut *lock(&self.shared.deferred_closes));
-        // Dropping the streams lets their peers see the close.
         drop(deferred);
     }
 
@@ -213,7 +212,7 @@ impl Network for MemoryInterface {
 
     async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError> {
         let (stream, peer) = self.dial(address).await?;
-        // tonic calls the connector again to reconnect. There is only one stream, so those later calls fail.
+        // The connector hands out the stream once. If tonic calls the connector again to reconnect, that call fails.
         let stream = Arc::new(Mutex::new(Some(stream)));
         let connector = service_fn(move |_: http::Uri| {
             let stream = lock(&stream).take();

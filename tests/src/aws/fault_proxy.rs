@@ -11,7 +11,7 @@ use super::http::{self, Message};
 
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The server's time under [`AwsFault::ClockSkew`].
+/// The `Date` header of every response under [`AwsFault::ClockSkew`].
 const SKEWED_DATE: &str = "Thu, 01 Jan 2099 12:00:00 GMT";
 
 /// A fault that the proxy injects into API calls. A *page* is one response of a paginated call.
@@ -241,8 +241,8 @@ fn close_connections(state: &mut State) {
     }
 }
 
-/// Accepts connections until the proxy is stopped. The loop polls, because only a connection can wake a blocking
-/// `accept`. At shutdown, the listener's network namespace may be gone, so connecting may be impossible.
+/// Accepts connections until the proxy is stopped. The loop polls instead of blocking. To wake a blocked `accept`,
+/// `drop` would have to connect to the listener, but the listener's network namespace may be gone by then.
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     loop {
         let accepted = listener.accept();
@@ -373,7 +373,6 @@ fn end_of_first_instance(body: &[u8]) -> usize {
 
 fn xml_response(status: u16, body: &str) -> Message {
     Message {
-        // Clients ignore the reason phrase, so one phrase serves for every status.
         start_line: format!("HTTP/1.1 {status} Injected"),
         headers: vec!["Content-Type: text/xml".to_owned()],
         body: body.as_bytes().to_vec(),
@@ -389,7 +388,7 @@ fn ec2_error(status: u16, code: &str) -> Message {
     )
 }
 
-/// Builds an error response for Auto Scaling and STS. Their Query API format differs from EC2's.
+/// Builds an error response in the Query API format, which Auto Scaling and STS use. EC2 has its own format.
 fn query_error(status: u16, code: &str) -> Message {
     let error = format!(
         "<Error><Type>Sender</Type><Code>{code}</Code><Message>fault injected by the test</Message></Error>"

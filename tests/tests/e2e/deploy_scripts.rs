@@ -49,8 +49,8 @@ impl Stubs {
         command.output().expect("sh runs")
     }
 
-    /// Returns the marker file that a script creates when it drains the node. The script undrains the node only if this
-    /// file exists, so that it never reverts an operator's drain.
+    /// Returns the marker file that a script creates when it drains the node. A script undrains the node only if this
+    /// file exists. It therefore never reverts an operator's drain.
     fn marker_path(&self) -> PathBuf {
         self.scratch.path().join("state/drained")
     }
@@ -277,7 +277,7 @@ fn scripts_report_missing_variables() {
     assert_eq!(stubs.take_calls(), Vec::<String>::new());
 }
 
-// Stubs for `hafleet overrides`. The first reports no drain, and the second reports that `lb1` is drained.
+// The bodies of `hafleet` stubs that respond to `hafleet overrides`.
 const NO_OVERRIDES_STUB: &str = "echo '{\"nodes\": [], \"servers\": []}'\n";
 const DRAINED_NODE_STUB: &str = "echo '{\"nodes\": [{\n  \"node_id\": \"lb1\"\n}]}'\n";
 const LIST_OVERRIDES_CALL: &str = "hafleet overrides --output json";
@@ -371,8 +371,8 @@ fn agent_unit_is_valid_and_hardened() {
     let program = format!("={} ", hafleet_tests::host::hafleet_binary().display());
     let path = scratch.path().join("hafleet.service");
     fs::write(&path, text.replace(installed, &program)).expect("a file");
-    // `systemd-analyze security` scores exposure from 0 to 10, and `--threshold=25` fails above 2.5. A unit without
-    // hardening scores near 10. This unit scores 2.4, because it needs two capabilities and network access.
+    // `systemd-analyze security` scores a unit from 0 (fully hardened) to 10 (not hardened). `--threshold=25` rejects
+    // scores above 2.5. This unit scores 2.4, because it needs two Linux capabilities and network access.
     let invocations = [
         &["verify", "--man=no"][..],
         &["security", "--offline=true", "--no-pager", "--threshold=25"],

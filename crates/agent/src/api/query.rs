@@ -228,7 +228,7 @@ impl QueryApi {
             old_connections,
             ..part_from_report(&view, local_member)
         };
-        // The traffic counters were already read above.
+        // `serving_traffic` has already read the counters, so `statistics` need not read them again.
         let stats_request = PartRequest {
             counters: false,
             ..request.clone()
@@ -306,8 +306,8 @@ impl QueryApi {
         });
         let mut expiries: Vec<_> = served.collect();
         let node_certificate = self.credentials.certificate_details();
-        // The node certificate is renewed automatically until the intermediate CA expires, so report the CA's validity.
-        // If the renewal is overdue or there is no intermediate CA, report the validity of the node certificate.
+        // An intermediate CA renews the node certificate automatically, so the CA's expiry is the one that matters.
+        // Report the node certificate's own validity only if its renewal is due or there is no intermediate CA.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let (not_before, not_after) = match self.status.intermediate_ca() {
             Some(ca) if is_renewal_on_schedule => (ca.not_before, ca.not_after),
@@ -340,8 +340,8 @@ fn missing_node(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns an initial result, to which the caller adds the parts. It contains the newest revisions that any live node
-/// stores. Seed nodes that have not been contacted yet are listed as missing.
+/// Returns an initial result, to which the caller adds the parts. The result names the newest spec and endpoints
+/// revisions on any live node. Seed nodes that have not been contacted yet are listed as missing.
 fn result_without_parts(view: &View) -> GatheredParts {
     let newest_revision_of = |kind| {
         let live = view.live();

@@ -61,8 +61,8 @@ impl Standalone {
             last_error: None,
         };
         if config.haproxy.process().is_service() {
-            // Report readiness before starting HAProxy. If systemd orders HAProxy's unit after the agent's unit, the
-            // start would otherwise deadlock.
+            // HAProxy runs as a separate service, whose unit may be ordered after the agent's unit. systemd then starts
+            // HAProxy only once the agent is ready. Report readiness first, to avoid a deadlock.
             notify::ready();
         }
         standalone.ensure_haproxy_running().await;
@@ -85,7 +85,7 @@ impl Standalone {
         while !stop.is_cancelled() {
             let attempt_start = Instant::now();
             let opened = AgentResources::open(config).await;
-            // Report readiness whatever the result. Either the agent is listening, or it reports the error below.
+            // Report readiness to systemd even if the attempt failed, because standalone mode is a running state.
             notify::ready();
             let error = match opened {
                 Ok(resources) => {
@@ -163,7 +163,7 @@ impl Standalone {
 }
 
 /// Rewrites the fleet's certificate files from the local store. The files are lost when their in-memory file system is
-/// cleared, for example by a reboot. HAProxy runs without any certificate that this node cannot decrypt on its own.
+/// cleared, for example by a reboot. If this node cannot decrypt a certificate on its own, HAProxy starts without it.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
     let restore = || -> Result<(), String> {
         let store = open_store(config).map_err(|error| with_causes(&error))?;

@@ -82,7 +82,7 @@ fn write_process(exposition: &mut Exposition, info: &ProcessInfo) {
                 .sample(&[], value);
         }
     }
-    // HAProxy's own node name is omitted, because every sample has a `node` label.
+    // Unlike HAProxy's exporter, export only the version and not the node name. Every sample has a `node` label anyway.
     if let Some((_, version)) = info.fields().find(|(field, _)| *field == "Build info") {
         exposition
             .family(
@@ -156,14 +156,14 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
                 write_extra_counters(exposition, statistics, kind, &rows);
             }
         }
-        // The aggregates are backend metrics, so they are written even if the scope excludes servers.
+        // The aggregates come from server rows but are backend metrics. Write them even if `filter` excludes servers.
         if kind == RowKind::Server && requests_aggregates(filter) {
             write_aggregates(exposition, statistics);
         }
     }
 }
 
-/// Writes the metrics of `rows`, which all have the same kind. `kind_index` indexes both `KINDS` and `Column::metrics`.
+/// Writes the metrics of `rows`, whose kind is `KINDS[kind_index]`. `Column::metrics` uses the same index.
 fn write_row_kind(
     exposition: &mut Exposition,
     statistics: &Statistics,
@@ -407,7 +407,6 @@ mod tests {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// If `is_exported`, asserts that an exported line starts with `line`. Otherwise asserts that no such line exists.
     #[track_caller]
     fn assert_exported(query: &str, line: &str, is_exported: bool) {
         let lines = scrape(query);

@@ -88,7 +88,7 @@ pub(crate) async fn serve(
     };
     let listener = port.listen().await;
     let tls = config.tls.then_some(&credentials);
-    // The acceptor can look up the Unix user of a local client, but this listener does not authorize by Unix user.
+    // This listener does not authorize local clients by their Unix user, so it needs no UID lookup.
     let uid_lookup = None;
     let acceptor = HttpIncoming::listen(listener, tls.map(Arc::as_ref), limits, uid_lookup);
     let acceptor = acceptor.map_err(|error| with_causes(&error))?;
@@ -111,8 +111,8 @@ fn router(state: HttpState) -> Router {
         .route("/metrics", get(metrics).layer(compression))
         .route("/sd", get(scrape_targets))
         .layer(from_fn_with_state(Arc::clone(&state), authenticate))
-        // The routes after the layer are not authenticated: health probes cannot present credentials, and these
-        // responses reveal almost nothing.
+        // The routes below need no authentication. Health probes cannot present credentials, and the responses reveal
+        // almost nothing.
         .route("/live", get(async || "alive\n"))
         .route("/ready", get(ready))
         .with_state(state)
@@ -146,8 +146,8 @@ impl HttpConfig {
             };
             return self.token_rejection_reason(Digest::of(token.trim().as_bytes()));
         }
-        // Only loopback scrapers may omit credentials, and only if no tokens are configured. A browser always needs
-        // credentials: an `Origin` header may indicate CSRF, and a non-loopback `Host` may indicate DNS rebinding.
+        // A client on loopback may omit credentials if no tokens are configured. A browser may not, because a web page
+        // could send the request: an `Origin` header suggests CSRF, and a non-loopback `Host` suggests DNS rebinding.
         let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
         let may_omit_credentials = is_local && !is_browser && self.tokens.is_empty();

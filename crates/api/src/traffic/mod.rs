@@ -6,7 +6,7 @@ pub use filter::{Filter, host_name};
 
 use crate::v1;
 
-/// The maximum number of rows in `hafleet top`. Each node also reports at most this many keys.
+/// The maximum number of rows in `hafleet top`. Each node also reports at most this many clients, paths or hosts.
 pub const MAX_ROWS: usize = 200;
 
 /// Describes how complete a stream is, as in `3 of 4 nodes; lb1 sampled 1:8; 0 lost; lb4: …`. The text is not escaped.

@@ -18,7 +18,7 @@ use crate::apply::Changes;
 use crate::commit::parts::{ExpectPart, PartAction, PartChange};
 use crate::parts::{self, PARTS_KEY};
 
-/// Plans the newest spec with one part added or replaced. Runs `PlanSpec`, and narrows its response to that part.
+/// Previews a part change. Runs `PlanSpec` on the newest spec plus the part, and narrows the response to that part.
 pub async fn plan(
     changes: &Changes,
     request: Request<v1::PlanPartRequest>,
@@ -56,8 +56,8 @@ pub async fn plan(
         .map_err(|status| inline_spec_locations(Failure::Remote(status.into())))?
         .into_inner();
 
-    // The diff from `PlanSpec` is against the newest revision. Another team may have changed a part since `current` was
-    // read. Compute the diff against `current` instead, so that it shows only this part.
+    // `PlanSpec` compares `proposed` with the newest revision. If another team has changed a part since `current` was
+    // read, that diff includes the other part. Compare with `current` instead, so that the diff shows only this part.
     plan.base_revision = current.revision().to_string();
     plan.diff =
         block_in_place(|| parts::diff((&plan.base_revision, &stored), ("this file", &proposed)));
@@ -65,7 +65,7 @@ pub async fn plan(
     plan.waves.clear();
     plan.warnings
         .retain(|warning| concerns(&warning.clone().into(), id));
-    // Each entry of `undoes` duplicates a warning. Drop the entries whose warning was just removed.
+    // `undoes` repeats the warnings about undoing another user's change. Keep only those whose warning remains.
     let is_reported = |undo: &String| plan.warnings.iter().any(|warning| warning.message == *undo);
     plan.undoes.retain(is_reported);
     Ok(Response::new(plan))
@@ -136,7 +136,7 @@ pub async fn list(
         matches_name && matches_team
     });
 
-    // Only parts without their own timestamp need the history.
+    // Read the history only if `part_info` needs it, which is when a part has no timestamp.
     let history = match stored.values().all(|part| part.changed_at.is_some()) {
         true => Vec::new(),
         false => block_in_place(|| fleet.cluster.history(DocumentKind::Spec))
@@ -259,8 +259,8 @@ fn concerns(warning: &Diagnostic, id: &PartId) -> bool {
     }
 }
 
-/// Rewrites errors that are located in the fleet's spec, by moving their line number into the message. Otherwise the
-/// client would take the number for a line of the part file.
+/// Moves the line number into the message for each error that is in the fleet's spec rather than in a part. The client
+/// would otherwise show that number as a line of the user's part file.
 fn inline_spec_locations(failure: Failure) -> Failure {
     let errors = match &failure {
         Failure::InvalidSpec(errors) => errors.0.clone(),

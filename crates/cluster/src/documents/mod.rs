@@ -6,8 +6,8 @@
 //! A document's *head* is its newest revision, and a revision's *ancestry* lists the IDs of its predecessors.
 //! An *observed* document (the endpoints) keeps no conflicts, because discovery can recreate its content.
 //!
-//! A revision consists of a *header* (its ID, parent and author) and a *body* (its text). The history can list a revision
-//! without its body, if the body was evicted or has not been fetched yet.
+//! A revision consists of a *header* (its ID, parent and author) and a *body* (its text). The history can list a
+//! revision without its body, if the body was evicted or has not been fetched yet.
 
 mod adoption;
 mod cache;
@@ -39,7 +39,7 @@ pub(crate) use origin::fleet_ids_differ;
 
 use cache::{ConflictSet, DocumentCache, read_document};
 
-/// The history limit for observed documents (endpoints), whose bodies may be large and change often.
+/// The maximum number of revisions in the history of an observed document. Its bodies may be large and change often.
 const OBSERVED_HISTORY_LIMIT: usize = 50;
 
 /// The result of adopting a revision from a peer.
@@ -57,7 +57,7 @@ pub enum AdoptOutcome {
     Superseded,
     /// The history has a different body under the same revision number. The peer's revision is kept as a conflict.
     Divergent,
-    /// The ancestry is too short to show how the revision relates to the local history.
+    /// The peer sent too little ancestry to show how the revision relates to the local history.
     NeedsAncestry,
     /// The revision belongs to another fleet and is kept as a conflict.
     OtherFleet,
@@ -110,7 +110,7 @@ pub struct Documents {
 pub enum AdoptConflictOutcome {
     /// The revision is now a conflict on this node too.
     Stored,
-    /// Nothing was stored, because this node already has the revision or the document is an observed document.
+    /// Nothing was stored. Either this node already has the revision, or the document keeps no conflicts.
     Known,
     /// The revision is newer than the local head, so it may still enter the history. Nothing was stored.
     Ahead,
@@ -140,7 +140,7 @@ impl Documents {
         })
     }
 
-    /// Returns the startup check for revocation lists. No document from a peer is accepted until it has finished.
+    /// Returns the startup check that fetches certificate revocation lists. `adopt` accepts nothing until it finishes.
     pub fn revocation_check(&self) -> &StartupRevocationCheck {
         &self.revocation_check
     }
@@ -161,8 +161,8 @@ impl Documents {
         DocumentKind::ALL.into_iter().filter_map(newest).collect()
     }
 
-    /// Adds the missing attachments that this node has to `document`. Attachments of the newest revision are already
-    /// in memory, so they are shared instead of being read from the store.
+    /// Fills in the attachments that `document` lacks, as far as this node has them. Looks first at the newest
+    /// revision, whose attachments are already in memory, and then in the store.
     pub fn add_attachments(&self, document: Document) -> Result<Document, StoreError> {
         if document.missing_attachments().is_empty() {
             return Ok(document);
@@ -184,7 +184,7 @@ impl Documents {
         {
             return Ok(Some(Arc::clone(text)));
         }
-        // `Attachments::add` computes the digest from the content, so `get` does not find a corrupt file.
+        // Verify the stored file. `add` recomputes its digest, so `get` returns `None` for a corrupt file.
         let mut verified = Attachments::default();
         if let Some(text) = self.store.attachment(digest)? {
             verified.add(text);
@@ -197,7 +197,7 @@ impl Documents {
         self.lock_history(kind).ancestry(revision_id)
     }
 
-    /// Returns the stored headers of the history, newest first.
+    /// Returns the headers of the revisions in the history, newest first.
     pub fn history(&self, kind: DocumentKind) -> Result<Vec<Header>, StoreError> {
         let records = self.store.history(kind)?;
         Ok(records
@@ -278,24 +278,23 @@ impl Documents {
         self.store.erase_bodies(kind, newest, should_erase)
     }
 
-    /// Returns the revisions in the history whose bodies have yet to be fetched.
+    /// Returns the revisions in the history that this node knows only by ID, because it has not fetched them yet.
     pub fn missing(&self, kind: DocumentKind) -> Result<Vec<RevisionId>, StoreError> {
         let mut cached = self.cache(kind).missing.lock();
         if let Some(missing) = &*cached {
             return Ok(missing.clone());
         }
         let records = self.store.history(kind)?.into_iter();
-        // An ancestor that has not been fetched yet is recorded with its ID, but without a header.
         let headerless = records.filter(|record| record.header.is_none());
         let revision_ids: Vec<_> = headerless.map(|record| record.id).collect();
         Ok(cached.insert(revision_ids).clone())
     }
 
-    /// Promises to accept writes only from `leader` in `term`, and then runs `action`. If an earlier promise forbids
-    /// this, `action` does not run. The inner error is then the term that `leader` must exceed.
+    /// Promises to accept writes only from `leader` in `term`, and then runs `action`. If that conflicts with an
+    /// earlier promise, skips `action` and returns `Ok(Err(required_term))`. `leader` must then claim a higher term.
     ///
-    /// The promise and the action are atomic. Otherwise a new leader could miss a committed revision: it could read
-    /// this node's heads after the promise to the old leader, but before the old leader's revision is stored.
+    /// The promise and the action are atomic. Otherwise a new leader could read this node's heads between the two, and
+    /// miss the revision that `action` then stores for the old leader.
     ///
     /// # Errors
     /// Fails if the promise cannot be persisted.
@@ -305,7 +304,7 @@ impl Documents {
         action: impl FnOnce() -> T,
     ) -> Result<Result<T, Term>, StoreError> {
         let _guard = self.promise_lock.lock();
-        // The store returns `term` if it makes the promise, and otherwise the term that `leader` must exceed.
+        // The store returns `term` if it makes the promise, and a higher term if it rejects the promise.
         let required_term = self.store.promise(term, leader)?;
         Ok(if required_term > term {
             Err(required_term)
@@ -323,7 +322,7 @@ impl Documents {
         let mut history = self.lock_for_update(kind)?;
         let document = build(history.head())?;
         let mut new_history = history.clone();
-        // The revision is a child of the head, so no ancestors are missing and no local revisions are lost.
+        // An empty `Adoption` suffices, because a child of the head adds no ancestors and creates no conflicts.
         new_history.adopt(document.revision_id(), &Adoption::default());
         let trimmed = new_history.trim(self.history_limit_for(kind));
         let change = StoreChange {
@@ -349,7 +348,6 @@ impl Documents {
         self.disk_health.current_error(self.clock.now())
     }
 
-    /// Returns a change that only sets the timestamp and conflict limit. Observed documents retain no conflicts.
     fn empty_change(&self, kind: DocumentKind) -> StoreChange {
         let conflict_limit = match kind.is_observed() {
             true => 0,
@@ -381,7 +379,7 @@ impl Documents {
         cache.update_missing(Some(change));
         self.update_sizes(kind, change);
         let adds_conflicts = !change.lost.is_empty() || change.conflict.is_some();
-        // If conflicts exist, they must be reloaded after every change, because any change can remove a conflict.
+        // Any change can remove a conflict. Skip reloading the conflicts only if there are none, old or new.
         if !adds_conflicts && cache.conflicts.borrow().conflicts.is_empty() {
             return Ok(());
         }

@@ -1,6 +1,6 @@
 //! Conversions between protobuf messages and domain types. This is the only place that parses documents from peers.
 //!
-//! Functions come in pairs: `document` parses and validates a document, and `document_message` encodes one.
+//! Functions come in pairs. For example, `document` parses and validates a message, and `document_message` builds it.
 //! On the wire, `stamp` is a revision ID, `origin` is a fleet ID, and `kept` lists the digests of the attached files.
 
 use std::net::SocketAddr;
@@ -51,8 +51,8 @@ pub(crate) fn kind(text: &str) -> Result<DocumentKind, WireError> {
     text.parse().map_err(|error| invalid_field("kind", error))
 }
 
-/// Returns the document kinds that both sides support. An older agent sends an empty list, and supports only
-/// [`DocumentKind::LEGACY`].
+/// Returns the document kinds that both this agent and the peer support. An older peer sends an empty list, which
+/// stands for [`DocumentKind::LEGACY`].
 pub(crate) fn known_kinds(kinds: &[String]) -> Vec<DocumentKind> {
     match kinds.is_empty() {
         true => DocumentKind::LEGACY.into(),

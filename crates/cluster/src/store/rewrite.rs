@@ -36,7 +36,7 @@ impl Store {
         }
         // The write lock blocks all other access during the copy.
         let mut database = self.database.write();
-        // The database is closed after a disk error, so there is nothing to copy from.
+        // `None` means that a disk error has closed the database. There is then nothing to copy from.
         let Some(old_database) = database.as_ref() else {
             return Ok(());
         };
@@ -79,7 +79,7 @@ fn copy(from: &Database, to: &Database) -> Result<(), TransactionError> {
     {
         copied_tables.push(copy_table(&read, &write, ATTACHMENTS)?);
     }
-    // Fail rather than lose a table that was added to the store but not to this list.
+    // Fail if the store has a table that is missing from the list above, because the rewrite would lose that table.
     let mut tables = read.list_tables()?;
     if let Some(uncopied) =
         tables.find(|table| !copied_tables.iter().any(|name| name == table.name()))

@@ -1,8 +1,8 @@
 //! Brings a new leader's documents up to date before the leader handles requests.
 //!
 //! The election ignores what each node has stored, so the winner may have missed revisions, for example during a
-//! restart. A write also fetches missed revisions, but that is too late: its caller has already read the outdated
-//! document, and may have wrongly concluded that there is nothing to change.
+//! restart. Each write also fetches missed revisions, but too late. By then, the request handler has already read the
+//! outdated document, and may have wrongly concluded that there is nothing to change.
 //!
 //! A peer's *heads* are the IDs of its newest revision of each document.
 
@@ -20,7 +20,7 @@ use crate::view::View;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CatchUp {
     term: Term,
-    /// The end of the attempt. All callers share it, so that cancelled requests cannot prolong the attempt.
+    /// If a request is cancelled while it catches up, the next request continues with this same deadline.
     deadline: Instant,
     is_finished: bool,
 }
@@ -35,7 +35,7 @@ impl Writer {
             _ => return,
         };
 
-        // Each term gets one attempt, so discard the progress of an earlier term.
+        // The leader catches up once per term. Discard the progress of an earlier term.
         progress.take_if(|progress| progress.term != term);
         let progress = progress.get_or_insert_with(|| CatchUp {
             term,
@@ -77,8 +77,8 @@ impl Writer {
     /// Returns the peers' heads as soon as the responders and this node form a quorum. That is enough, because every
     /// committed revision is on at least one node of any quorum.
     ///
-    /// If too few peers respond, retries for as long as some live peer is temporarily unavailable. Then returns the
-    /// responses of the last round.
+    /// If too few peers respond, retries as long as a live peer fails with `Unavailable`. If no peer fails that way,
+    /// returns the incomplete responses.
     async fn heads_of_quorum(&self, view: &View, term: Term) -> Vec<(NodeId, HeadsResponse)> {
         loop {
             let mut requests = self.request_heads(&live_peers(&self.view()), term);

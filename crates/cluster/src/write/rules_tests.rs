@@ -1,7 +1,7 @@
 //! Tests of promises, commitment and the fleet ID in the write state machine.
 //!
-//! In `handlers::heads`, a node promises a term to a leader and returns its *heads* (newest revisions). A revision is
-//! *committed* once it is certain to stay in the history.
+//! In `handlers::heads`, a node promises to reject leaders of earlier terms, and returns its *heads* (newest
+//! revisions). A revision is *committed* once it is certain to stay in the history.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +95,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let late = second.append(&documents, ENTROPY, still_leads);
     assert!(matches!(late, Err(WriteError::Superseded)), "{late:?}");
     assert_eq!(documents.history(DocumentKind::Spec).unwrap().len(), 1);
-    // This node no longer promises term 5, even to itself.
+    // This node now rejects a heads request for term 5, even its own request.
     let stale = handlers::heads(&documents, &local_id(), Term(5));
     assert!(matches!(stale, Err(HandlerError::LaterTerm(Term(6)))));
 }
@@ -116,7 +116,7 @@ fn promise_to_another_leader_survives_a_restart() {
     let write = begin_write(&single_node_view(Term(5)));
     let result = write.append(&documents, ENTROPY, still_leads);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
-    // Term 5 belongs to the other leader, so the failed write has raised this node's term.
+    // Term 5 was promised to `other_leader`. The failed write therefore raised this node's term to 6.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
     let rival = handlers::heads(&documents, &local_id(), Term(5));
     assert!(
@@ -146,13 +146,14 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let [a, b, c] = ["a", "b", "c"].map(|name| open_documents(&directory, name));
     let names = ["a", "b", "c"];
 
-    // The leader of term 1 writes, but its push reaches no peer.
+    // `a` leads term 1 and writes, but its push reaches no peer.
     let first_view = fleet_view(&names, Term(1));
     let first = begin_write(&first_view)
         .append(&a, ENTROPY, still_leads)
         .unwrap();
 
-    // `b` and `c` promise term 2 to `b`. Only afterwards does `c` fetch the write from `a`, so `b` never sees it.
+    // `b` becomes the leader of term 2, and collects the heads of `b` and `c`. `c` fetches the write from `a` only
+    // afterwards, so `b` never sees that write.
     for documents in [&b, &c] {
         assert!(
             handlers::heads(documents, &id("b"), Term(2))
@@ -182,7 +183,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 }
 
 #[test]
-fn fetched_revision_carries_the_serving_nodes_current_fleet_id() {
+fn fetch_returns_the_current_fleet_id_of_the_sender() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open_documents(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
@@ -190,7 +191,7 @@ fn fetched_revision_carries_the_serving_nodes_current_fleet_id() {
     let foreign = begin_write(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
 
-    // `serving_node` has no fleet ID yet, so it accepts the revision. Then `serving_node` and `b` get `local_fleet_id`.
+    // `serving_node` has no fleet ID yet, so it accepts the revision. `serving_node` and `b` then get the same ID.
     let serving_node = open_documents(&directory, "other");
     let is_full_ancestry = true;
     serving_node
@@ -219,7 +220,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
         "{promised:?}"
     );
 
-    // A push in the implausible term is rejected too. The local write only provides a document to push.
+    // A push in the implausible term is rejected too. The write in term 8 only creates a document for that push.
     let written = begin_write(&single_node_view(Term(8))).append(&documents, ENTROPY, still_leads);
     let document = (*written.unwrap()).clone();
     let stored = handlers::store(&documents, leader_of(&forger, implausible), document, &[]);
@@ -284,7 +285,7 @@ fn fleet_id_is_persisted_once_a_quorum_stores_it() {
     let generated = document.header().fleet_id;
     assert!(generated.is_some());
 
-    // The node persists the fleet ID only once a quorum has stored it. Until then, later writes reuse the same ID.
+    // The node persists the fleet ID only once a quorum has stored a revision with it. Until then, writes reuse the ID.
     let uncommitted = first.finish(&document, &upgraded, Vec::new());
     first.commit_fleet_id(&documents, &uncommitted).unwrap();
     assert_eq!(documents.fleet_id(), None);
@@ -294,12 +295,13 @@ fn fleet_id_is_persisted_once_a_quorum_stores_it() {
     second.commit_fleet_id(&documents, &committed).unwrap();
     assert_eq!(documents.fleet_id(), generated);
 
-    // Every later write carries the ID, even one that could not have generated it.
+    // Every later write carries the ID, even a forced write while an old agent is live.
     assert_eq!(fleet_id_of_write(&mixed, FORCED), generated);
 }
 
 #[test]
-fn forced_write_does_not_let_later_writes_skip_collecting_heads() {
+fn forced_write_does_not_prepare_the_term() {
+    // Once a write has *prepared* a term, later writes in that term skip collecting heads.
     let view = fleet_view(&["a", "b", "c"], Term(2));
     let prepares_term = |kind, force| {
         let request = WriteRequest {
@@ -313,6 +315,6 @@ fn forced_write_does_not_let_later_writes_skip_collecting_heads() {
     };
     assert!(!prepares_term(DocumentKind::Spec, FORCED));
     assert!(prepares_term(DocumentKind::Spec, UNFORCED));
-    // Endpoints never need a quorum, so their heads are collected only once per term.
+    // An endpoints write has no quorum either, but it does prepare the term, because endpoints never need a quorum.
     assert!(prepares_term(DocumentKind::Endpoints, UNFORCED));
 }

@@ -17,7 +17,7 @@ use super::resources::Resource;
 const DENIED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How long a disk must keep hanging, after its check has timed out, before the leader steps down.
 const HUNG_GRACE_PERIOD: Duration = Duration::from_millis(500);
-/// The grace period for an unreachable service. It is long because no node can do better if the service itself is down.
+/// The grace period for an unreachable service. It is long because a new leader does not help if the service is down.
 const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The length of the first hold. It doubles with each further step-down.
 const INITIAL_HOLD: Duration = Duration::from_secs(600);
@@ -95,8 +95,8 @@ impl Default for FitnessRule {
 }
 
 impl JobFault {
-    /// Converts an AWS or Kubernetes error that may be caused by this node's credentials or network. Returns `None` for
-    /// other errors, because they would also occur on any other node.
+    /// Converts an AWS or Kubernetes error to a fault, if this node's credentials or network may be the cause. Other
+    /// errors would occur on every node, so they return `None`.
     pub(crate) fn from_aws(error: &SourceError) -> Option<Self> {
         match error {
             SourceError::Denied { .. } => Some(Self::Denied(error.to_string())),
@@ -145,11 +145,11 @@ impl FitnessRule {
         if !leadership.is_leader {
             self.failing_since.clear();
             self.healthy_since = None;
-            // A follower whose store fails is unfit, because it would have to step down as soon as it was elected. The
-            // reported reason also explains why it is not replicating. It stays fit if no other node can lead.
             if !leadership.is_another_fit {
                 return None;
             }
+            // A follower with a storage fault is unfit, because it would have to step down as soon as it was elected.
+            // The returned reason also shows users why the follower is not replicating.
             return faults.get(&Job::Storage).map(JobFault::to_string);
         }
         self.decide_as_leader(now, leadership.is_another_fit, faults)
@@ -191,8 +191,8 @@ impl FitnessRule {
         Some(reason)
     }
 
-    /// Ends the hold early if it was caused by a resource that is no longer required. This also resets the hold's
-    /// length and all grace periods.
+    /// Ends the hold early if the fleet no longer needs the resource that this node failed to access. Also resets the
+    /// hold's length and all grace periods.
     pub(crate) fn release_hold_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
         let cause = self
             .hold

@@ -50,7 +50,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// Returns targets in which n1 is live, n2 is dead, both have generation 5, and spec revision 3.7 is a conflict.
+/// Returns the objects that a request may name: the live node n1, the dead node n2, and the conflict spec revision 3.7.
 fn targets() -> OverrideTargets {
     let node = |(id, is_live)| KnownNode {
         id: NodeId::new(id).unwrap(),
@@ -238,7 +238,7 @@ fn enabling_an_externally_disabled_server_stores_a_ready_override() {
     let entry = &overrides.servers[&server("app/s1")];
     assert_eq!(entry.state, Some(AdminState::Ready));
     assert!(entry.provenance.until_ms.is_some());
-    // An override that was set through hafleet is cleared as usual.
+    // If that server has a drain override, `ready` only clears the drain.
     let cleared = set_ready(&draining("app/s1", None), Some("app/s1")).unwrap();
     assert_eq!(cleared.overrides, Overrides::default());
 }

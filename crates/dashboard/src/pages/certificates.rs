@@ -70,7 +70,7 @@ pub(crate) async fn page(
     let mut entries: Vec<_> = stored.chain(files).collect();
     entries.sort_by_key(|(item, _)| not_after(item).map(|not_after| not_after.seconds));
 
-    // Use the fleet's problems for the headline, so that it agrees with `hafleet status` and covers all nodes.
+    // Build the headline from the fleet's health problems, so that it matches `hafleet status` and covers all nodes.
     let problems = status.problems.iter();
     let problems: Vec<_> = problems
         .filter(|problem| problem.id.starts_with(PROBLEM_ID_PREFIX))

@@ -1,4 +1,4 @@
-//! The content of each tab, and the elements that several tabs share. Each tab's `page` function returns its title and its HTML.
+//! The dashboard's pages, and the elements that they share. Each `page` function returns a page's title and HTML.
 
 pub(crate) mod audit;
 mod backend_list;
@@ -40,7 +40,8 @@ fn title(headline: &str, facts: &[Markup]) -> Markup {
 }
 
 /// Renders a table whose scroll position survives live updates of `rows`. `columns` holds `(heading, CSS class)` pairs.
-/// An empty heading marks a column of buttons. The class `num` marks numbers. Narrow screens hide `less` and `minor`.
+/// A column of buttons has an empty heading. The class `num` is for numbers. The classes `less` and `minor` are for
+/// less important columns, which are hidden on narrow screens.
 fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
     let headings = html! {
         @for (heading, class) in columns {

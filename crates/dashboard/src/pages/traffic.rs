@@ -52,7 +52,7 @@ pub(super) fn backend_link(context: &PageContext<'_>, backend: &str, only_failin
     html! { @if may_watch(context) { a href={ "traffic?backend=" (url_encode(backend)) (status) } { (label) } } }
 }
 
-/// Returns this page's relative URL, with the [`options`] from `fields`. It ends in `?` or `&`, so callers can append.
+/// Returns this page's relative URL, including its [`options`]. The URL ends in `?` or `&`, ready for more parameters.
 pub(crate) fn url(fields: &Fields) -> String {
     let options = options(fields).map(|(name, value)| format!("{name}={}&", url_encode(value)));
     format!("traffic?{}", options.collect::<String>())
@@ -83,7 +83,7 @@ pub(crate) fn page(
     let block_dialog = |row: &v1::TrafficRow| {
         (may_block && !row.key.is_empty()).then(|| block_confirmation(row, context.query))
     };
-    // Each ranking row gets one entry. The entry is `None` if the row cannot be blocked.
+    // The "Block" dialog of each ranking row, or `None` if the row cannot be blocked.
     let confirmations: Vec<_> = traffic.ranking.rows.iter().map(block_dialog).collect();
     let ranking = html! {
         tbody #ranking { @for (row, block) in traffic.ranking.rows.iter().zip(&confirmations) { (ranking_row(row, block.as_ref())) } }

@@ -6,7 +6,8 @@ use super::*;
 
 const PREFIX: &str = "/haproxy-prod/";
 
-/// A store with two certificates. A PEM bundle counts as valid if it contains the word `good`.
+/// A store with two certificates. `etcd-stored.pem` belongs to the service named `stored`. A PEM bundle counts as valid
+/// if it contains the word `good`.
 #[derive(Debug)]
 struct FakeStore;
 
@@ -23,7 +24,7 @@ impl CertificateStore for FakeStore {
     }
 }
 
-/// Parses `(key, value)` pairs. The keys are relative to [`PREFIX`].
+/// Parses etcd `(key, value)` pairs into services. The keys are relative to [`PREFIX`].
 fn parse_pairs(pairs: &[(&str, &str)]) -> SourceResponse {
     let keys = pairs
         .iter()
@@ -142,7 +143,7 @@ fn service_with_only_invalid_upstreams_does_not_fall_back_to_dns() {
 }
 
 #[test]
-fn invalid_certificate_is_fatal_only_without_a_stored_certificate() {
+fn service_with_invalid_certificate_needs_a_stored_fallback() {
     let pem = |text: &str| format!("-----BEGIN CERTIFICATE-----\n{text}\n");
     let (good, bad) = (pem("good"), pem("bad"));
     let service = |name: &str, cert: &str| {
@@ -174,7 +175,7 @@ fn invalid_certificate_is_fatal_only_without_a_stored_certificate() {
 }
 
 #[test]
-fn conflicts_are_won_by_the_service_that_sorts_first() {
+fn first_service_in_sort_order_wins_a_conflict() {
     let response = parse_pairs(&[
         // `a` and `b` have the same route, because a trailing slash is ignored.
         ("services/a/url_beg", "/x/"),

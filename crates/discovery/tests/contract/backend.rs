@@ -43,7 +43,7 @@ pub(crate) async fn assert_agent_port_is_rejected(
         "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends: [{{name: web, sources: [{{{source_yaml}}}]}}]"
     );
     engine.set_spec(&load(&spec).unwrap().spec);
-    // For a Docker source, the engine never calls the factory, but waits for a node to publish its containers.
+    // Only Docker sources need this call. They get their servers from the nodes, and never query `FixedSource`.
     engine.publish("lb1".parse().unwrap(), Ok(response));
     let initial = loop {
         let endpoints = engine.evaluate(&Endpoints::default()).endpoints.clone();

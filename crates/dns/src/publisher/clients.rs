@@ -1,5 +1,5 @@
-//! The DNS provider clients of one zone. Each name in a zone can specify its own TSIG key, and each key needs its own
-//! client. A TSIG key is a shared secret that signs RFC 2136 updates.
+//! The DNS provider clients of one zone. A TSIG key is a shared secret that signs RFC 2136 updates. The spec can
+//! specify a different TSIG key for each DNS name in a zone, and each key needs its own client.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(super) struct ZoneClients {
 /// The client for one [identity](Provider::identity), such as a TSIG key.
 pub(super) struct ZoneClient {
     pub(super) provider: Arc<dyn Provider>,
-    /// The spec's references to this zone (by name or by ID) that use this client's key.
+    /// The entries in the spec that refer to this zone and use this client's key.
     spec_zones: Vec<SpecZone>,
     /// The backoff after an "access denied" error. Unused if the zone has only one client, because the whole zone then
     /// backs off.
@@ -83,8 +83,8 @@ impl ZoneClients {
         true
     }
 
-    /// Drops the clients that the spec no longer uses. If the spec uses none of them, all are kept, because the
-    /// publisher still needs a client to delete the fleet's records from the zone.
+    /// Drops the clients that the spec no longer uses. If the zone has been removed from the spec, keeps all clients,
+    /// because the publisher still needs a client to delete the fleet's records from the zone.
     pub(super) fn retain_used(&mut self, is_in_spec: impl Fn(&SpecZone) -> bool) {
         for client in self.iter_mut() {
             client.spec_zones.retain(&is_in_spec);

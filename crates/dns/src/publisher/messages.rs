@@ -1,4 +1,4 @@
-//! Status messages for names whose records differ from the desired state.
+//! Status messages for DNS names whose records differ from the desired state.
 
 use hafleet_model::NodeId;
 use hafleet_model::spec::Drift;
@@ -27,7 +27,7 @@ pub(super) fn describe_repeated_drift(repair_count: usize) -> String {
     )
 }
 
-/// Formats `nodes` as the subject and verb of a sentence: "lb1 is", or "lb1, lb2 and 7 more are".
+/// Formats `nodes` as the subject and verb of a sentence: "lb1 is", or "lb1, lb2 are". A long list is abridged.
 pub(super) fn nodes_with_verb(nodes: &[NodeId]) -> String {
     const MAX_LISTED: usize = 8;
     let verb = if nodes.len() == 1 { "is" } else { "are" };

@@ -30,8 +30,8 @@ impl Default for RetryState {
 }
 
 impl RetryState {
-    /// Schedules the next retry. `jitter` is a random number from 0 to 1, and scales the delay to 50-100% of the
-    /// backoff. This stops different leaders and zones from retrying simultaneously.
+    /// Schedules the next retry. `jitter` is a random number from 0 to 1 that scales the delay to between 50% and 100%.
+    /// The jitter stops different leaders and zones from retrying simultaneously.
     pub(super) fn record_failure(&mut self, error: &ProviderError, jitter: f64) {
         let delay = with_jitter(self.backoff.next_delay(), jitter);
         self.pending = Some((Instant::now() + delay, error.clone()));

@@ -32,10 +32,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// DNS message, which is 64 KiB (RFC 1035 section 4.2.2).
 const MAX_CHANGES: usize = 800;
 
-/// The maximum total length of an update's values.
+/// The maximum total length of the record values in one update.
 const MAX_CHARACTERS: usize = 24_000;
 
-/// The maximum number of addresses in one A or AAAA set, chosen so that one update can replace all of them.
+/// The maximum number of addresses in an A or AAAA record set, chosen so that one update can replace all of them.
 const MAX_ADDRESSES: usize = 250;
 
 const NO_KEY_HINT: &str = "the server requires a TSIG key; set `key` in `provider`";
@@ -248,7 +248,7 @@ impl Provider for NameServer {
         MAX_CHARACTERS
     }
 
-    /// Allows one set per name and type, because standard DNS has no routing policies to distinguish several sets.
+    /// Allows one record set per name and type. Standard DNS has no routing policies that could select among several.
     fn capacity(&self) -> NameCapacity {
         NameCapacity {
             max_sets: 1,

@@ -100,7 +100,7 @@ impl<'a> RouteRun<'a> {
         structured_backends: &BTreeSet<&str>,
     ) {
         // A route may name a backend that only `raw` text defines. hafleet cannot check that name, and HAProxy does not
-        // check names in maps. Write a `use_backend` rule that never matches, so that HAProxy checks the name there.
+        // check names in maps. To make HAProxy check it, write a `use_backend` rule for it that never matches.
         let raw_targets = self
             .indexed()
             .filter(|(_, route)| !structured_backends.contains(route.backend.as_str()));
@@ -124,8 +124,8 @@ impl<'a> RouteRun<'a> {
     ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
         let matches_only_host_and_path = self.routes.iter().all(Route::matches_only_host_and_path);
-        // Host-and-path routes in HTTP mode get here only if their maps would be too large. Map lookups always set
-        // `txn.hafleet_host`, so this fallback also sets it, even if no route matches on the host.
+        // In HTTP mode, host-and-path routes get here only if their maps would be too large. The rules must then behave
+        // like the map lookups, which always set `txn.hafleet_host`, even if no route has a host.
         let needs_host = mode == Mode::Http && (has_host || matches_only_host_and_path);
         // This rule never matches. It only stores the host in a variable, for the rules that follow.
         if needs_host && let Some(first_route) = self.routes.first() {
@@ -143,7 +143,7 @@ impl<'a> RouteRun<'a> {
     }
 }
 
-/// Writes the `use_backend` rule of `route`. An SNI route needs one rule per sample fetch.
+/// Writes the `use_backend` rule of `route`. An SNI route gets one rule for each of the [`SniFetches`].
 fn write_route_rules(
     lines: &mut Lines,
     path: &str,
@@ -213,7 +213,7 @@ fn append_request_conditions<'l>(line: Line<'l>, path: &str, route: &Route) -> L
     line
 }
 
-/// Appends a condition that `fetch`, after `converters`, equals `value`. Without a `value`, any result matches.
+/// Appends a condition that `fetch`, after `converters`, equals `value`. If `value` is `None`, any value matches.
 fn append_value_condition<'l>(
     line: Line<'l>,
     fetch: &str,
@@ -291,9 +291,9 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
     .literal("}")
 }
 
-/// Writes the three `use_backend` rules: by host name, by wildcard, and for any host. Each rule selects a group of
-/// routes (see [`super::routes`]), and then the longest matching path prefix in that group. `is_stripping` means that
-/// some route strips its prefix from the path. The map value then includes the prefix length, as in `api/4`.
+/// Writes three `use_backend` rules: by host name, by wildcard, and for any host. The routes for one host pattern form
+/// a *group*. Each rule selects a group, and then the longest matching path prefix in that group. `is_stripping` means
+/// that some route strips its prefix from the path. The map value then includes the prefix length, as in `api/4`.
 ///
 /// HAProxy evaluates the conditions of a rule from left to right, so each condition passes its result to the next in
 /// a variable:
@@ -302,8 +302,8 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
 /// |---|---|
 /// | `txn.hafleet_path`: the request's path with a trailing slash | `/api/users/` |
 /// | `txn.hafleet_host`: the request's host | `shop.example.com` |
-/// | `txn.hafleet_route`: the host's group, followed by the path | `shop.example.com/api/users/` |
-/// | `txn.hafleet_backend`: the value of the longest matching key | `api` |
+/// | `txn.hafleet_route`: the group's name, followed by the path | `shop.example.com/api/users/` |
+/// | `txn.hafleet_backend`: the map value for the longest prefix of `txn.hafleet_route` | `api` |
 fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_stripping: bool) {
     let [paths, wildcards, hosts] = maps.each_ref().map(RenderedMap::file_name);
     let end_lookup = |line: Line<'_>| line.literal("-m found }").end();

@@ -1,9 +1,9 @@
 //! Strips a route's prefix from the request path.
 //!
-//! The route is known only when the backend is selected, after all frontend rules have run. The route lookup therefore
-//! stores both the backend and the number of bytes to strip, such as `api/4`, in the variable `txn.hafleet_backend`.
-//! Rules in the backend then do the stripping. These rules depend only on the prefix's length, so a route can be added
-//! at runtime if its backend already has the rules for that length.
+//! HAProxy selects the route only after all frontend rules have run, so rules in the backend must strip the prefix. The
+//! route lookup stores the backend and the number of bytes to strip in the variable `txn.hafleet_backend`, as in
+//! `api/4`. The backend's rules depend only on the prefix's length. A route can therefore be added at runtime if its
+//! backend already has the rules for that length.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub(super) fn length(route: &Route) -> Option<usize> {
     Some(prefix.trim_end_matches('/').len()).filter(|length| *length > 0)
 }
 
-/// Returns the value of `txn.hafleet_backend` for `route`: `BACKEND` or `BACKEND/LENGTH`. Names contain no slash.
+/// Returns the value of `txn.hafleet_backend`: `BACKEND` or `BACKEND/LENGTH`. Backend names never contain a slash.
 pub(super) fn target(route: &Route) -> Cow<'_, str> {
     match length(route) {
         Some(length) => format!("{}/{length}", route.backend).into(),
@@ -40,7 +40,8 @@ pub(super) fn lengths(frontends: &[Frontend]) -> BTreeMap<&str, BTreeSet<usize>>
     lengths
 }
 
-/// Appends a condition that sets `txn.hafleet_backend`, for a route that has its own rule instead of a map entry.
+/// Appends an always-true ACL that sets `txn.hafleet_backend` as a side effect. Routes that are rendered as their own
+/// `use_backend` rule need this ACL, because no map lookup sets the variable for them.
 pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
     if length(route).is_none() {
         return line;
@@ -49,8 +50,8 @@ pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<
     line.literal("{").word(expression).literal("-m found }")
 }
 
-/// Writes the backend rules for one prefix length: `/api` becomes `/`, and `/api/x` becomes `/x`.
-pub(super) fn write_rules(lines: &mut Lines, path: &str, length: usize) {
+/// Writes the backend rules for one prefix length. With length 4, `/api` becomes `/`, and `/api/x` becomes `/x`.
+pub(super) fn write_rules(lines: &mut Lines, spec_path: &str, length: usize) {
     // `word(2,/)` extracts the length from `BACKEND/LENGTH`.
     let end_with_condition = |line: Line<'_>, path_length_range: String| {
         line.literal("if { var(txn.hafleet_backend),word(2,/) -m str")
@@ -62,12 +63,12 @@ pub(super) fn write_rules(lines: &mut Lines, path: &str, length: usize) {
     };
 
     // The path is exactly the prefix.
-    let exact_rule = lines.line(path, "http-request set-path /");
+    let exact_rule = lines.line(spec_path, "http-request set-path /");
     end_with_condition(exact_rule, length.to_string());
 
     // The path is longer than the prefix. The range `N:` means N or more.
     let prefix_rule = lines
-        .line(path, "http-request set-path")
+        .line(spec_path, "http-request set-path")
         .word(format!("%[path,regsub(^.{{{length}}},)]"));
     end_with_condition(prefix_rule, format!("{}:", length + 1));
 }

@@ -1,7 +1,7 @@
 //! Maps lines of the rendered configuration to the rules in the spec that produced them.
 //!
-//! A rule is represented as a [`Diagnostic`], although it is not an error. The `Diagnostic` holds the rule's spec path
-//! and line. Its message is the rule's text if the path alone is ambiguous, and is empty otherwise.
+//! A rule is represented as a [`Diagnostic`], although it is not an error. The `Diagnostic` holds the rule's path and
+//! line number in the spec. Its message is the rule's text, or is empty if the path alone identifies the rule.
 
 use hafleet_haproxy_config::render::is_blocklist_line;
 use hafleet_model::spec::Diagnostic;
@@ -17,9 +17,10 @@ const BLOCKED: &str = "the client is blocked (see `hafleet block list`)";
 
 pub(super) struct RuleIndex<'a> {
     input: DryRunInput<'a>,
-    /// The lines of the configuration's body.
+    /// The lines of the configuration file, without the [`Prelude`] of hafleet's own settings that starts the file.
     pub(super) lines: Vec<&'a str>,
-    /// For each of `lines`, its 1-based line number within the spec field that it was copied from. `None` if generated.
+    /// For each of `lines`, its 1-based line number within the spec field that it was copied from, such as
+    /// `haproxy_cfg`. `None` if hafleet generated the line.
     field_lines: Vec<Option<usize>>,
 }
 
@@ -32,12 +33,12 @@ impl<'a> RuleIndex<'a> {
         }
     }
 
-    /// Returns the rule at the 1-based `line` of the configuration file, which starts with the prelude.
+    /// Returns the rule at the 1-based `line` of the whole configuration file, including the prelude.
     pub(super) fn at_file_line(&self, line: usize) -> Option<Diagnostic> {
         self.at_index(line.checked_sub(Prelude::LINES + 1)?)
     }
 
-    /// Returns the rule at `index` of [`Self::lines`].
+    /// Returns the rule for `self.lines[index]`.
     pub(super) fn at_index(&self, index: usize) -> Option<Diagnostic> {
         let path = self.input.rendered.origin(index + 1)?;
         let field_line = *self.field_lines.get(index)?;
@@ -66,7 +67,7 @@ impl<'a> RuleIndex<'a> {
     }
 }
 
-/// Returns `rule` with `explanation` in place of its text. A line of `haproxy_cfg` keeps its number.
+/// Returns `rule` with `explanation` in place of its text. Keeps the message's `line N: ` prefix, if there is one.
 pub(super) fn explain(rule: &Diagnostic, explanation: &str) -> Diagnostic {
     let message = match split_line_number(rule) {
         (Some(line), _) => format!("{line}: {explanation}"),

@@ -1,4 +1,6 @@
-//! Plans the steps that enable and disable health checks, or that revert manual changes to them (*drift*).
+//! Plans the steps that enable and disable health checks, or that revert manual changes to them (*drift*). The Runtime
+//! API can enable only a *loaded* check, which is a check that HAProxy was configured with. Every `Err` is the reason
+//! why a reload is required.
 
 use super::{AppliedConfig, PlanBuilder, ServerRef, Step};
 use crate::render::{RenderedBackend, RenderedServer};
@@ -34,8 +36,8 @@ pub(super) struct HealthChecks {
 }
 
 impl HealthChecks {
-    /// Fails with a reload reason if the process has not loaded the desired check, because only a loaded check can be
-    /// enabled. This matters only if checks can be toggled. Otherwise, a changed check has already forced a reload.
+    /// Fails if the backend's checks can be toggled at runtime, but HAProxy has not loaded the desired check. If they
+    /// cannot be toggled, a changed check has already forced a reload before this call.
     pub(super) fn for_backend(
         applied: &AppliedConfig,
         backend: &RenderedBackend,
@@ -53,8 +55,7 @@ impl HealthChecks {
         })
     }
 
-    /// Adds the steps that enable or disable the health check of `server`, or returns why a reload is required. `server`
-    /// has the desired settings, and `state` is what HAProxy reports for it.
+    /// Adds the steps that enable or disable a server's health check. `server` is desired, and `state` is actual.
     pub(super) fn compare(
         self,
         builder: &mut PlanBuilder,
@@ -121,7 +122,7 @@ impl HealthChecks {
                 target: target.clone(),
             });
         }
-        // Without a check, nothing would ever mark the server up again.
+        // Mark a down server as up. Without a health check, it would stay down forever.
         if state.is_down() {
             if !self.were_enabled {
                 let message = format!("{target} was marked down and has no health check");

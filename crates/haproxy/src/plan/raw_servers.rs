@@ -1,5 +1,5 @@
 //! Plans runtime changes to raw servers, which are defined in HAProxy configuration text instead of the spec's fields.
-//! A [`TextServer`] is such a server's parsed line. Its state override, if any, is in `desired.raw_servers()`.
+//! A [`TextServer`] is such a server's parsed line. Overrides, such as drains, are in `desired.raw_servers()`.
 //!
 //! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
 //! servers are not reverted.
@@ -22,7 +22,7 @@ pub(super) fn compare(
     for (backend_name, backend) in desired.text_backends() {
         let previous_servers = match applied.raw_backends.get(backend_name) {
             Some(previous) => &previous.servers,
-            // An older agent did not record raw servers. That is harmless if the configuration is unchanged.
+            // `applied` comes from an older agent that did not record raw servers. Reload only if the text changed.
             None if is_unchanged => continue,
             None => return Err(format!("the running servers of {backend_name} are unknown")),
         };
@@ -38,7 +38,7 @@ pub(super) fn compare(
                 Some(previous) if previous == server => {}
                 Some(previous) => {
                     compare_server(builder, backend, target.clone(), previous, server)?;
-                    // An override takes precedence over `disabled`.
+                    // An override takes precedence over the `disabled` keyword on the server's line.
                     let has_override = find_raw_server().is_some_and(|raw_server| {
                         let previous_override = applied.raw_server_override(raw_server);
                         raw_server.admin_override.or(previous_override).is_some()
@@ -59,7 +59,7 @@ pub(super) fn compare(
                 }
             }
         }
-        // An earlier apply removed the `leaving_raw_servers`, but their deletion from HAProxy may still be pending.
+        // `leaving_raw_servers` were removed from the configuration earlier, but may still exist in HAProxy.
         let was_applied = |server: &str| {
             let target = ServerRef::new(backend_name, server).to_string();
             previous_servers.contains_key(server) || applied.leaving_raw_servers.contains(&target)
@@ -118,8 +118,8 @@ fn add_server(
         return Err(format!("server {target} cannot be added at runtime"));
     }
     let admin = admin_override.unwrap_or_else(|| configured_state(server));
-    // Slow start reduces the `maxconn` of a server that is added at runtime. That is acceptable only if another server
-    // can take the traffic. Otherwise reload, because a new process skips slow start.
+    // A server that is added at runtime goes through slow start, which reduces its `maxconn`. If no other server can
+    // take the traffic, reload instead, because a new HAProxy process skips slow start.
     if server.is_limited_by_slow_start() && !has_server_up(running, target.backend(), backend) {
         return Err(slow_start_reason(&target));
     }

@@ -26,7 +26,7 @@ use crate::template::{Expansion, Template, TemplateError};
 pub struct SandboxLayers {
     /// Whether Landlock (Linux 5.13) restricts file access, in addition to file permissions.
     pub files: bool,
-    /// Whether seccomp filters system calls. Without seccomp, validating a spec requires the permission to apply it.
+    /// Whether seccomp filters system calls. Without seccomp, only users who may apply a spec may validate it.
     pub calls: bool,
 }
 
@@ -36,7 +36,6 @@ pub(super) fn run() -> ExitCode {
     match handle_request() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // There is nowhere to report a failure of this write.
             let _ = writeln!(io::stderr(), "{error}");
             ExitCode::from(EXIT_SETUP_FAILED)
         }
@@ -137,7 +136,7 @@ fn exec_dry_run(dry_run: &DryRunRequest) -> Result<(), Error> {
         check.must_filter,
         serves_clients,
     )?;
-    // Without this, HAProxy would wait for clients forever if the parent died.
+    // Kill HAProxy when the parent dies. HAProxy would otherwise wait for clients forever.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     writeln!(io::stdout(), "{READY_LINE}")?;
     let error = haproxy.exec();

@@ -1,6 +1,6 @@
 //! Kills (SIGKILL) or freezes (SIGSTOP) the agent at every step of a *handover*, in which a reload moves traffic to the
-//! new HAProxy process. Connections must recover, and the next agent must clean up. The agent under test
-//! is a child process that runs [`child_agent`].
+//! new HAProxy process. Connections must recover, and the next agent must clean up. Each test uses one handover
+//! strategy. The agent under test is a child process that runs [`child_agent`].
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -115,8 +115,8 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         );
         traffic.wait_for_responses(20).await;
         let failures = traffic.stop().await;
-        // The crash can leave an extra HAProxy process, and stopping it discards its accept queue. Each client then
-        // loses at most one connection. `pass-fds` and `migrate` lose none, because they preserve the queue.
+        // Stopping an extra HAProxy process discards its accept queue, so each client may lose one connection. The
+        // strategies `pass-fds` and `migrate` preserve the queue, and must lose no connection.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
         let max_failures = if is_lossless { 0 } else { CLIENTS };
         assert!(
@@ -129,10 +129,10 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         })
         .await;
     }
-    // After all the crashes, a normal reload must still work. The changed client timeout forces one.
+    // After all the crashes, a normal reload must still work. Changing the client timeout forces a reload.
     let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
     let applied = apply(&mut proxy, &spec(app_port, 99), 3).await;
-    // A handover's description reports any problem after "; but ".
+    // If the handover had a problem, its description contains "; but <problem>".
     assert!(!applied.handover.unwrap().contains("; but "));
     proxy.stop(Duration::from_secs(2)).await;
 }
@@ -159,15 +159,15 @@ macro_rules! crash_tests {
 
 crash_tests! {
     killed_while_passing_sockets: "pass-fds", KILL;
-    stopped_while_passing_sockets: "pass-fds", STOP;
-    killed_while_the_kernel_migrates: "migrate", KILL;
-    stopped_while_the_kernel_migrates: "migrate", STOP;
+    frozen_while_passing_sockets: "pass-fds", STOP;
+    killed_while_migrating_connections: "migrate", KILL;
+    frozen_while_migrating_connections: "migrate", STOP;
     killed_while_holding_syns: "hold-syn", KILL;
-    stopped_while_holding_syns: "hold-syn", STOP;
+    frozen_while_holding_syns: "hold-syn", STOP;
     killed_while_dropping_syns: "drop-syn", KILL;
-    stopped_while_dropping_syns: "drop-syn", STOP;
+    frozen_while_dropping_syns: "drop-syn", STOP;
     killed_while_dropping_syns_with_nft: "drop-syn-nft", KILL;
-    stopped_while_dropping_syns_with_nft: "drop-syn-nft", STOP;
+    frozen_while_dropping_syns_with_nft: "drop-syn-nft", STOP;
 }
 
 /// The agent that the tests above kill. It does nothing when run directly.

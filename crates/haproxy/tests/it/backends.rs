@@ -1,7 +1,5 @@
-//! Backends are added and removed at runtime since HAProxy 3.4.4, and by a reload before that. Clients get the same
-//! responses either way.
-//!
-//! A *backend template* is a `defaults` section from which a running process can create backends with those settings.
+//! With HAProxy 3.4.4 and later, backends are added and removed at runtime. Older versions need a reload. Clients get
+//! the same responses either way.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -98,7 +96,7 @@ fn backend_is_added_and_removed_under_traffic() {
 }
 
 #[test]
-fn only_first_backend_of_a_template_needs_reload() {
+fn only_the_first_backend_with_new_settings_needs_a_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let a = spawn_app("a").await;
@@ -211,7 +209,7 @@ fn clients_do_not_stick_to_backup_server_with_prefer_own_zone() {
         assert_eq!(is_runtime_change, supports_runtime_backends(&proxy));
         assert_eq!(served_by(web(), "new.com", "/").await, "a");
 
-        // Sets the weight of the regular server, and adds the backup server `sorry`. Weight 0 simulates an outage.
+        // Builds a spec with the regular server at `weight`, and the backup `sorry`. Weight 0 simulates an outage.
         let with_backup = |weight: u16| {
             let port = sorry.port();
             let servers = format!(
@@ -232,11 +230,11 @@ fn clients_do_not_stick_to_backup_server_with_prefer_own_zone() {
 }
 
 #[test]
-fn new_backend_with_slow_start_has_its_full_maxconn() {
+fn sole_server_of_a_backend_skips_slow_start() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        // If a backend's only server were in slow start, its `maxconn` would be reduced. Concurrent requests would then
-        // time out in the queue, because this server responds slowly.
+        // Slow start reduces a server's `maxconn`, so a backend's only server must skip it. The test detects slow start
+        // with 20 concurrent requests: this server is slow, and queued requests time out after 100 ms.
         let server = spawn_slow_app("a", Duration::from_millis(500)).await;
         let settings = "health_check: {type: tcp, slow_start: 5m}, timeouts: {queue: 100ms}";
         let all = [("app", settings, server), ("new", settings, server)];
@@ -248,8 +246,8 @@ fn new_backend_with_slow_start_has_its_full_maxconn() {
             );
             serde_json::json!({"version": 1, "haproxy_cfg": config}).to_string()
         };
-        // The first spec adds a backend. The next two replace the only server (`one` by `two`) in a verbatim
-        // `haproxy_cfg`, and the last two do the same in a structured spec.
+        // Spec 1 adds a backend. Specs 2 and 3 use a verbatim `haproxy_cfg`, and replace its only server `one` with
+        // `two`. Specs 4 and 5 make the same replacement in a structured spec.
         let renamed = spec(&all).replace("name: one", "name: two");
         for text in [
             spec(&all),
@@ -265,7 +263,7 @@ fn new_backend_with_slow_start_has_its_full_maxconn() {
             let requests = (0..20).map(|_| served_by(web(), "new.com", "/"));
             assert_eq!(join_all(requests).await, ["a"; 20]);
         }
-        // While another server is up, a new server ramps up without a reload.
+        // If another server is up, slow start is harmless. The new server is then added without a reload.
         let two_servers = format!(
             "name: one, address: 127.0.0.1, port: {}, maxconn: 50}}, {{name: two",
             server.port()
@@ -288,7 +286,7 @@ fn route_moves_to_a_new_backend_after_its_first_checks() {
             return;
         }
         let (a, b) = (spawn_app("a").await, spawn_app("b").await);
-        // Checks go to port 9, so only servers on 127.0.0.1 pass them.
+        // Health checks go to port 9, which is open only on 127.0.0.1.
         let settings = "health_check: {type: tcp, port: 9}";
         let check_port = tokio::net::TcpListener::bind("127.0.0.1:9").await.unwrap();
         let blue = spec(&[("app", settings, a), ("blue", settings, a)]);

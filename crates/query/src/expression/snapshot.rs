@@ -146,7 +146,7 @@ fn backend_list(
 fn server_record(row: Row<'_>) -> Value {
     let mut fields = row_fields(row, row.service());
     put(&mut fields, "backend", string_value(row.proxy()));
-    // `state` is derived from `status`, which nodes send only if the expression needs it.
+    // `state` is derived from the column `status`. Nodes send that column only if the expression needs it.
     if row.field("status").is_some() {
         put(
             &mut fields,
@@ -177,8 +177,8 @@ fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<It
 
 /// Converts a value from HAProxy to an integer if possible, and otherwise to a string.
 ///
-/// `is_number` is the field's declared type, or `None` for an unknown field. A text field always stays a string. In a
-/// numeric field, a number that is too large becomes `i64::MAX`.
+/// `is_number` is `Some(false)` for a known text field, which always stays a string. It is `Some(true)` for a known
+/// numeric field, in which an overflow becomes `i64::MAX`. It is `None` for an unknown field.
 fn parse_value(value: &str, is_number: Option<bool>) -> Value {
     match (is_number, value.parse::<i64>()) {
         (Some(true) | None, Ok(number)) => Value::Int(number),

@@ -14,7 +14,7 @@ pub type EndpointsCache = Replicated<LatestEndpoints>;
 
 #[derive(Debug, Clone, Default)]
 pub struct EndpointsRevision {
-    /// `None` before the first revision. `endpoints` is then empty.
+    /// `None` if this node has no readable revision yet. `endpoints` is then empty.
     pub id: Option<RevisionId>,
     pub endpoints: Arc<Endpoints>,
 }
@@ -38,9 +38,9 @@ pub struct LatestEndpoints {
 pub enum PreviousEndpoints {
     /// The closest earlier revision that is readable.
     Found(EndpointsRevision),
-    /// No earlier endpoints exist.
+    /// No earlier revision is readable, and the history is complete.
     Absent,
-    /// The earlier revisions have been pruned or are unreadable.
+    /// No readable revision was found, but the history has been pruned or cannot be read.
     Unknown,
 }
 

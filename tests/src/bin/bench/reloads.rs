@@ -13,7 +13,7 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 const CONNECTIONS_PER_SECOND: u32 = 1000;
 /// The duration of the control run, which has no reloads.
 const CONTROL_DURATION: Duration = Duration::from_secs(10);
-/// The minimum time between two reloads in a test fleet. The benchmark reloads almost that often.
+/// The minimum time that a test fleet's agents leave between two reloads. The benchmark reloads almost that often.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reloads every node `rounds` times under load. The load is spread over all nodes, and each connection carries one

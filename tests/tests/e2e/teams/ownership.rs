@@ -1,4 +1,4 @@
-//! Permissions of team members, and the display of a backend's owner.
+//! Permissions of team members, and the display of a backend's owner. A *member* here is a user who is in a team.
 //!
 //! The fixture has two parts: `cart` of the team `shop`, and `posts` of the team `blog`. Both start with a server on
 //! `OLD_PORT`. `assert_ports` takes the expected server ports of `cart` and `posts`, in that order.
@@ -67,8 +67,8 @@ fn member_changes_only_its_own_parts_and_servers() {
     rejected.expect_failure(EXIT_INVALID, &["spec.yaml:4:", "blog.test"]);
     teams.assert_ports(OLD_PORT, NEW_PORT);
 
-    // The member may remove and restore its part. While the part is removed, `plan` warns that the old file would undo
-    // the removal.
+    // The member may remove and restore its part. While the part is removed, `plan` warns that applying `cart.yaml`
+    // would undo the removal.
     run(&shop, "part remove shop/cart").expect_code(0);
     teams.wait_removed(cart);
     let stale = run(&fleet.client(), &format!("plan {}", file.display())).expect_code(0);
@@ -102,7 +102,7 @@ fn member_changes_only_its_own_parts_and_servers() {
 
 #[test]
 #[ignore = "needs root"]
-fn grant_must_cover_existing_parts_and_removed_members_lose_access() {
+fn grant_changes_are_enforced_on_parts_and_members() {
     let teams = TeamFleet::start(Fleet::builder().nodes(1));
     let (fleet, cart) = (&teams.fleet, &teams.cart);
     let spec = fleet.spec_with_teams("first", &TEAMS);
@@ -116,6 +116,7 @@ fn grant_must_cover_existing_parts_and_removed_members_lose_access() {
         rejected.expect_failure(EXIT_INVALID, &["shop/cart"]);
     }
 
+    // Remove the user `shop-ci` from the team.
     fleet.apply(1, &spec.replace("[shop-ci]", "[successor]"));
     let former = fleet.member_of("shop");
     let part = cart.part(fleet, NEW_PORT);
@@ -203,7 +204,7 @@ fn restored_backup_includes_parts_and_their_authors() {
     teams.deploy(&teams.cart, NEW_PORT);
 }
 
-/// Runs only if `HAFLEET_PREVIOUS` is older than 0.4.0, which added teams.
+/// Runs only if the binary in `HAFLEET_PREVIOUS` is older than version 0.4.0, which added teams.
 #[test]
 #[ignore = "needs root"]
 fn teams_are_rejected_until_all_agents_support_them() {
@@ -217,7 +218,7 @@ fn teams_are_rejected_until_all_agents_support_them() {
     let spec = fleet.spec_with_teams("second", &TEAMS);
     [1, 2].into_iter().for_each(upgrade);
     fleet.wait_formed();
-    // Stopping the old agent ensures that an upgraded agent leads. The old agent still counts as a member.
+    // Stop the old agent, so that an upgraded agent leads. The stopped agent is still in the fleet, and blocks teams.
     fleet.node(3).terminate_agent();
     let leader = fleet.client_for(fleet.wait_leader());
     let assert_rejected = || {

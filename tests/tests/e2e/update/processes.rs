@@ -28,7 +28,7 @@ fn failed_reload_is_retried() {
     let (fixture, _, instance) = UpdateFixture::with_instance();
     let bind = |address| format!("bind {address}");
     // Use TCP instead of the fixture's Unix socket. During a reload (`-sf`), the old process releases its sockets. If
-    // the reload fails, that process can rebind a TCP port, but not a Unix socket.
+    // the reload fails, the old process can rebind a TCP port, but not a Unix socket.
     let address = bind_free_port().local_addr().unwrap();
     let expect_served = || {
         let stream = TcpStream::connect(address).unwrap();
@@ -105,7 +105,7 @@ impl Drop for SupervisedHaproxy {
 }
 
 #[test]
-fn master_is_reloaded_and_foreground_process_is_left_alone() {
+fn reloads_a_master_but_not_a_foreground_process() {
     let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     // Keep the generated file, but replace the daemon with a foreground process (`-db`), which cannot be reloaded.
@@ -128,12 +128,12 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     drop(foreground);
     let _ = fs::remove_file(fixture.path("haproxy.pid"));
 
-    // In master-worker mode (`-W`), each update reloads through the same master. The loop runs two updates: the first
-    // for the new instances, and the second for a changed template. The third instance is launched before either
-    // update, when the array is built, but only the second iteration checks the served instances.
+    // In master-worker mode (`-W`), each update reloads through the same master.
     let master = SupervisedHaproxy::start(&fixture, "-W");
     let master_pid = master.0.id();
-    for added in [None, Some(fixture.cloud.launch_instance(&web_group, &[]))] {
+    let third_instance = fixture.cloud.launch_instance(&web_group, &[]);
+    // Iteration 1 reloads for the new instances. Iteration 2 reloads for a changed template, and checks the response.
+    for added in [None, Some(third_instance)] {
         let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
         assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
         if let Some(added) = &added {
@@ -148,8 +148,8 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
         fixture.write_template(&["http-response set-header changed yes"]);
     }
 
-    // A failed reload is retried in master-worker mode too. The old worker is paused while the new worker keeps trying
-    // to bind. The old worker must be serving again by the time the command returns.
+    // A failed reload is retried in master-worker mode too. HAProxy pauses the old worker while it tries to bind the
+    // occupied port. The old worker must be serving again by the time the command returns.
     let address = bind_free_port().local_addr().unwrap();
     let port_holder = bind_free_port();
     let [bind, occupied_bind] =
@@ -167,7 +167,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
 
-    // An `--output` file that the master does not load is rejected.
+    // The command rejects an `--output` path that differs from the master's configuration file.
     let update = fixture.command(&WEB_GROUP_ARGS);
     let mut command = with_environment_of(&update, hafleet_binary().as_os_str());
     let arguments: Vec<_> = update.get_args().map(ToOwned::to_owned).collect();

@@ -1,5 +1,5 @@
 //! `hafleet pki token`: manages the join tokens that new nodes use to obtain their certificates. A token's `issuer` is
-//! the node that accepts the token. Its `author` is the user who created it, and `lasting` is its validity period.
+//! the node that issued the token and will accept it. `author` is the user who requested it, and `lasting` is its TTL.
 
 use std::path::Path;
 

@@ -135,8 +135,8 @@ impl Plan {
         self.at_a_time.unwrap_or(default).resolve(active)
     }
 
-    /// Returns the fraction of `active` servers that must stay up. The default is 80%. With two to four servers, 80%
-    /// would not allow taking any server out of service, so the default is all servers but one.
+    /// Returns the fraction of `active` servers that must stay up. The default is 80%. With two to four servers, the
+    /// default is all servers but one, because removing even one server leaves less than 80%.
     pub(super) fn min_up(&self, active: u32) -> Result<Percentage, Failure> {
         let default_percent = match active {
             2..5 => (active - 1) * 100 / active,

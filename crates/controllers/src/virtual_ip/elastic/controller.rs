@@ -4,7 +4,7 @@
 //! - The *snapshot* is the state of the addresses in EC2. It is refreshed before every move. It is also refreshed
 //!   periodically, because users can move addresses too.
 //! - A *target* is a node's private IP, with which an address can be associated.
-//! - An address is *working* if clients may be reaching it, and *stranded* if it is on no node in service.
+//! - An address is *working* if clients may be reaching it. It is *stranded* if no node in service holds it.
 //! - A *dry run* is an EC2 call with `DryRun` set, which only tests the permission for a move.
 //! - The *fence* delays a move while another leader may be moving the same address, for example during a partition.
 //! - The *DNS leases* are ownership records in DNS that only one leader can hold. A leader without a quorum must hold
@@ -41,7 +41,7 @@ use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 use crate::fitness::rule::JobFault;
 
-/// Fleet changes wake the loop immediately. The timer is needed to notice when a probed HAProxy stops responding.
+/// Runs a *round* every 2 s, to notice when a node's HAProxy stops responding. Fleet changes start a round immediately.
 pub const SCHEDULE: Schedule = Schedule::every_ms(2_000).backoff_ms(1_000, 10_000);
 
 /// The interval between EC2 queries while nothing has to move. AWS rate-limits API calls.
@@ -69,7 +69,7 @@ pub struct ElasticIpController {
     service_state: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
-    /// The term in which this leader holds the leases on all DNS records, which shows that no other leader is active.
+    /// The term in which this leader holds all DNS leases. Holding them shows that no other leader is active.
     leases_held: watch::Receiver<Option<Term>>,
 }
 
@@ -90,7 +90,7 @@ struct TermState {
     snapshot_read_at: Option<Instant>,
     fence: Fence<Association>,
     last_move_error: Option<SourceError>,
-    /// Why each unfinished move was started, by allocation ID. The address may currently be disassociated.
+    /// The original cause of each unfinished move, by allocation ID.
     pending_causes: BTreeMap<String, String>,
     history: TargetHistory,
     /// The last association that this leader made for each allocation ID, and its target.
@@ -108,9 +108,9 @@ impl TermState {
     fn update_history(&mut self, nodes: &Nodes) {
         self.history.expire(Instant::now());
         for address in self.snapshot.addresses.values() {
-            // If the address is now on a network interface, earlier failures to move it there are obsolete. This does
-            // not apply if the spec forbids the current target. A move to an allowed target on the same interface may
-            // have failed and been reverted, and that failure must be remembered.
+            // The history records failures per network interface. Clear the failure for the interface that now has the
+            // address, but only if the spec allows the current target. Otherwise the failure is still relevant: it may
+            // be a reverted move from the forbidden target to an allowed target on the same interface.
             if let Some(target) = self.snapshot.current_target(address)
                 && self.rules.allows(address, target)
             {
@@ -361,7 +361,7 @@ impl ElasticIpController {
         let verified = self.verify_moves(term_state, planned).await;
         let has_rejected_move = verified.len() != planned_count;
 
-        // Gossip notices a partition late, so a quorum has to confirm the term before every move.
+        // The view may still show a quorum during a new partition. Confirm the term with a quorum before every move.
         let is_quorum_confirmed = view_has_quorum
             && (verified.is_empty() || self.cluster.confirm_term(term_state.term).await);
         let now = Instant::now().into_std();
@@ -381,7 +381,8 @@ impl ElasticIpController {
             }
         }
 
-        // A failed move may leave the address disassociated, so its retry must remember the original cause.
+        // Keep the cause from the first attempt. A failed attempt may leave the address disassociated, and the planner
+        // then gives the retry a different cause.
         for planned in &moves {
             let id = planned.address.id.clone();
             let cause = term_state.pending_causes.entry(id);
@@ -425,8 +426,8 @@ impl ElasticIpController {
     /// Tests `moves` with dry runs, and returns those that may proceed.
     ///
     /// - Moving a working address always needs a new, successful dry run, because a failed move would cut off clients.
-    /// - Any other move is a failover. A failover proceeds unless IAM denies its dry run. It needs no dry run if an
-    ///   earlier dry run succeeded, or if the address is unassociated.
+    /// - Any other move is a failover. A failover skips the dry run if an earlier dry run succeeded, or if the address
+    ///   is unassociated. Otherwise it proceeds unless IAM denies the dry run.
     async fn verify_moves(&self, term_state: &mut TermState, moves: Vec<Move>) -> Vec<Move> {
         let history = &mut term_state.history;
         let (to_test, mut verified): (Vec<_>, Vec<_>) = moves.into_iter().partition(|planned| {
@@ -495,8 +496,8 @@ impl ElasticIpController {
         let stranded: Vec<_> = addresses
             .filter(|address| planner.is_stranded(address))
             .collect();
-        // A failure that is reported to `fitness` may cause a transfer of leadership. A missing permission justifies
-        // that only while an address is stranded.
+        // Reporting a failure to `fitness` may transfer leadership to another node. A missing IAM permission is worth
+        // a transfer only while an address is stranded.
         let blocking_denial = if stranded.is_empty() {
             None
         } else {
@@ -522,7 +523,7 @@ impl ElasticIpController {
         });
         let stranded: Vec<_> = stranded.collect();
         let mut obstacles = planner.obstacles(&term_state.allocation_ids);
-        // Report an AWS failure for every address if the snapshot is unreadable, or if no other obstacle is known.
+        // The AWS failure becomes every address's obstacle if the snapshot is unreadable or no other obstacle is known.
         let affects_all_addresses = read_error.is_some() || obstacles.is_empty();
         if affects_all_addresses && let Some(error) = failure {
             let ids = term_state.allocation_ids.iter();
@@ -540,7 +541,7 @@ impl ElasticIpController {
         self.conditions.update(&BTreeMap::new());
     }
 
-    /// Reports which node holds each address, if that is known from a snapshot or an earlier round.
+    /// Gossips which node holds each address. Does nothing until a snapshot has been read.
     fn report_placements(&self, term_state: &mut TermState, view: &View, nodes: &Nodes) {
         if term_state.snapshot_read_at.is_none() && term_state.placements.is_empty() {
             return;

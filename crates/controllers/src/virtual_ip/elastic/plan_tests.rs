@@ -1,4 +1,5 @@
-//! Tests the planned moves of Elastic IPs and the obstacles to a failover.
+//! Tests the planned moves of Elastic IPs (*addresses*). A *target* is a node's secondary private IP, with which an
+//! address can be associated. An *obstacle* is a reported problem that would prevent a future failover.
 
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
@@ -36,8 +37,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     (id(name), node)
 }
 
-/// Returns a node's primary private address and `secondary_count` secondary addresses. The secondary addresses are the
-/// *targets* with which Elastic IPs can be associated.
+/// Returns a node's primary private IP, 10.0.0.0, followed by `secondary_count` targets from 10.0.0.1 upwards.
 fn private_addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     let addresses = (0..=secondary_count).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
@@ -51,8 +51,8 @@ fn private_addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     addresses.collect()
 }
 
-/// Builds a snapshot of `lb1` to `lb3`. `holders[0]` is the node that holds Elastic IP `a`, `holders[1]` holds `b`,
-/// etc. Each node has the primary address 10.0.0.0, and `secondary_count` targets from 10.0.0.1 upwards.
+/// Builds EC2's view of `lb1` to `lb3`, each with `secondary_count` targets. There is one Elastic IP per entry of
+/// `holders`: `holders[0]` is the node that holds `a`, `holders[1]` holds `b`, and so on.
 fn snapshot_with(holders: &[Option<&str>], secondary_count: u8) -> Ec2Snapshot {
     let mut targets: Vec<_> = ["lb1", "lb2", "lb3"]
         .into_iter()
@@ -126,7 +126,7 @@ fn record_failed_move(
     );
 }
 
-/// Makes the node `name` report the addresses `10.0.0.<host>`.
+/// Makes the node `name` report that its operating system has the private IPs `10.0.0.<host>`.
 fn set_machine_addresses(nodes: &mut Nodes, name: &str, hosts: impl IntoIterator<Item = u8>) {
     let addresses = hosts.into_iter().map(|host| IpAddr::from([10, 0, 0, host]));
     nodes.get_mut(&id(name)).unwrap().machine_addresses = addresses.collect();
@@ -193,7 +193,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
             "the addresses a and c are on no node in service"
         );
     }
-    // A node of uncertain health keeps its address (lb1), but receives none (lb3). The reason text is irrelevant.
+    // The health of lb1 and lb3 is uncertain. lb1 keeps address `a`, but lb3 no longer receives address `c`.
     let mut nodes = all_in_service();
     nodes.extend([
         node("lb1", PublicationState::Uncertain("")),
@@ -235,7 +235,7 @@ fn failover_obstacles_are_reported_in_advance() {
     for target in targets.filter(|target| target.instance == "i-lb3") {
         target.public = None;
     }
-    // lb2 has no secondary addresses.
+    // lb2 has no targets.
     snapshot
         .private_addresses
         .retain(|target| target.instance != "i-lb2" || target.is_primary);
@@ -305,7 +305,7 @@ fn failed_failover_immediately_tries_the_next_node() {
 }
 
 #[test]
-fn only_an_unreachable_address_falls_back_to_an_unconfigured_target() {
+fn unconfigured_target_is_a_last_resort() {
     let (snapshot, history) = (snapshot_with(&[Some("lb1")], 1), TargetHistory::default());
     let mut nodes = all_in_service();
     nodes.extend([
@@ -325,7 +325,7 @@ fn only_an_unreachable_address_falls_back_to_an_unconfigured_target() {
     // Once lb1 is unreachable, the address no longer works, so it moves to lb3 anyway.
     nodes.extend([node("lb1", PublicationState::OutOfService("unreachable"))]);
     assert_eq!(destinations(&snapshot, &nodes, &history), ["lb3"]);
-    // On lb3 it is still stranded, but has no better target.
+    // On lb3, the address is still stranded, but there is no better target.
     let moved = snapshot_with(&[Some("lb3")], 2);
     assert!(destinations(&moved, &nodes, &history).is_empty());
     assert_eq!(stranded(&moved, &nodes), ["a"]);
@@ -336,15 +336,18 @@ fn only_an_unreachable_address_falls_back_to_an_unconfigured_target() {
 }
 
 #[test]
-fn incomplete_address_report_does_not_prove_a_target_is_missing() {
+fn target_is_not_missing_if_the_report_may_be_truncated() {
     let target = private_addresses("lb1", 50).remove(50);
     let mut nodes = all_in_service();
-    // The target is 10.0.0.50. A node reports only its lowest 20 addresses. A list of exactly 20 may therefore be
-    // truncated, and says nothing about higher addresses.
+    // The target is 10.0.0.50. A node reports only its lowest 20 IPs, so a list of exactly 20 may be truncated.
     for (hosts, is_lacking) in [
+        // No report yet.
         (0..0, false),
+        // The list is complete, and lacks the target.
         (0..19, true),
+        // Truncation may have dropped the target.
         (0..20, false),
+        // Truncation drops only IPs above 10.0.0.70.
         (51..71, true),
         (40..60, false),
     ] {
@@ -377,9 +380,9 @@ fn address_stays_in_its_network_border_group() {
     );
 }
 
-/// Returns the target rules for a spec with the YAML list `addresses` and one `bind` line. In `addresses`, `A` and `B`
-/// stand for the Elastic IPs `a` and `b`. `origin` is the spec field that generated the `bind` line. The leader's own
-/// address is 10.0.0.100.
+/// Returns the rules that restrict the targets, for a spec with the YAML list `addresses` and one `bind` line. In
+/// `addresses`, `A` and `B` stand for the Elastic IPs `a` and `b`. `origin` is the spec field that generated the `bind`
+/// line. The leader's own IP is 10.0.0.100.
 fn rules(addresses: &str, bind: &str, origin: &str) -> TargetRules {
     let addresses = addresses
         .replace('A', "eipalloc-0000000a")
@@ -467,11 +470,11 @@ fn address_moves_to_a_target_on_which_haproxy_listens() {
     for (bind, origin, expected) in [
         (":80", "frontends[0]", &["a lb1 10.0.0.1"][..]),
         ("10.0.0.2:80", "frontends[0]", &["a lb1 10.0.0.2"]),
-        // A bind with `address: node` renders as the leader's own address. On lb1, that bind listens on 10.0.0.3.
+        // The leader's own IP in a bind stands for `address: node`. On lb1, that bind listens on 10.0.0.3.
         ("10.0.0.100:80", "frontends[0]", &["a lb1 10.0.0.3"]),
         // A bind in a template does not restrict the targets.
         ("10.0.0.2:80", "template", &["a lb1 10.0.0.1"]),
-        // No target has a listener. The planner then ignores listeners, moves the address, and reports a warning.
+        // HAProxy listens on no target. The address moves anyway, and an obstacle is reported.
         (
             "127.0.0.1:80",
             "frontends[0]",

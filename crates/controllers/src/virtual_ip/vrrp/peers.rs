@@ -1,7 +1,7 @@
 //! Selects the addresses to which a node sends unicast VRRP advertisements.
 //!
-//! Unreachable load balancers remain peers. Their keepalived may still run, or start before their agent, and would claim
-//! the VIP if it received no advertisements.
+//! A load balancer remains a peer even if its agent is unreachable, because its keepalived may still be running or may
+//! start before the agent. Without advertisements, that keepalived would claim the VIP.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,7 +38,7 @@ impl PeerSelector<'_> {
         peers.collect()
     }
 
-    /// Returns `member`'s address on `interface`'s network, or else any of its addresses in the same family as `vip`.
+    /// Selects an address of `member` in the same IP family as `vip`. Prefers an address on the network of `interface`.
     fn address_of(&self, member: &Member, vip: IpAddr, interface: &str) -> Option<IpAddr> {
         let report = &member.report;
         let previous = self
@@ -47,8 +47,8 @@ impl PeerSelector<'_> {
             .and_then(|peers| peers.get(&report.id));
         // An agent that has just started has not reported its machine's addresses yet, so keep its previous address.
         let is_unreported = report.machine_addresses.is_empty();
-        // If this node has lost its agent's listen address, it cannot gossip a new source address to its peers. The
-        // node therefore keeps the lost address as its source, which leaves its keepalived in the VRRP fault state.
+        // The agent's listen address may have been removed from this machine. The agent then cannot gossip, so peers
+        // would never learn of a new address. Keep the lost address, which leaves keepalived in the VRRP fault state.
         let is_own_lost_address = |address: IpAddr| {
             member.is_self && address == report.address.ip() && !has_address(address)
         };

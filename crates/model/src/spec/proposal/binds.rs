@@ -53,7 +53,7 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
         let mut others = same_port
             .chain(&port_ranges)
             .filter(|(raw_frontend_index, _)| {
-                // A frontend may bind its own port twice.
+                // Skip raw binds in the frontend that declares the port, because both lead to the same frontend.
                 raw_frontend_index.is_none() || *raw_frontend_index != declared.frontend
             });
         let (raw_frontend_index, bind) =

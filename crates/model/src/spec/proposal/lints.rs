@@ -97,7 +97,7 @@ fn unexpanded_fetch(redirect: &Redirect) -> Option<String> {
         &redirect.location,
         &redirect.replace_prefix,
     ];
-    // A valid redirect sets at most one of these.
+    // A valid redirect sets at most one of these fields.
     let text = texts.into_iter().flatten().next()?;
     text.contains("%[").then(|| {
         format!(
@@ -133,7 +133,7 @@ struct RedirectTarget<'a> {
 
 impl<'a> RedirectTarget<'a> {
     fn parse(redirect: &'a Redirect) -> Option<Self> {
-        // HAProxy appends the request's path to `prefix`. This check treats `replace_prefix` as a fixed URL.
+        // HAProxy appends the request's path to `prefix`. Loop detection treats the other two fields as fixed URLs.
         let url = redirect
             .prefix
             .as_deref()
@@ -181,7 +181,7 @@ impl<'a> RedirectTarget<'a> {
     }
 
     fn matches_path(&self, redirect: &Redirect) -> bool {
-        // An empty target prefix leaves the request's path unchanged, and that path has already matched.
+        // A `prefix` without a path, such as `https://example.com`, keeps the request's path, which already matched.
         let keeps_request_path =
             self.appends_request_path && self.path.trim_end_matches('/').is_empty();
         match (&redirect.path, &redirect.path_prefix) {
@@ -281,8 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn only_looping_or_unexpanded_redirects_are_reported() {
-        for looping in [
+    fn redirect_loops_and_unexpanded_fetches_are_reported() {
+        for mistake in [
             "{path_prefix: /, location: /app/}",
             "{path_prefix: /app, location: /app/start}",
             "{location: /}",
@@ -294,7 +294,7 @@ mod tests {
             "{host: example.com, prefix: 'https://www.%[hdr(host)]'}",
             "{path_prefix: /old, replace_prefix: /old/new}",
         ] {
-            assert_eq!(count_redirect_mistakes(looping), 1, "{looping}");
+            assert_eq!(count_redirect_mistakes(mistake), 1, "{mistake}");
         }
         for valid in [
             "{path: /, location: /app/}",

@@ -1,7 +1,7 @@
 //! The time from a container's start until all three nodes serve it.
 //!
-//! Docker runs on a follower, so each change takes the longest path: the follower reports it to the leader, which
-//! writes and replicates it. The clock starts at Docker's `start` event, so Docker's own startup time does not count.
+//! Docker runs on a follower, which is the slowest case: the follower must report each container to the leader, and the
+//! leader replicates the change. The clock starts at Docker's `start` event, so Docker's startup time does not count.
 
 use std::process::Command;
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     }
 }
 
-/// Returns the latency of each round. A round starts and removes one container, while a permanent one keeps running.
+/// Returns the latency of each round. A round starts and removes one container. A permanent container keeps running.
 fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let mut fleet = Fleet::builder().start();
     let docker_node = fleet.wait_follower();

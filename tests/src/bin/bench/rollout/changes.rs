@@ -12,7 +12,7 @@ pub(super) enum Impact {
     Total,
     /// Only some requests fail.
     Partial,
-    /// Every request to the site with 2% of the traffic fails.
+    /// Every request to the small site fails.
     SmallSite,
     /// Like `Total`, but the change goes to all nodes without a canary (`--now --rollback-on-failure`).
     Direct,
@@ -96,8 +96,8 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
     }),
 ];
 
-/// Changes that must be promoted, as (description, edit). Every edit starts from the original spec, so applying one
-/// also reverts the previous edit.
+/// Changes that must be promoted, as (description, edit). Every edit starts from the original spec, so each change
+/// also reverts the previous change.
 pub(super) const GOOD: [(&str, Edit); 11] = [
     ("a renamed frontend", |spec| {
         spec.replace("name: web", "name: edge")

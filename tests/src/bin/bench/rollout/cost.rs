@@ -12,7 +12,7 @@ use crate::reloads::sleep_for;
 
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// Pairs of the number of rows in HAProxy's statistics page, and the limit on added CPU usage in percent of one core.
+/// Each case is (rows in HAProxy's statistics page, limit on the added CPU usage in percent of one core).
 const CASES: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 
 /// Measures how much a rollout increases CPU usage in a fleet without clients.
