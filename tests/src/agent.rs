@@ -119,7 +119,6 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Writes the configuration and starts the agent in `namespace`.
     pub fn start(namespace: &Namespace, settings: &AgentSettings) -> Self {
         settings.write_config();
         let log = OpenOptions::new()

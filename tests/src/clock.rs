@@ -14,7 +14,7 @@ const LIBRARY_PATHS: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
 ];
-/// The file in an agent's home directory with the offset between the agent's clock and the host's clock.
+/// The file that holds the offset of an agent's clock from the host's clock. It is in the agent's home directory.
 const OFFSET_FILE: &str = "clock";
 
 /// Gives the agent and its HAProxy a fake clock, initially with no offset.

@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// The shortest delay between two checks of a condition.
 pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Calls `probe` until it succeeds, and returns its value.

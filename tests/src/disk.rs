@@ -30,8 +30,8 @@ impl Disk {
         }
     }
 
-    /// Mounts an ext4 file system on `directory` that becomes read-only after an error. Its image file is next to the
-    /// directory.
+    /// Mounts an ext4 file system on `directory`. The file system becomes read-only after an error. Its image file is
+    /// next to the directory.
     pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
         fs::create_dir_all(directory).expect("mount point should be created");
         make_file_system(directory, mebibytes);
@@ -150,7 +150,7 @@ pub(crate) fn unmount_below(directory: &Path) {
 
 /// Unmounts lazily, so that processes keep their open files, as when a disk is unplugged.
 fn unmount(directory: &Path) {
-    // Another test may be unmounting it concurrently.
+    // Ignore errors, because another test may be unmounting the same directory.
     let _ = Command::new("umount").arg("--lazy").arg(directory).output();
 }
 

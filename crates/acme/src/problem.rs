@@ -8,7 +8,8 @@ use crate::error::{AcmeError, AcmeErrorKind, MAX_MESSAGE_LEN, NameFailure};
 use crate::validation::Identifier;
 
 /// Phrases that identify a rate limit on domain names. RFC 8555 gives all rate limits the same problem type, so only
-/// the message shows a limit's scope. Check these phrases first, because such a message may also mention the account.
+/// the message shows a limit's scope. These phrases take precedence over [`ACCOUNT_LIMIT_PHRASES`], because the message
+/// for a limit on names may also mention the account.
 const NAME_LIMIT_PHRASES: [&str; 2] = ["too many certificates", "failed authorizations"];
 /// Phrases that identify a rate limit on the whole account.
 const ACCOUNT_LIMIT_PHRASES: [&str; 7] = [
@@ -90,8 +91,8 @@ impl Problem {
             "unauthorized" if mentions(&["account"]) && mentions(&DEACTIVATION_PHRASES) => {
                 AcmeErrorKind::AccountDeactivated
             }
-            // `unauthorized` may mean that the CA has lost the account. `AccountUnknown` makes the fleet register
-            // again, but does not block other orders.
+            // `unauthorized` may mean that the CA no longer knows the account. `AccountUnknown` makes the fleet
+            // register again, but does not block other orders.
             "unauthorized" | "accountDoesNotExist" => AcmeErrorKind::AccountUnknown,
             "userActionRequired" | "externalAccountRequired" => AcmeErrorKind::AccountBlocked,
             "caa" => AcmeErrorKind::ForbiddenByCaa,
@@ -176,7 +177,7 @@ mod tests {
         assert!(paused.message.ends_with(link), "{paused}");
         assert_eq!(paused.retry_after, Some(Timestamp::MAX));
         for (problem_type, link) in [
-            // The wrong problem type, no unpause link, no HTTPS, and shell metacharacters.
+            // In order: the wrong problem type, another kind of link, plain HTTP, and shell metacharacters.
             ("unauthorized", link),
             ("rateLimited", "https://issuer.example/docs/rate-limits"),
             ("rateLimited", "http://portal.example/unpause"),

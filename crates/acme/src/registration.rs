@@ -16,7 +16,6 @@ use crate::problem::deactivated_error;
 use crate::session::Session;
 use crate::transport::CaResponse;
 
-/// The CA's record of an account.
 #[derive(Default, Deserialize)]
 struct Account {
     status: Option<String>,
@@ -39,7 +38,7 @@ pub(crate) async fn register(
     let url = url.ok_or_else(|| AcmeError::invalid_response("the account URL is missing"))?;
     session.account_url = Some(url.to_owned());
 
-    // With an external account binding (RFC 8555, section 7.3.4), the CA may have copied contacts from the external
+    // With an external account binding (RFC 8555, section 7.3.4), the CA may have copied contacts from the customer
     // account. Keep those contacts unless the spec lists its own.
     let keeps_contacts = contacts.is_empty() && binding.is_some();
     if !keeps_contacts && account.contact.unwrap_or_default() != contacts {
@@ -78,7 +77,7 @@ async fn find_or_create(
     session.post(url, &payload).await
 }
 
-/// Signs the account's public key `jwk` with the credentials of an external account (RFC 8555, section 7.3.4).
+/// Signs the ACME account's public key `jwk` with the customer account's credentials (RFC 8555, section 7.3.4).
 fn sign_binding(binding: &AccountBinding, jwk: &Value, url: &str) -> Result<Value, AcmeError> {
     let hmac_key = URL_SAFE_NO_PAD.decode(binding.hmac_key.expose().trim_end_matches('='));
     let hmac_key =
@@ -110,7 +109,7 @@ pub(crate) async fn roll_over_key(
     let mut former_key_session =
         Session::new(session.transport.clone(), &directory.new_nonce, former_key)?;
     former_key_session.account_url = Some(account_url.to_owned());
-    // The request proves possession of both keys: the new key signs the payload, and the former key signs the request.
+    // Prove possession of both keys: the new key signs the payload, and the former key signs the enclosing request.
     let signed_by_new_key = build_jws(
         &json!({"alg": "ES256", "jwk": session.signer.jwk, "url": url}),
         Some(&json!({"account": account_url, "oldKey": former_key_session.signer.jwk})),

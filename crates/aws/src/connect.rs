@@ -25,8 +25,8 @@ pub async fn loader(
 ) -> ConfigLoader {
     let timeouts = TimeoutConfig::builder()
         .operation_attempt_timeout(timeout)
-        // This timeout covers all retries. It must expire before discovery's deadline, so that the user gets the more
-        // specific error, which names the call and its region.
+        // This timeout covers all attempts together. It must expire before service discovery's own timeout does. The
+        // user then gets this more specific error, which names the API call and its region.
         .operation_timeout(timeout * 5 / 2)
         .build();
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_12_14())
@@ -45,7 +45,7 @@ pub async fn loader(
 
 /// Reads the standard retry settings from the environment and the profile.
 ///
-/// The SDK's own reader panics on a value that it does not know, such as the AWS CLI's `retry_mode = legacy`.
+/// The SDK can read them too, but it panics on an unknown value, such as the AWS CLI's `retry_mode = legacy`.
 async fn retry_config() -> RetryConfig {
     #[expect(
         clippy::default_trait_access,

@@ -262,7 +262,7 @@ pub(crate) fn examples(path: &str) -> &'static [&'static str] {
 /// Builds the clap command with customised help. A global option appears only in the help of the command that defines
 /// it, although all subcommands accept the option.
 pub(crate) fn command() -> Command {
-    // Hide the arguments of `block NETWORK`, the older form of `block add NETWORK`.
+    // `block NETWORK` is the older form of `block add NETWORK`. Hide its arguments.
     let command = Cli::command().mut_subcommand("block", |block| {
         let block = block.override_usage("hafleet block <COMMAND>");
         block.mut_args(|argument| argument.hide(true))
@@ -271,7 +271,7 @@ pub(crate) fn command() -> Command {
     customize_help(command, &mut Vec::new(), &[]).help_template(overview)
 }
 
-/// Parses the process's arguments. clap also reports `--help` and `--version` as errors.
+/// Parses the process's arguments. clap returns the output of `--help` and `--version` as an `Err` too.
 pub(crate) fn parse() -> Result<Cli, clap::Error> {
     parse_from(std::env::args_os().collect())
 }
@@ -307,7 +307,7 @@ fn customize_help(command: Command, path: &mut Vec<String>, inherited: &[GlobalO
             .get_arguments()
             .any(|argument| argument.get_id() == id)
     };
-    // clap would list each inherited option in every subcommand. Redefining the option here allows hiding it.
+    // clap would list each inherited option in every subcommand's help. Give this command its own, hidden copy instead.
     let inherited_options: Vec<_> = inherited
         .iter()
         .filter(|global| !is_redefined(global.option.get_id()))
@@ -505,7 +505,7 @@ mod tests {
     fn global_options_are_hidden_but_accepted() {
         for (path, mut command) in visible_commands() {
             let help = command.render_help().to_string();
-            // clap prints "see more" if `-h` is shorter than `--help`.
+            // `-h` and `--help` must print the same text. clap adds "see more" to the output of `-h` if they differ.
             assert!(!help.contains("see more"), "{path}: {help}");
             assert!(!help.contains("--identity"), "{path}: {help}");
         }

@@ -1,6 +1,6 @@
 //! Receives live requests for an open Traffic page, through the agent's `WatchTraffic` stream.
 //!
-//! Each open page has a stream of server-sent events ([`crate::live`]), and that stream owns a [`TrafficWatch`].
+//! Each open page has a connection for server-sent events ([`crate::live`]), which owns a [`TrafficWatch`].
 //! Closing the page therefore drops the watch, which stops the capture.
 
 use std::collections::VecDeque;
@@ -28,8 +28,8 @@ pub(crate) struct LiveTraffic {
     pub(crate) requests: VecDeque<v1::CapturedRequest>,
     /// The clients, paths or hosts with the most requests.
     pub(crate) ranking: v1::TrafficRanking,
-    /// Shows how complete the data is, such as which nodes are capturing. This is the latest update, stripped of its
-    /// requests and ranking. `None` until the first update arrives.
+    /// The latest update, without its requests and ranking. The remaining fields show how complete the data is, such as
+    /// which nodes are capturing. `None` until the first update arrives.
     pub(crate) coverage: Option<v1::TrafficUpdate>,
     /// The reason why no stream is open.
     pub(crate) error: Option<String>,

@@ -8,8 +8,10 @@
 //!   not admit every client. An operator accepts a shrunken list by reloading the node.
 //! - An allow list may shrink, but is held back if a line is invalid.
 //!
-//! A list can also be embedded in the spec's `files`. `hafleet-changes` checks the updates of embedded lists, and calls
-//! [`ListsCache::record_rejection`] when it rejects one.
+//! A *lockout entry* is a deny list entry that would lock out all clients, a node or a trusted proxy.
+//!
+//! An *embedded* list is stored in the spec's `files` instead of at a local path. `hafleet-changes` checks the updates
+//! of embedded lists, and calls [`ListsCache::record_rejection`] when it rejects an update.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -29,8 +31,8 @@ use crate::lockout::LockoutGuard;
 
 /// A file that was modified more recently than this may still be being written.
 const MIN_FILE_AGE: Duration = Duration::from_secs(2);
-/// How long a rejected update is reported. Feeds are polled at least daily, so a feed that is still broken is rejected
-/// again before this time elapses.
+/// How long a rejected update of an embedded list is reported. Feeds are polled at least daily, so a feed that is still
+/// broken is rejected again before this time elapses.
 const REJECTION_TTL: Duration = Duration::from_secs(25 * 3_600);
 
 /// The converted content of each list that a spec references by a local path.
@@ -53,7 +55,7 @@ impl ListFile {
     }
 }
 
-/// Builds a [`LockoutGuard`]. The guard finds list entries that would lock out all clients, a node or a trusted proxy.
+/// Builds a [`LockoutGuard`], which finds lockout entries.
 type MakeGuard = dyn Fn() -> LockoutGuard + Send + Sync;
 
 /// The last accepted version of each address list. Clones share the same state.
@@ -68,7 +70,7 @@ pub struct ListsCache {
 #[derive(Default)]
 struct State {
     tracked: BTreeMap<ListFile, TrackedList>,
-    /// Rejected updates of lists in the spec's `files`, by file name.
+    /// Rejected updates of embedded lists, by file name.
     rejected: BTreeMap<String, RejectedUpdate>,
 }
 
@@ -91,11 +93,11 @@ struct TrackedList {
     is_persisted: bool,
     /// Whether an operator has approved the file even though it has shrunk.
     is_approved: bool,
-    /// Whether an operator has run `node reload --force-lists`, which also approves entries that could cause a lockout.
+    /// Whether an operator has run `node reload --force-lists`, which also approves lockout entries.
     is_forced: bool,
     /// The reason why the latest update is held back, if it is.
     hold_reason: Option<String>,
-    /// A description of the lines that are invalid, were skipped, or could cause a lockout.
+    /// A description of the lines that are invalid, were skipped, or are lockout entries.
     line_errors: Option<String>,
 }
 
@@ -124,8 +126,8 @@ impl ListsCache {
         (self.make_guard)()
     }
 
-    /// Returns the lists of `spec`, after rereading any changed files. Omits a list that has never been readable.
-    /// HAProxy then reads the original path, and reports the error.
+    /// Returns the local lists of `spec`, after rereading any changed files. Omits a list that has no accepted version.
+    /// For such a list, HAProxy reads the original path and reports the error.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
         let lists = referenced_lists(spec).into_iter().filter_map(|list| {
@@ -206,7 +208,7 @@ impl ListsCache {
         }
     }
 
-    /// Records that an update of the spec's list `name` was rejected, and that `text` remains in effect.
+    /// Records that an update of the embedded list `name` was rejected, and that `text` remains in effect.
     pub fn record_rejection(&self, name: &str, reason: String, text: Arc<str>) {
         let rejected_at = Instant::now();
         let rejection = RejectedUpdate {
@@ -221,7 +223,7 @@ impl ListsCache {
     }
 
     /// Rereads changed files, and returns two node conditions. Each comes with a message about the first affected list,
-    /// or with `None` if no list is affected. Despite its name, `DenyListShrank` covers any list that is held back.
+    /// or with `None` if no list is affected. `DenyListShrank` covers every update that is held back or rejected.
     pub fn conditions(&self, spec: Option<&Spec>) -> [(NodeCondition, Option<String>); 2] {
         let mut state = self.state.lock();
         for (list, tracked) in &mut state.tracked {
@@ -319,7 +321,7 @@ impl TrackedList {
     /// Converts the `content` of a deny list, or returns the reason for keeping the previous version.
     fn convert_deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
         let Some(previous) = self.text.clone() else {
-            // This list is new, so lockout entries only cause a warning. Lists embedded in the spec work the same way.
+            // In the first version of a list, lockout entries only cause a warning. The same is true of embedded lists.
             let parsed = NetworkList::parse(content);
             self.line_errors = guard.warning(&parsed.text).or_else(|| parsed.problems());
             return Ok(parsed.text);
@@ -345,7 +347,8 @@ impl TrackedList {
         Ok(parsed.text)
     }
 
-    /// Sets `legacy_source_digest` if an old agent converted `content` to `previous`, and that differs from `parsed`.
+    /// Sets `legacy_source_digest` if `previous` is an old agent's conversion of `content`, and if `previous` differs
+    /// from `parsed`, the current conversion.
     ///
     /// Agents before 0.4.0 ignored ranges and netmasks, so they may have converted the same content differently. An
     /// upgrade must not change which clients are denied. The old conversion therefore stays in effect until the file
@@ -354,7 +357,7 @@ impl TrackedList {
         let digest = Digest::of(content.as_bytes());
         let matches_previous =
             |text| NetworkList::leading_networks(text).eq(NetworkList::leading_networks(previous));
-        // An old conversion can only be found at the first read after the agent starts. Old agents read just the
+        // Check for an old conversion only at the first read after the agent starts. Old agents parsed only the
         // network at the start of each line, so their conversion equals the `leading_networks` of `content`.
         if self.last_read.is_none() && matches_previous(content) && !matches_previous(&parsed.text)
         {
@@ -382,7 +385,6 @@ fn referenced_lists(spec: &Spec) -> BTreeSet<ListFile> {
         .collect()
 }
 
-/// Returns the fingerprint of the file at `path`. Fails if it is missing, not a regular file, or too large.
 fn read_fingerprint(path: &str) -> Result<FileFingerprint, String> {
     let metadata =
         fs::metadata(path).map_err(|error| format!("the file cannot be read: {error}"))?;

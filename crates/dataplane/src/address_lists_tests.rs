@@ -78,7 +78,7 @@ fn broken_deny_list_update_is_held_back() {
         (Some(0), None)
     );
 
-    // For rendering, the local path is replaced with a file in the spec.
+    // `embed_in` adds the list to the spec's `files`, and replaces the local path with that file's name.
     let mut embedded = spec.clone();
     lists.embed_in(&mut embedded);
     let name = embedded.frontends[0].access[0].deny_file.clone().unwrap();
@@ -156,7 +156,7 @@ fn new_lockout_entry_is_skipped_until_forced() {
     node.lists.approve(NO_FORCE);
     assert_eq!(node.apply(), "192.0.2.2\n");
 
-    // After a forced approval, later versions may keep the entry.
+    // A forced approval accepts the entry, and later versions of the list may keep it.
     node.lists.approve(FORCE);
     assert_eq!(node.apply(), "192.0.2.2\n0.0.0.0/0\n");
     node.write("192.0.2.3\n0.0.0.0/0\n");
@@ -166,7 +166,8 @@ fn new_lockout_entry_is_skipped_until_forced() {
 #[test]
 fn agent_upgrade_does_not_change_which_addresses_are_denied() {
     let mut node = Node::new("deny_file");
-    // Agent 0.3.0 read only the first address of a range. Persist the copy that 0.3.0 would make of `file` below.
+    // Agent 0.3.0 read only the first address of a range, so it converted `file` below to `old_conversion`. Start with
+    // `old_conversion` as the persisted copy. The restart then simulates the upgrade.
     let old_conversion = "192.0.2.8\n0.0.0.0/0\n";
     node.write(old_conversion);
     node.apply();

@@ -1,5 +1,5 @@
 //! Tests the planning of changes to a DNS name's records. Each name has a TXT *ownership record*, which identifies its
-//! last writer. `with_fence` adds the changes that replace this record, which makes a write a compare-and-swap.
+//! last writer. `with_fence` adds changes that replace this record, and so turns a write into a compare-and-swap.
 
 use hafleet_model::{NodeId, Term};
 use proptest::prelude::*;
@@ -137,7 +137,7 @@ fn routing_change_deletes_before_creating() {
 }
 
 #[test]
-fn release_deletes_all_records_and_owned_names_include_wildcards() {
+fn releasing_deletes_all_records_and_wildcards_can_be_owned() {
     let sets = [ownership(1).record("www.test"), a_record("192.0.2.1")];
     let released = release_changes("www.test", &current_from(&sets), &fleet()).unwrap();
     assert_eq!(released.changes, sets.map(Change::Delete));

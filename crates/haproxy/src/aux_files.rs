@@ -1,5 +1,5 @@
-//! The auxiliary files of a configuration: route maps, certificate lists, files attached to the spec, and the server
-//! state file.
+//! The auxiliary files of a configuration: route maps, certificate lists, *spec files* (files attached to the spec),
+//! and the server state file.
 //!
 //! All but the state file are stored in a *map directory*, which is named after a digest of their content.
 //! `haproxy.cfg` refers to that directory, so replacing or restoring `haproxy.cfg` atomically switches these files too.
@@ -18,7 +18,7 @@ use crate::render::{
 };
 use crate::state_file;
 
-/// The number of hex digits of the digest that name a map directory.
+/// The length of a map directory's name, which is the start of the digest in hex.
 const DIR_NAME_LENGTH: usize = 16;
 
 impl Files {
@@ -45,8 +45,8 @@ impl Files {
         self.maps_root().join(&digest[..DIR_NAME_LENGTH])
     }
 
-    /// Writes the missing or outdated files in the map directory of `rendered`. `previous` is the last map directory
-    /// and its spec files. Unchanged spec files are hard-linked from there instead of written.
+    /// Writes the missing or outdated files in the map directory of `rendered`. `previous` holds the previous map
+    /// directory and the spec files in it. Unchanged spec files are hard-linked from that directory instead of written.
     pub(crate) fn write_maps(
         &self,
         rendered: &RenderedConfig,
@@ -67,7 +67,7 @@ impl Files {
         files::make_dir(&attached_dir)?;
         for file in rendered.spec_files() {
             let path = attached_dir.join(file.name());
-            // Files are written atomically into a content-addressed directory, so a file of the right size is current.
+            // A file of the right size is up to date, because writes are atomic and new content gets a new directory.
             if has_length(&path, file.text().len()) {
                 continue;
             }
@@ -87,7 +87,6 @@ impl Files {
         self.dir().join(BLOCKLIST_MAP)
     }
 
-    /// Copies the blocklist map into the map directory `dir`.
     fn copy_blocklist(&self, dir: &Path, unsynced: &mut UnsyncedFiles) -> Result<(), FileError> {
         // Hold the lock while writing, so that a concurrent `write_blocklist` cannot miss the copy in `dir`.
         let cached = self.blocklist.lock();
@@ -132,7 +131,7 @@ impl Files {
         let Ok(entries) = fs::read_dir(self.maps_root()) else {
             return;
         };
-        // Keep the blocklist and capture maps in the root. Configurations without a map directory use them.
+        // Keep the blocklist and capture maps in `maps_root`. Configurations without a map directory use them.
         let entries = entries.flatten();
         let entries: Vec<_> = entries
             .filter(|entry| entry.file_name() != BLOCKLIST_MAP && entry.file_name() != CAPTURE_MAP)
@@ -192,7 +191,7 @@ fn unchanged_copy(
 }
 
 fn uses_maps_dir(config: &str, dir_name: &str) -> bool {
-    // The map directory is named in the prelude, the `global` section that hafleet puts at the top of the file.
+    // Search only the prelude, which is the `global` section that hafleet puts at the top of the file.
     let mut prelude = config.lines().take(crate::render::Prelude::LINES);
     prelude.any(|line| line.contains(dir_name))
 }
@@ -225,7 +224,6 @@ fn replace_if_changed(path: &Path, text: &str) -> Result<(), FileError> {
     }
 }
 
-/// Replaces `old_path` with `new_path` in all certificate lists in `dir`.
 pub(crate) fn rename_in_crt_lists(
     dir: &Path,
     old_path: &str,

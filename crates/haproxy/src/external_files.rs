@@ -68,7 +68,7 @@ impl ExternalFiles {
     }
 
     /// Updates the fingerprint of `name` after its content was sent through the Runtime API. A file newer than
-    /// [`MIN_FILE_AGE`] may have been sent incomplete, so it keeps its old fingerprint and is reported again later.
+    /// [`MIN_FILE_AGE`] may have been only partly written. It keeps its old fingerprint, so it is reported again later.
     pub(crate) fn mark_reloaded(&mut self, name: &str) {
         let path = Path::new(name);
         let Some(fingerprint) = self.0.get_mut(path) else {
@@ -88,7 +88,7 @@ impl ExternalFiles {
     }
 }
 
-/// Returns whether a file was modified within [`MIN_FILE_AGE`] before `now`. Returns `false` for a time in the future.
+/// Returns whether a file is newer than [`MIN_FILE_AGE`]. Returns `false` if its modification time is in the future.
 fn is_too_recent(metadata: &fs::Metadata, now: SystemTime) -> bool {
     let age = metadata
         .modified()
@@ -96,7 +96,6 @@ fn is_too_recent(metadata: &fs::Metadata, now: SystemTime) -> bool {
     matches!(age, Ok(Ok(age)) if age < MIN_FILE_AGE)
 }
 
-/// Collects the fingerprints of the files that one configuration refers to.
 struct FileCollector {
     /// The directory against which relative certificate paths are resolved. `ca_base` does the same for CA files.
     crt_base: Option<PathBuf>,
@@ -122,7 +121,7 @@ impl FileCollector {
         }
     }
 
-    /// Adds the file `name`, if it exists. For a certificate or CA directory or a `crt-list`, also adds its entries.
+    /// Adds `name`, if it exists. If it is a `crt-list`, or a directory of certificates or CAs, also adds its entries.
     fn add(&mut self, kind: FileKind, name: &str) {
         let base = match kind {
             FileKind::Certificate | FileKind::CertificateList => self.crt_base.as_ref(),

@@ -12,8 +12,8 @@ pub struct EventCounter {
 }
 
 impl EventCounter {
-    /// Counts an event. Returns `(total, count since the last log message)` if the caller should log now: at the first
-    /// event, and then at most once per 10 s.
+    /// Counts an event. Returns `Some((total, count since the last log message))` if the caller should log now. That
+    /// happens for the first event, and then at most once per 10 s.
     pub fn record(&mut self, now: Instant) -> Option<(u64, u64)> {
         self.count += 1;
         if self

@@ -69,7 +69,8 @@ impl JoinIncoming {
             async move {
                 let stream = accept_tls(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, JoinPeer { remote })
-                    // The deadline ends after the given number of bytes, so `usize::MAX` makes it permanent.
+                    // Reads fail after the timeout unless that many bytes have arrived. No client sends `usize::MAX`
+                    // bytes, so the timeout limits the lifetime of every connection.
                     .with_read_deadline(MAX_CONNECTION_LIFETIME, usize::MAX)
                     .with_permit(permit.into_anonymous()))
             }

@@ -82,7 +82,7 @@ impl PartRequest {
             let counters = reading
                 .counters
                 .unwrap_or_else(|| TrafficTotals::from_statistics(stats));
-            // The message counts connections on old processes separately. `Part::connections` adds them back.
+            // The message reports connections on old HAProxy processes in a separate field, so subtract them here.
             let current_process_connections =
                 counters.connections.saturating_sub(message.old_connections);
             message.connections = Some(current_process_connections);
@@ -115,7 +115,7 @@ impl PartRequest {
         }
     }
 
-    /// Counts the servers of each backend that contains one of `self.servers`, with and without those servers.
+    /// Tallies each backend that contains one of `self.servers`, both with and without those servers.
     pub(crate) fn impact_tallies(&self, stats: &Statistics) -> Vec<Tally> {
         let is_selected = |backend: &str, server: &str| {
             self.servers.iter().any(|selector| {
@@ -227,13 +227,12 @@ pub struct GatheredParts {
 }
 
 impl GatheredParts {
-    /// Returns the server counts of the requested backends, from all load balancers.
     pub(crate) fn tallies(&self) -> impl Iterator<Item = &Tally> {
         let parts = self.parts.iter();
         parts.flat_map(|part| &part.message.tallies)
     }
 
-    /// Returns whether some load balancers responded, but none has a requested backend.
+    /// Returns whether load balancers responded, but none of them has any of the requested backends.
     pub(crate) fn lacks_backends(&self) -> bool {
         !self.parts.is_empty() && self.tallies().next().is_none()
     }

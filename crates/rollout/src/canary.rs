@@ -1,10 +1,11 @@
 //! The analysis of one wave of a rollout. *Canaries* are the nodes of the wave, and *peers* are the nodes that still
-//! run the old spec. A canary's *baseline* is its traffic before the change. A canary raises an *alarm* if a metric is
-//! clearly worse than in the baseline.
+//! run the old spec. The new spec is the candidate. A canary's *baseline* is its traffic before the change. A canary
+//! raises an *alarm* if a metric is clearly worse than in the baseline.
 //!
 //! A before-and-after comparison cannot tell a bad spec from a coincidence, such as a scanner or an application outage.
 //! An alarm therefore only *suspends* the wave. The canaries return to the old spec and record a fresh baseline. Then
-//! they retry the new spec. Each run of the new spec is an *attempt*. The wave fails if the alarm returns.
+//! they retry the new spec. Each run of the new spec is an *attempt*. The wave fails if the alarm returns. An alarm's
+//! *detection time* is the time from the start of the attempt to the alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::metric::Metric;
 use crate::process::{Observation, ProcessCheck};
 use crate::scope::Scope;
 
-/// A suspension lasts as long as the alarm took to appear, clamped to these two limits.
+/// A suspension lasts as long as the alarm's detection time, clamped to these two limits.
 const MIN_SUSPENSION_SECONDS: f64 = 10.0;
 const MAX_SUSPENSION_SECONDS: f64 = 60.0;
 /// The time that nodes get to return to the old spec. Traffic during this time is left out of the fresh baseline.
@@ -31,12 +32,12 @@ const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The *confirmation window* is the time after a retry in which a new alarm confirms an earlier alarm. This is its
 /// minimum length.
 const MIN_CONFIRMATION_SECONDS: f64 = 30.0;
-/// The confirmation window is this multiple of the time that the earlier alarm took to appear, but no longer than the
-/// analysis deadline.
+/// The confirmation window is this multiple of the earlier alarm's detection time, capped at the analysis deadline.
 const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
 /// The wave fails at this many alarms, even if none confirms another.
 const MAX_ALARMS: usize = 4;
-/// How long servers must be down on a canary before it raises an alarm. Peers may notice the same failure later.
+/// How long servers must be down on a canary before it raises an alarm. The delay gives the peers time to notice the
+/// same failure, which would show that the new spec is not the cause.
 const SERVERS_DOWN_TIME: Duration = Duration::from_secs(5);
 /// How much recent peer traffic is kept. If the peers show the same failures, the change did not cause them.
 const RECENT_PEER_TRAFFIC_SECONDS: f64 = 5.0;
@@ -77,9 +78,9 @@ struct CanaryNode {
     was_candidate: bool,
     /// When the node was first seen to run the new spec in this attempt.
     started_at: Option<Duration>,
-    /// The traffic on the old spec during a suspension. It replaces the most recent traffic in `baseline`.
+    /// The traffic on the old spec during a suspension. It becomes the fresh baseline for the next attempt.
     suspended_traffic: Interval,
-    /// A backend that has most of its servers down on this node but not on the peers, and since when.
+    /// A backend that has most of its servers down on this node but not on the peers, with the time when that began.
     servers_down: Option<(Duration, DegradedBackend)>,
 }
 
@@ -106,8 +107,8 @@ struct Suspension {
     required_seconds: f64,
 }
 
-/// An alarm that suspended the wave. A new alarm confirms it if both involve the same proxy (frontend or backend), and
-/// if the new alarm appears within `window_seconds` of a retry.
+/// An alarm that suspended the wave. A new alarm confirms this alarm if both involve the same proxy (frontend or
+/// backend), and if the new alarm's detection time is at most `window_seconds`.
 #[derive(Debug)]
 struct PastAlarm {
     proxies: BTreeSet<ProxyId>,
@@ -120,7 +121,6 @@ struct RaisedAlarm {
     reason: String,
     /// All proxies on the node that look worse than their baseline, even if not clearly enough for an alarm.
     proxies: BTreeSet<ProxyId>,
-    /// How long the node ran the new spec before the alarm appeared.
     detection_seconds: f64,
 }
 
@@ -175,8 +175,8 @@ impl Canary {
             (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
         self.peers.observe(now, peers);
 
-        // A few nodes can become unreachable by chance, so the wave fails only if at least 10% of its canaries do. If
-        // most peers are unreachable too, the leader's network is at fault instead.
+        // A few nodes can become unreachable by chance. Unreachable canaries therefore fail the wave only if they make
+        // up at least 10% of the canaries. If most peers are unreachable too, the leader's network is to blame instead.
         let unreachable = canaries
             .iter()
             .filter(|(_, observation)| *observation == Observation::Unreachable);
@@ -224,8 +224,8 @@ impl Canary {
         };
         let interval = node.sampler.advance(now, sample);
         let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
-        // Drop the interval in which the node switched specs, because its counters mix both specs. The exception is a
-        // switch by reload (`is_partial`), after which the counters cover only the new process.
+        // Drop the interval in which the node switched specs, because its counters mix both specs. Keep the interval if
+        // the switch was a reload (`is_partial`), because the counters then cover only the new HAProxy process.
         let interval =
             interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
         if let Some(suspension) = &self.suspension {
@@ -258,7 +258,7 @@ impl Canary {
             None => {}
         }
 
-        // Track how long a backend has had most of its servers down on this node while it works on the peers.
+        // Track how long a backend has been mostly down on this node, while the same backend works on the peers.
         let down = degraded.into_iter().find(|backend| {
             // `accepted` names the proxies that are exempt from the analysis.
             let is_accepted = self.rules.accepted.contains(&backend.backend);
@@ -307,7 +307,7 @@ impl Canary {
         Some(CanaryAction::Suspend(reason))
     }
 
-    /// Returns the first node's alarm, if any node has one. An alarm about down servers takes precedence on that node.
+    /// Returns an alarm from the first canary that raises any. Prefers an alarm about down servers to a traffic alarm.
     fn find_alarm(&self, now: Duration) -> Option<RaisedAlarm> {
         self.nodes.iter().find_map(|(id, node)| {
             let mut suspects = Vec::from_iter(node.servers_alarm(now));
@@ -376,7 +376,7 @@ impl Canary {
             node.started_at = None;
             node.servers_down = None;
         }
-        // The retry must not pass before the confirmation window of the last alarm is over.
+        // The new attempt must last for at least the confirmation window of the last alarm.
         let window_seconds = self
             .past_alarms
             .last()
@@ -390,7 +390,7 @@ impl Canary {
         self.is_traffic_analysis_done = false;
     }
 
-    /// Returns how long all nodes have been running the new spec, or `None` if one has not started yet.
+    /// Returns the time since the last canary started to run the new spec, or `None` if a canary has not started yet.
     fn elapsed_on_all_nodes(&self, now: Duration) -> Option<Duration> {
         let started = self.nodes.values().map(|node| node.started_at);
         let started: Option<Vec<_>> = started.collect();
@@ -427,8 +427,8 @@ impl Canary {
 
 /// Returns the counts of all frontends, including the failures of their backends.
 ///
-/// In the result, `unanswered` is the number of failed TCP connections: those that a frontend could not route, and
-/// those that closed at a backend without any data for the client.
+/// In the result, `unanswered` is the number of failed TCP connections. A connection has failed if a frontend could not
+/// route it, or if it closed at a backend without any data for the client.
 fn client_totals(interval: &Interval) -> Counts {
     let mut totals = interval.frontend_total();
     let backends = interval.backend_total();
@@ -496,7 +496,7 @@ impl Peers {
             }
         }
         self.is_mostly_unreachable = responded * 2 < polled;
-        // The peers' intervals are concurrent, so their lengths must not add up.
+        // The peers' intervals cover the same period, so use the longest duration instead of the sum.
         sum.seconds = seconds;
         self.totals.add(&sum);
         if seconds > 0.0 {

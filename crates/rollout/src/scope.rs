@@ -14,15 +14,15 @@ use crate::counters::ProxyId;
 pub struct Scope {
     /// Whether any proxy may be affected, for example because `global`, a template or a file changed.
     pub(crate) is_global: bool,
-    /// Proxies whose definition or routes changed. They need successful requests for the change to pass.
+    /// Proxies whose definition or routes changed. A rollout passes only if they serve successful requests.
     pub(crate) changed: BTreeSet<ProxyId>,
-    /// Other affected proxies, such as the backends of a changed frontend. They need no requests, but must not regress.
+    /// Other affected proxies, such as the backends of a modified frontend. They may stay idle, but must not regress.
     pub(crate) watched: BTreeSet<ProxyId>,
     /// Frontends whose `bind` lines changed. Only such a change can stop clients from connecting at all.
     pub(crate) rebound: BTreeSet<ProxyId>,
     /// Removed proxies that may only have been renamed. Their traffic must reappear at another proxy.
     pub(crate) replaced: BTreeSet<ProxyId>,
-    /// Proxies that are new or have a new route. They may take over the traffic of others.
+    /// Proxies that are new or have a new route. They may take over the traffic of `donors`.
     pub(crate) gainers: BTreeSet<ProxyId>,
     /// Proxies that were removed or lost a route. Their traffic before the change is the baseline for `gainers`.
     pub(crate) donors: BTreeSet<ProxyId>,
@@ -69,7 +69,7 @@ impl Scope {
         let routed_backends: BTreeSet<&str> =
             new.routes.keys().map(|(backend, _)| *backend).collect();
         let has_dynamic_route = routed_backends.iter().any(|backend| is_dynamic(backend));
-        // A backend without a route gets no requests, so it could never pass as `changed`. It is only `watched`.
+        // Put a backend without a route in `watched`. It gets no requests, but `changed` proxies must serve requests.
         let affected = added_or_modified.iter().chain(&scope.gainers);
         for proxy in affected.filter(|proxy| new.proxies.contains_key(*proxy)) {
             let can_get_requests =
@@ -80,8 +80,8 @@ impl Scope {
             };
         }
 
-        // A template can turn a proxy's settings into arbitrary text. With a template, any modified proxy therefore
-        // makes the scope global.
+        // Shared settings can affect any proxy. If the spec has a template, so can the settings of a single proxy,
+        // because the template can use them anywhere in the configuration.
         scope.is_global |= old.shared_lines != new.shared_lines
             || (after.template.is_some() && !added_or_modified.is_empty())
             || before.global != after.global
@@ -154,7 +154,6 @@ fn raw_lines(frontend: &Frontend) -> impl Iterator<Item = &str> {
     frontend.raw.iter().flat_map(|text| text.lines())
 }
 
-/// The definition of one proxy in a spec.
 #[derive(PartialEq)]
 enum Definition<'a> {
     Frontend(&'a Frontend),
@@ -179,7 +178,7 @@ impl<'a> Definition<'a> {
     }
 }
 
-/// The proxies and routes of a spec, whether they are written as fields or as HAProxy configuration.
+/// The proxies and routes of a spec, whether they are written as YAML fields or in HAProxy's syntax.
 #[derive(Default)]
 struct Outline<'a> {
     proxies: BTreeMap<ProxyId, Definition<'a>>,
@@ -197,7 +196,7 @@ impl<'a> Outline<'a> {
             let definition = Definition::Frontend(frontend);
             outline.proxies.insert(ProxyId::frontend(name), definition);
             for route in &frontend.routes {
-                // Conditions are only compared, so the `Debug` text of the route can stand in for its condition.
+                // Conditions are only tested for equality, so the route's `Debug` text can serve as its condition.
                 outline.add_route(name, &route.backend, format!("{route:?}"));
             }
             if let Some(backend) = &frontend.default_backend {

@@ -49,7 +49,7 @@ const START_UNIX_MS: i64 = 1_790_000_000_000;
 
 impl Machine {
     /// Creates a stopped machine. With `has_real_store`, it runs the production store on a simulated block device.
-    /// Otherwise it uses a faster in-memory store. Only the in-memory store supports `bug`, a deliberate data loss.
+    /// Otherwise it uses a faster in-memory store. `bug` makes the in-memory store lose data on purpose.
     pub(crate) fn new(has_real_store: bool, bug: Option<DurabilityBug>) -> Self {
         Self {
             disk: match has_real_store {
@@ -84,7 +84,7 @@ impl Machine {
         }
     }
 
-    /// Schedules `faults`, but takes `is_full` from [`Self::is_disk_full`].
+    /// Sets the disk's faults. Ignores `faults.is_full`, and uses [`Self::is_disk_full`] instead.
     pub(crate) fn set_disk_faults(&self, faults: DiskFaults) {
         let faults = DiskFaults {
             is_full: self.is_disk_full,

@@ -122,7 +122,8 @@ fn simulation_is_deterministic() {
 /// Nodes 0 to 2 form a fleet that node 0 leads. Node 0 is then partitioned from nodes 1 and 2, just as nodes 3 and 4
 /// join on its side. The new nodes are not members yet, so they must not give node 0 a quorum.
 ///
-/// The plan is explicit, because a seed stops reproducing its fault when the simulation changes. Times are in ms.
+/// The plan is written out, because a seed stops reproducing its fault when the simulation changes. Times are in ms,
+/// and sets of nodes are bit masks.
 #[test]
 fn joining_nodes_do_not_give_a_minority_a_quorum() {
     let majority = (1 << 1) | (1 << 2);

@@ -88,8 +88,8 @@ fn succession_elects_one_leader_per_term_and_loses_no_write() {
         keeps_promises: false,
         ..correct_model(SUCCESSION)
     };
-    let [no_violation, _] = SAFETY_PROPERTIES;
-    assert_eq!(violated_property(model, 8), Some(no_violation));
+    let [invariants_property, _] = SAFETY_PROPERTIES;
+    assert_eq!(violated_property(model, 8), Some(invariants_property));
 }
 
 #[test]

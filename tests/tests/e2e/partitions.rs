@@ -13,7 +13,7 @@ use crate::EXIT_REFUSED;
 
 const ELASTIC_IP_COUNT: u32 = 1;
 
-/// How long a short partition lasts after the successor's first write. During this time, the isolated leader still
+/// How long a short partition lasts after the successor's first DNS write. During this time, the isolated leader still
 /// counts its peers as live and rereads the DNS zone.
 const SHORT_PARTITION: Duration = Duration::from_secs(8);
 
@@ -73,8 +73,8 @@ fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition
         leader = wait_for_publishing_leader(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
-        // The lease is renewed after 2/3 of its TTL. Start the partition 4 s before the renewal. By the time of the
-        // renewal, a successor has been elected, but the old leader has not yet detected the loss of its peers.
+        // The lease is renewed after 2/3 of its TTL. Wait until 4 s before the renewal. In those 4 s, the peers elect a
+        // successor, but the old leader does not yet detect that it is isolated.
         let last_write_at = route53.last_applied().unwrap().responded_at;
         repeat_for(
             last_write_at,
@@ -241,7 +241,7 @@ fn isolated_leader_does_not_remove_the_first_lost_peer_from_dns() {
     for batch in batches
         .filter(|batch| batch.sender == isolated_address && batch.responded_at >= partitioned_at)
     {
-        // The leader may remove both peers once both are reported dead, but must never remove only `disconnected_peer`.
+        // The leader must not remove only `disconnected_peer`. It may remove both peers once it considers both dead.
         let published = batch.addresses(DNS_NAME).unwrap_or_default();
         let is_kept = |number| published.contains(&address(fleet, number));
         assert!(
@@ -291,7 +291,8 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     let revision = fleet.apply(1, &fleet.spec("first"));
     fleet.wait_applied(&[1, 2, 3], &revision);
 
-    // Nodes 1, 4 and 5 outnumber nodes 2 and 3. However, the new nodes 4 and 5 must not count toward the quorum.
+    // Separate nodes 1, 4 and 5 from nodes 2 and 3. The larger side is still the minority: it has only one of the three
+    // original members, and the new nodes 4 and 5 must not count toward the quorum.
     for minority in [1, 4, 5] {
         for majority in [2, 3] {
             fleet.network().partition(
@@ -300,7 +301,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
             );
         }
     }
-    // The new nodes join before n1 has detected the partition.
+    // The new nodes join before node 1 has detected the partition.
     (4..=5).for_each(|number| fleet.node(number).start_agent());
     wait_status("n1 knows the new nodes and has no quorum", &|status| {
         status.nodes.len() == 5 && lacks_quorum(status)

@@ -1,5 +1,5 @@
-//! A node first runs standalone, with the fleet's name and root CA, and then joins the fleet. The fleet's documents
-//! win, even if the node's revisions are higher (invariant I14).
+//! A node first runs standalone, with the same fleet name and root CA as an existing fleet, and then joins that fleet.
+//! The existing fleet's documents win, even if the node's revisions are higher (invariant I14).
 
 use hafleet_api::v1;
 use hafleet_tests::agent::PORT;
@@ -33,7 +33,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     }
     let fleet_revision = fleet.apply(1, &fleet.spec("fleet-spec"));
 
-    // Without seeds, the node forms a fleet of its own.
+    // Without seeds, the node runs standalone and generates a fleet ID of its own.
     let joining = fleet.node(STANDALONE_NODE);
     joining.set_seeds_enabled(false);
     joining.start_agent();
@@ -73,7 +73,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
                     .ok_or(format!("{status:#?}"))
             },
         );
-        // `origin` is a revision's fleet ID. Every conflict must come from another fleet.
+        // `origin` is a revision's fleet ID. Every conflict must have a different fleet ID than the winning spec.
         let fleet_id = status.spec.as_ref().map(|spec| spec.origin.clone());
         for conflict in &status.conflicts {
             assert!(!conflict.origin.is_empty(), "{conflict:?}");

@@ -1,5 +1,5 @@
 //! The packaged units under a real systemd. The agent must work with the unit's user, Linux capabilities and sandbox,
-//! and must stop and restart correctly. Other tests here cover nodes on which systemd starts HAProxy.
+//! and must stop and restart correctly. The last test covers a node on which systemd also runs HAProxy.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -107,9 +107,8 @@ fn assert_confined(process: &Process) {
     assert_eq!(status_field(process, "Seccomp:"), "2", "{process:?}");
 }
 
-/// Asserts that the unit lets the agent use seccomp and Landlock for spec checks. A viewer's check must succeed, which
-/// requires seccomp. A spec must be unable to read the agent's key, which requires Landlock, because checks run as the
-/// agent's user.
+/// Asserts that the unit lets the agent confine spec checks with seccomp and Landlock. A viewer's check succeeds only
+/// if seccomp works. Checks run as the agent's user, so only Landlock can stop a spec from reading the agent's key.
 fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     let spec = fleet.spec("first");
     let file = fleet.scratch().file("spec.yaml", &spec);
@@ -171,8 +170,8 @@ fn wait_liveness(fleet: &Fleet, expected: Liveness, timeout: Duration) {
     );
 }
 
-/// Asserts that `hafleet agent --check` tests file access as the agent's user, although root starts it. The check must
-/// also work while the running agent occupies the port.
+/// Asserts that `hafleet agent --check` tests file access as the agent's user, although root runs the command. The
+/// command must also work while the running agent occupies the agent port.
 fn assert_check_runs_as_agent_user(systemd: &Systemd) {
     let check = || systemd.run("/usr/local/bin/hafleet", &["agent", "--check"]);
     let output = check();
@@ -222,7 +221,7 @@ fn unit_runs_confines_and_restarts_the_agent() {
     assert_confined(&wait_agent_process(&fleet));
     assert_check_runs_as_agent_user(&systemd);
 
-    // Every method of handing over listening sockets during a reload works under the sandbox.
+    // Every method of handing over listening sockets during a reload works under the unit's restrictions.
     apply_and_get_handover(&fleet, "first");
     let haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     assert_confined(&haproxy);
@@ -268,7 +267,7 @@ fn unit_runs_confines_and_restarts_the_agent() {
     systemd.systemctl_checked(&["stop", UNIT]);
     assert_eq!(systemd.property(UNIT, "ActiveState"), "inactive");
     assert_eq!(systemd.property(UNIT, "Result"), "success");
-    // The stopping agent notifies its peers, so they need not wait for the failure detector.
+    // The timeout is short because a stopping agent notifies its peers. They need not wait for the failure detector.
     wait_liveness(&fleet, Liveness::Dead, Duration::from_secs(2));
     fleet.assert_serves(SYSTEMD_NODE, "restarted");
     assert_eq!(fleet.node(SYSTEMD_NODE).wait_single_haproxy(), haproxy);
@@ -363,8 +362,8 @@ fn documented_unit_is_a_subset_of_the_packaged_unit() {
     }
 }
 
-/// Like [`install_files`], but for a machine on which systemd runs HAProxy with `distribution_unit`. Uses the manual's
-/// agent unit, and adds an admin identity for local commands.
+/// Like [`install_files`], but systemd also runs HAProxy. `distribution_unit` is the Linux distribution's unit for
+/// HAProxy. The agent's unit comes from the manual. Also installs an admin identity for local commands.
 fn install_files_for_managed_haproxy(fleet: &Fleet, directory: &Path, distribution_unit: &Path) {
     install_files(fleet, directory);
     let admin_identity = directory.join("files/etc/hafleet/ada");
@@ -380,7 +379,7 @@ fn install_files_for_managed_haproxy(fleet: &Fleet, directory: &Path, distributi
     fs::create_dir_all(units.join("haproxy.service.d")).expect("a directory");
     let packaged = host::repository_root().join("deploy/systemd").join(drop_in);
     fs::copy(packaged, units.join(drop_in)).expect("the drop-in is copied");
-    // The distribution's unit bind-mounts the log socket, which the simulated machine does not have.
+    // Turn off the unit's bind mount of the log socket, because the simulated machine has no such socket.
     let without_log = "[Service]\nBindReadOnlyPaths=\n";
     fs::write(units.join("haproxy.service.d/log.conf"), without_log)
         .expect("the drop-in is written");
@@ -438,7 +437,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     );
     fleet.wait_formed();
 
-    // HAProxy also starts if the agent cannot join the fleet, and the unit's status gives the reason.
+    // HAProxy starts even if the agent has no certificate and cannot join the fleet. The agent unit's status says why.
     power_off();
     let certificate = systemd.host_path("/etc/hafleet/identity/cert.pem");
     fs::rename(&certificate, certificate.with_extension("aside"))

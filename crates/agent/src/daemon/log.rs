@@ -8,7 +8,6 @@ use crate::config::{LogConfig, LogFormat};
 
 pub(crate) use writer::FlushGuard;
 
-/// Builds the log filter. Fails if `config.filter` is not valid `EnvFilter` syntax.
 pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
     EnvFilter::try_new(with_agent_crates(&config.filter)).map_err(|error| {
         format!(
@@ -36,7 +35,7 @@ pub(crate) fn init(config: &LogConfig) -> Result<FlushGuard, String> {
     Ok(flush)
 }
 
-/// Copies each `hafleet_agent` directive to the four crates that were part of that crate before 0.4.0.
+/// Repeats each `hafleet_agent` directive for the four crates that were split from `hafleet_agent` in 0.4.0.
 /// A filter that was written for an older version thus keeps its effect.
 fn with_agent_crates(filter: &str) -> String {
     let directives = filter.split(',').map(str::trim);
@@ -44,7 +43,7 @@ fn with_agent_crates(filter: &str) -> String {
     let suffixes = suffixes.filter(|suffix| suffix.is_empty() || suffix.starts_with('='));
     let crates = ["state", "dataplane", "changes", "controllers"];
     let added = suffixes.flat_map(|suffix| crates.map(|name| format!("hafleet_{name}{suffix},")));
-    // A later directive for the same target wins, so the user's directives come last.
+    // Put the user's directives last, so that they override the added directives for the same target.
     added.chain([filter.to_owned()]).collect()
 }
 

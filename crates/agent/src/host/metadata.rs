@@ -16,10 +16,10 @@ use tokio::time::timeout;
 
 use crate::config::ValueSource;
 
-/// Polling once a minute suffices because addresses rarely change. It is cheap because IMDS is link-local.
+/// Polls once per minute. Addresses rarely change, and a query is cheap because IMDS is link-local.
 pub(crate) const ADDRESSES_SCHEDULE: Schedule =
     Schedule::every_ms(60_000).backoff_ms(1_000, 60_000);
-/// The instance ID never changes, so the interval is long and only the retry backoff matters.
+/// Retries a failed lookup with a backoff. The regular interval is long because the instance ID never changes.
 pub(crate) const INSTANCE_SCHEDULE: Schedule =
     Schedule::every_ms(3_600_000).backoff_ms(5_000, 300_000);
 /// How long startup waits for IMDS. Startup waits because a node is not published in DNS until its address is known.

@@ -2,7 +2,7 @@
 //! a conflict, even after the loss of the node that found it (invariant I4).
 //!
 //! Each node gossips a digest of its conflicts. If a peer's digest differs from the local digest, this node fetches the
-//! peer's conflicts that it lacks. [`rules`] contains the logic, and [`ConflictGatherer`] performs the I/O.
+//! missing conflicts from that peer. [`rules`] contains the logic, and [`ConflictGatherer`] performs the I/O.
 
 pub mod rules;
 
@@ -28,7 +28,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum GatherError {
     #[error("the peer is not connected")]
     NotConnected,
-    /// The peer's conflict is newer than every local revision, so it may still enter the local history.
+    /// The revision that the peer lists as a conflict is newer than every local revision. It may yet become part of
+    /// the local history, so this node cannot treat it as a conflict.
     #[error("the local history has not caught up yet")]
     Behind,
     #[error(transparent)]

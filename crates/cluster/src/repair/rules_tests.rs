@@ -91,7 +91,7 @@ fn not_found() -> RepairError {
 }
 
 #[test]
-fn revision_missing_on_all_peers_is_not_retried() {
+fn fetch_is_not_retried_if_no_peer_has_the_revision() {
     let directory = tempfile::tempdir().unwrap();
     let documents = documents_with_gap(&directory);
     let (mut state, now) = (repair_state(), Instant::now());

@@ -85,7 +85,7 @@ impl SuccessionRunner {
         };
         let requests = peers.into_iter().map(|id| async {
             let has_promised = match self.peer(&id) {
-                // The `heads` RPC is also the request for a promise.
+                // The `heads` RPC requests the peer's promise for `term`. It succeeds only if the peer promises.
                 Some(mut peer) => peer.heads(term).await.is_ok(),
                 None => false,
             };

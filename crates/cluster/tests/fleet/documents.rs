@@ -22,7 +22,7 @@ async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
         node.wait_for_spec("one").await;
     }
 
-    // A follower's error names the leader, and the follower has a channel to it.
+    // A write on a follower fails with an error that names the leader. The follower has a channel to that leader.
     let follower = fleet.nodes().find(|node| node.id != leader.id).unwrap();
     let error = follower.expect_write_error().await;
     let WriteError::NotLeader {
@@ -80,10 +80,10 @@ async fn restarted_node_fetches_the_whole_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_waits_for_a_starting_node_to_reach_a_quorum() {
+async fn write_waits_if_its_quorum_needs_a_starting_node() {
     let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
-    // The first write collects the promises, so the second one only pushes.
+    // Write once to collect the quorum's promises. The write under test, "two", then only has to push its revision.
     fleet.node(&leader).write("one").await;
     fleet.kill(&followers[0]).await;
 
@@ -133,8 +133,8 @@ async fn write_without_quorum_requires_force() {
     assert!(!receipt.committed);
     assert_eq!(receipt.stored_by, std::slice::from_ref(&leader));
 
-    // No quorum acknowledged the write, so the revision is committed only once every node has it. The test checks this
-    // with one node, and then with two. Two are not enough, because the third might hold a write by another leader.
+    // No quorum acknowledged the write, so the revision is committed only once all three nodes have it. Two nodes are
+    // not enough, because the third might hold a write by another leader. Check with one node, and then with two.
     let newest = survivor.newest(DocumentKind::Spec).unwrap();
     let revision_id = newest.revision_id();
     let short_wait = Duration::from_millis(50);
@@ -162,7 +162,8 @@ async fn write_without_quorum_requires_force() {
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
 
-    // `ensure_committed` writes the same body again. Committing the new revision also commits its parent.
+    // `ensure_committed` writes the same body as a new revision, now with a quorum. This also commits the forced
+    // revision, which is the new revision's parent.
     let confirmed = survivor
         .cluster
         .ensure_committed(&newest, "ada", short_wait)
@@ -190,8 +191,8 @@ fn forced_request(body: &str) -> WriteRequest {
     }
 }
 
-/// Forks the history: `left` writes "left" and is killed, `right` starts and writes "right", and `left` restarts.
-/// Only `left` may be running at the start.
+/// Forks the history. The node `left` writes the body "left" and is killed. The node `right` then starts and writes
+/// "right". Finally, `left` restarts. Only `left` may be running when this function is called.
 async fn fork_history(
     fleet: &mut Fleet,
     [left, right]: [&NodeId; 2],
@@ -250,8 +251,8 @@ async fn divergent_writes_converge_with_one_conflict() {
     for id in [&leader, other] {
         fleet.node(id).wait_for_spec("right").await;
     }
-    // Both nodes list "left" as a conflict, although "left" was never in the history of `other`. The conflict also
-    // survives a restart of `other`.
+    // Both nodes list the leader's write, "left", as a conflict, although it was never in the history of `other`. The
+    // conflict also survives a restart of `other`.
     for id in [&leader, other] {
         fleet.node(id).wait_for_conflict("left").await;
     }

@@ -22,8 +22,8 @@ pub(super) struct Selection {
 impl Selection {
     /// Parses the networks and owner of a request, and records the networks as the subject for the audit log.
     ///
-    /// `selection` is the `owned` field of `BlockNetworksRequest`, or the `exact` field of `UnblockNetworksRequest`. A
-    /// request sets either that field or `networks`.
+    /// A request sets either `networks` or `selection`, and only `selection` can name an owner. `selection` is the
+    /// `owned` field of `BlockNetworksRequest`, or the `exact` field of `UnblockNetworksRequest`.
     pub(super) fn parse(
         networks: Vec<String>,
         selection: Option<v1::BlockSelection>,
@@ -66,7 +66,8 @@ fn parse_client_networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     Ok(networks)
 }
 
-/// Rejects an oversized request. Each block gets a copy of the comment, so call this before creating the blocks.
+/// Rejects an oversized request. Call this before creating the blocks: each block copies the comment, so an oversized
+/// request would use a lot of memory.
 pub(super) fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
     if comment.len() > MAX_COMMENT_LEN {
         return Err(Failure::invalid(

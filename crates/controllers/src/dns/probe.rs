@@ -11,10 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The maximum length of the HTTP status line, in bytes.
 const MAX_STATUS_LINE_LEN: usize = 256;
 
-/// Probes `address` once: with the HTTP request `check` if given, otherwise with a TCP connect. Cancel-safe.
+/// Probes `address` once. Sends the HTTP request `check`, or only connects if `check` is `None`. Cancel-safe.
 pub(super) async fn probe(
     address: SocketAddr,
     check: Option<&HttpCheck>,

@@ -8,8 +8,8 @@ use hafleet_state::{Fleet, Peer};
 use super::requests::DnsHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The delay after a failed poll. A leader older than version 0.4.0 denies every poll and writes an audit log entry for
-/// each one, so retry slowly.
+/// The delay after a failed poll. The delay is long because a leader older than version 0.4.0 denies every poll, and
+/// records each denial in its audit log.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Withdrawal {

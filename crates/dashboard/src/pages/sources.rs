@@ -8,7 +8,7 @@ use crate::client::RequestError;
 use crate::formatting;
 use crate::page::{Confirmation, LiveFragments, PageContext, dialogs};
 
-/// Each column's heading and CSS class. `less` hides a column on narrow screens, and `num` aligns it to the right.
+/// Each column's heading and CSS class. The class `less` hides a column on narrow screens, and `num` right-aligns it.
 const COLUMNS: [(&str, &str); 6] = [
     ("Source", ""),
     ("Backends", "less"),
@@ -87,8 +87,8 @@ fn source_row(source: &v1::SourceStatus) -> Markup {
     }
 }
 
-/// A server removal that discovery has deferred, because the backend would shrink suspiciously. The removal takes
-/// effect once `required_polls` consecutive polls agree, or once an operator confirms it.
+/// A server removal that discovery has deferred, because the backend would lose suspiciously many servers. The removal
+/// takes effect once `required_polls` consecutive polls agree, or once an operator confirms it.
 struct PendingRemoval<'a> {
     backend: &'a str,
     /// The number of servers that the backend has now.

@@ -119,8 +119,8 @@ impl Provider for Route53Zone {
     }
 
     /// Reads the zone's first page. If the zone has more pages, also reads the pages that start at each of `names`.
-    /// Those pages reveal subdomains too, because Route 53 lists subdomains directly after their parent (Amazon Route
-    /// 53 API Reference, `ListResourceRecordSets`, "Sort order").
+    /// Those pages also show whether a name has subdomains, because Route 53 lists subdomains directly after their
+    /// parent (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
     async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let (mut sets, second_page) = self.list_page(&PageCursor::default()).await?;
         let is_complete = second_page.is_none();

@@ -7,7 +7,8 @@ use hafleet_model::spec::{Forwarded, Frontend};
 use super::lines::Lines;
 use super::lists::{FrontendMaps, ListMembership};
 
-/// If `src` is a trusted proxy, each rule replaces `src` with the previous hop. Up to four proxies can be chained.
+/// Each rule applies if `src` is a trusted proxy, and replaces `src` with the previous hop from `X-Forwarded-For`. The
+/// four rules support a chain of up to four proxies.
 const HOP_RULES: [&str; 4] = [
     "http-request set-src hdr_ip(x-forwarded-for,-1) if",
     "http-request set-src hdr_ip(x-forwarded-for,-2) if",
@@ -60,7 +61,7 @@ pub(super) fn write_forwarded_headers(
         write_trusted_proxy_rules(lines, &path, forwarded, maps);
     }
     // `txn.hafleet_outer` is set if the request came through a trusted proxy. The rules then keep the scheme, host and
-    // port that this proxy sent.
+    // port that the trusted proxy sent.
     let scheme_host_port_rules: &[&'static str] = match has_trusted_proxies {
         false => &[
             "http-request set-header X-Forwarded-Proto http if !{ ssl_fc }",
@@ -79,7 +80,7 @@ pub(super) fn write_forwarded_headers(
     let address_rules = [
         "http-request set-header X-Forwarded-For %[src]",
         "http-request set-header X-Real-IP %[src]",
-        // Some applications prefer the standard `Forwarded` header, which a client could forge.
+        // Delete the standard `Forwarded` header, because a client could forge it and some applications prefer it.
         "http-request del-header Forwarded",
     ];
     for line in address_rules.iter().chain(scheme_host_port_rules) {

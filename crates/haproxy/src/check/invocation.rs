@@ -16,11 +16,10 @@ use crate::sandbox::{
 };
 use crate::text::plain_words;
 
-/// The amount of HAProxy's error output that is kept.
 const MAX_STDERR_BYTES: usize = 1 << 20;
 
-/// The paths that every HAProxy reads besides those in its configuration: shared libraries, user and host databases,
-/// the time zone, and trusted CAs.
+/// The paths that HAProxy reads regardless of its configuration: shared libraries, user and host databases, the time
+/// zone, and trusted CAs.
 const SYSTEM_PATHS: [&str; 27] = [
     "/usr",
     "/lib",
@@ -92,8 +91,8 @@ impl CheckOutput {
 }
 
 impl CheckInvocation<'_> {
-    /// Runs the check. With `must_resolve`, an unresolvable server hostname is an error, as at a real start, unless
-    /// `init-addr` has a fallback. Without `must_resolve`, HAProxy runs with `-dr` and only prints a warning.
+    /// Runs the check. With `must_resolve`, HAProxy treats an unresolvable server hostname as it does at a real start:
+    /// as an error, unless `init-addr` has a fallback. Without `must_resolve`, HAProxy runs with `-dr` and only warns.
     pub(super) async fn run(&self, must_resolve: bool) -> Result<CheckOutput, ToolError> {
         let request = CheckRequest {
             must_resolve,
@@ -169,7 +168,7 @@ impl CheckInvocation<'_> {
             .stdin(Stdio::piped())
             .stdout(stdout)
             .stderr(Stdio::piped());
-        // A preloaded library, such as an allocator, may need files or system calls that the sandbox denies.
+        // Drop `LD_PRELOAD`, because a preloaded library may need files or system calls that the sandbox denies.
         let inherited = haproxy_environment().filter(|(name, _)| name != "LD_PRELOAD");
         if let Some(grant) = &self.grant {
             command.envs(
@@ -210,7 +209,8 @@ impl CheckInvocation<'_> {
     /// Returns the paths that HAProxy may read. An admin gets everything except the agent's own files. Other users get
     /// [`SYSTEM_PATHS`] and the files of the [`Grant`].
     ///
-    /// In the result, everything below `roots` is readable except `hidden`, and `shown` overrides `hidden`.
+    /// In the result, the paths below `roots` are readable, except those below `hidden`. The paths in `shown` are
+    /// always readable.
     fn read_access(&self) -> ReadAccess {
         let checker = self.checker;
         let canonicalize = |paths: &[PathBuf]| -> Vec<_> {
@@ -230,7 +230,8 @@ impl CheckInvocation<'_> {
             };
         };
         let mut shown = vec![self.config.to_owned(), self.aux_dir.to_owned()];
-        // The grant may include a CA file in the certificate directory, but never the agent's files.
+        // A granted file is readable even in a hidden certificate directory, where CA files may be stored. The agent's
+        // own files stay hidden even if the grant lists them.
         let is_agent_file = |file: &Path| agent_paths.iter().any(|path| file.starts_with(path));
         let granted = grant
             .files
@@ -243,7 +244,7 @@ impl CheckInvocation<'_> {
         hidden.extend(certificates);
         hidden.extend(grant.secrets.iter().cloned());
         let mut roots = canonicalize(&SYSTEM_PATHS.map(PathBuf::from));
-        // Granted directories must not go into `shown`, which would also expose the hidden paths below them.
+        // Add granted directories to `roots` instead of `shown`, so that the hidden paths below them stay hidden.
         roots.extend(directories);
         let binary = checker.binary.path.canonicalize().ok();
         // An HAProxy built from source has its libraries under its installation prefix.
@@ -294,8 +295,8 @@ pub(crate) struct StartContext {
 }
 
 impl StartContext {
-    /// Rewrites `default-path config` and `default-path parent` to use `config_dir`. Otherwise relative paths would
-    /// resolve against the temporary copy of the configuration. Line numbers are preserved.
+    /// Rewrites `default-path config` and `default-path parent` to use `config_dir`. Relative paths then resolve
+    /// against the real configuration's directory, not that of the temporary copy. Line numbers are preserved.
     pub(crate) fn pin_default_path(&self, text: String) -> String {
         let Some(dir) = self.config_dir.as_deref() else {
             return text;

@@ -66,7 +66,7 @@ impl Checker<'_> {
             .await
     }
 
-    /// Like [`Self::trace_routes`], for an HAProxy that a service manager starts in `context`.
+    /// Like [`Self::trace_routes`], but `context` describes how a service manager starts the real HAProxy.
     pub(crate) async fn trace_routes_with(
         &self,
         input: DryRunInput<'_>,

@@ -1,8 +1,8 @@
 //! Compares a spec's routing tests with their *traces*, and reports failures and warnings.
 //!
-//! A trace records how a sandboxed HAProxy (the *dry run*) routed a test's request over one HTTP version. It refers to
-//! each rule by a [`Diagnostic`] that holds only the rule's location and text. A trace's *differences* are the rules that
-//! the dry run cannot evaluate as production would.
+//! The *dry run* sends each test's request to a sandboxed HAProxy. A trace records how HAProxy routed that request over
+//! one HTTP version. A trace's *differences* are the rules that the dry run cannot evaluate as production would.
+//! Traces represent each rule as a [`Diagnostic`] that holds only the rule's location and text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ use super::rules::{describe, explain, split_line_number};
 use super::trace::{HttpVersion, RouteTrace};
 use super::{DryRunDifference, DryRunInput, RequestTraces};
 
-/// The maximum number of rules that one list of warnings names. Further rules are only counted.
+/// The maximum number of rules in a list of warnings or in a failure message.
 const MAX_LISTED_RULES: usize = 10;
 const MAX_LISTED_TESTS: usize = 3;
 
 #[derive(Debug, Default)]
 pub struct TestReport {
     pub failures: Vec<TestFailure>,
-    /// Warnings about rules that the dry run cannot evaluate. A real client may get a different result from the test.
+    /// Warnings about rules that the dry run cannot evaluate. Such a rule may treat real clients differently.
     pub unevaluated: Vec<Diagnostic>,
     /// Warnings about the backend selection rules that no test covers.
     pub uncovered: Vec<Diagnostic>,
@@ -30,8 +30,8 @@ pub struct TestReport {
 #[derive(Debug)]
 pub struct TestFailure {
     pub diagnostic: Diagnostic,
-    /// Set if the test fails over one HTTP version but passes over the other. Describes the test and its wrong result
-    /// without line numbers, so that callers can detect the same failure in two different specs.
+    /// Set if the test fails over one HTTP version but passes over another. The text describes the test and its wrong
+    /// result. It has no line numbers, so that callers can recognise the same failure in two different specs.
     pub version_difference: Option<String>,
 }
 
@@ -150,7 +150,7 @@ fn unevaluated_rules(traces: &[RequestTraces]) -> Vec<Diagnostic> {
     warnings.collect()
 }
 
-/// Sorts `warnings` by line and keeps the first [`MAX_LISTED_RULES`]. Replaces the rest with "N more `summary`".
+/// Keeps the first [`MAX_LISTED_RULES`] warnings by line number. An extra warning reports how many were omitted.
 fn truncate(mut warnings: Vec<Diagnostic>, summary: &str) -> Vec<Diagnostic> {
     warnings.sort_by_key(|warning| warning.line);
     if let omitted @ 1.. = warnings.len().saturating_sub(MAX_LISTED_RULES) {

@@ -5,7 +5,8 @@
 //! receives traffic only while it is *published*.
 //!
 //! `running` is the state that HAProxy reports, `applied` is the agent's record of the last configuration, and `desired`
-//! is the configuration to apply now. A *leaving* backend was removed, but HAProxy keeps it until its requests complete.
+//! is the configuration to apply now. A *leaving* backend was removed from the configuration, but HAProxy keeps it
+//! until its requests complete.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use super::{AppliedConfig, PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::binary::Version;
 use crate::render::{DYNAMIC_BACKENDS_SINCE, RenderedBackend, RenderedConfig};
 
-/// Returns why `desired` requires a reload, or `None` if it does not. The text may include a hint on how to avoid it.
+/// Returns why `desired` requires a reload, or `None` if it does not. The text may suggest how to avoid the reload.
 pub(super) fn reload_reason(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
@@ -92,21 +93,21 @@ fn reload_hint(
                 "{name} is the first backend with these settings, and further ones can be added without a reload"
             )
         }
-        // The template is loaded, so a server must be the obstacle.
+        // The template is loaded, so the backend must have a server that cannot be added at runtime.
         Some(_) => {
             format!("{name} could be added without a reload if it had no UNIX socket servers")
         }
     })
 }
 
-/// Returns whether the backend additions and removals are valid without running `haproxy -c`. They are valid if HAProxy
-/// has accepted every template before, and nothing refers to a removed backend.
+/// Returns whether the backend additions and removals are known to be valid, so that they need no `haproxy -c`.
+/// HAProxy must have accepted every template before, and nothing in `desired` may refer to a removed backend.
 pub(crate) fn backend_changes_are_valid(applied: &AppliedConfig, desired: &RenderedConfig) -> bool {
     let mut templates = desired
         .backends()
         .iter()
         .filter_map(|backend| backend.template.as_ref());
-    // A template is known to be valid if the process has loaded it, or if an applied backend has the same settings.
+    // HAProxy has accepted a template if the process has loaded it, or if a backend in `applied` uses it.
     let was_accepted = |template| {
         applied.backend_templates.contains(template)
             || applied
@@ -142,8 +143,8 @@ pub(super) enum Presence {
     Published,
 }
 
-/// Returns the state of `backend` in the process, or the reason why a reload is required. If an applied backend is
-/// missing, something other than hafleet has removed it, and a message is added to `builder.drift`.
+/// Returns the state of `backend` in the process, or the reason why a reload is required. If the backend is in
+/// `applied` but not in the process, something other than hafleet has removed it. That is recorded in `builder.drift`.
 pub(super) fn presence(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

@@ -1,7 +1,8 @@
-//! Plans the steps that replace fleet certificates, add them to binds, and remove them from binds.
+//! Plans the steps that replace fleet certificates, add them to binds, and remove them from binds. If a change requires
+//! a reload instead, the functions return the reason as an `Err`.
 //!
-//! A fleet certificate is one that hafleet installs on the nodes (an [`InstalledCertificate`]), unlike a file that the
-//! operator manages. Only fleet certificates can be added or replaced without a reload.
+//! A *fleet certificate* ([`InstalledCertificate`]) is installed on the nodes by hafleet, not by the operator. Only
+//! fleet certificates can be added or replaced without a reload.
 //!
 //! Planning uses three states:
 //!
@@ -22,8 +23,7 @@ pub struct RunningCrtList {
     pub files: Vec<String>,
 }
 
-/// Appends to `builder` the steps that reconcile the loaded certificates with `desired`. An error is the reason why a
-/// reload is required instead.
+/// Appends to `builder` the steps that reconcile the loaded certificates with `desired`.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -53,8 +53,7 @@ pub(super) fn compare(
     Ok(())
 }
 
-/// Appends to `builder` the steps that turn the `loaded` list into the desired `list`, and returns the added files. An
-/// error is the reason why a reload is required instead.
+/// Appends to `builder` the steps that turn the `loaded` list into the desired `list`, and returns the added files.
 fn plan_list_changes<'l>(
     builder: &mut PlanBuilder,
     loaded: &RunningCrtList,
@@ -67,8 +66,8 @@ fn plan_list_changes<'l>(
     let loaded_files = loaded.files.iter().cloned();
     let (kept_files, removed): (Vec<_>, Vec<_>) =
         loaded_files.partition(|file| list.files.contains(file));
-    // HAProxy can only append, and it serves the earlier of two certificates for the same name. The kept files must
-    // therefore be a prefix of the desired list; any other order needs a reload.
+    // Order matters, because HAProxy serves the earlier of two certificates for the same name. At runtime, certificates
+    // can only be appended. The kept files must therefore be a prefix of the desired list, or a reload is needed.
     let added = list.files.strip_prefix(kept_files.as_slice()).ok_or_else(|| {
         let name = &list.name;
         format!("the order of the certificates of bind {name} changed; append new certificates to avoid a reload")
@@ -93,7 +92,7 @@ fn plan_list_changes<'l>(
     Ok(added)
 }
 
-/// Returns the step that replaces `certificate`, or `None` if HAProxy's copy is current. An error is a reload reason.
+/// Returns the step that replaces `certificate`, or `None` if HAProxy's copy is current.
 fn replacement(
     running: &RuntimeState,
     applied: &AppliedConfig,
@@ -111,7 +110,7 @@ fn replacement(
                 certificate.name()
             ));
         }
-        // Only a sample of the certificates is queried. The others are assumed to be unchanged.
+        // HAProxy was not queried, because the agent checks only a sample of the certificates. Assume no drift.
         None => true,
     };
     let step = || Step::ReplaceCertificate(certificate.clone());

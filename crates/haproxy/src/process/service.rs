@@ -67,7 +67,6 @@ impl ProcessMode {
         *self == Self::Signal
     }
 
-    /// Returns a message if the settings are invalid.
     pub(crate) fn validation_error(&self) -> Option<String> {
         let has_program =
             |arguments: &[String]| arguments.first().is_some_and(|program| !program.is_empty());
@@ -143,7 +142,6 @@ pub enum ServiceError {
     NoMaster,
     #[error("HAProxy is not running, and its supervisor did not start it within {} s", waited.as_secs())]
     NotStarted { waited: Duration },
-    /// The command succeeded, but no process loaded the new configuration.
     #[error("{command} succeeded, but no process with the new configuration responded within {} s{master}", waited.as_secs())]
     ConfigNotLoaded {
         command: String,
@@ -258,8 +256,8 @@ fn file_id(path: &Path) -> Option<(u64, u64)> {
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// Like [`file_id`], but resolves `path` as `process` would. A worker may not see the file, for example after `chroot`.
-/// The path is then resolved as its master would.
+/// Like [`file_id`], but resolves `path` as seen by `process`. A worker may not see the file, for example after
+/// `chroot`. In that case, this function resolves `path` as seen by the worker's master process.
 fn file_id_for_process(process: ProcessId, path: &Path) -> Option<(u64, u64)> {
     let master = process.parent().and_then(ProcessId::of);
     let id_seen_by = |process: ProcessId| file_id(&process.host_path(&process.absolute_path(path)));

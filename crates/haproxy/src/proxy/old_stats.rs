@@ -93,25 +93,26 @@ impl OldStats {
         }
     }
 
-    /// Enables collection and returns a guard. The caller holds it while querying the active process, so that
-    /// concurrent callers record their samples in the order in which they took them.
+    /// Enables collection and locks `query_lock`. The caller holds this lock while it queries the active process. As a
+    /// result, concurrent callers record their samples in chronological order.
     pub(super) async fn lock_for_query(&self) -> MutexGuard<'_, ()> {
         self.is_enabled.store(true, Ordering::Relaxed);
         self.query_lock.lock().await
     }
 
     /// Sums the counters of the active process and all old processes. `active_sample` is the caller's query result for
-    /// the active process, and `live_process` returns the process that is active now. If a reload has replaced the
-    /// sampled process, this returns `None` and the caller must retry.
+    /// the active process. `active_process_now` returns the process that is active now. If a reload has replaced the
+    /// sampled process, this method returns `None` and the caller must retry.
     ///
-    /// A reload needs the state lock to open its session. Holding that lock ensures that each process is counted once.
+    /// This method holds the `state` lock, which a reload needs to open its session. A concurrent reload therefore
+    /// cannot cause a process to be missed or counted twice.
     pub(super) async fn total_traffic(
         &self,
         active_sample: Option<(ProcessId, Result<TrafficTotals, RuntimeError>)>,
-        live_process: impl Fn() -> Option<ProcessId>,
+        active_process_now: impl Fn() -> Option<ProcessId>,
     ) -> Option<Result<NodeTraffic, RuntimeError>> {
         let mut state = self.state.lock().await;
-        let active_process = live_process();
+        let active_process = active_process_now();
         if active_process != active_sample.as_ref().map(|(process, _)| *process) {
             return None;
         }
@@ -122,8 +123,8 @@ impl OldStats {
                 state.sessions.push((process, session));
             }
         }
-        // Prefer a session's sample to `active_sample`. During a reload, the active process may already be
-        // soft-stopped, in which case the caller's new connection has failed.
+        // During a reload, the active process also has a session. Prefer that session's sample to `active_sample`: the
+        // caller's query needed a new connection, which fails if the process is already soft-stopped.
         if let Some((process, query_result)) = active_sample
             && !samples.contains_key(&process)
         {
@@ -149,7 +150,7 @@ impl OldStats {
         let mut state = self.state.lock().await;
         let mut results = std::mem::take(&mut state.final_stats);
         for (process, mut session) in std::mem::take(&mut state.sessions) {
-            // Close a session after a failure. A late reply could otherwise be mistaken for that of the next command.
+            // Close a session after a failure, so that a late reply is not mistaken for the next command's reply.
             if let Some(stats) = query_raw_stats(&mut session).await {
                 results.push(stats);
                 state.sessions.push((process, session));

@@ -184,7 +184,6 @@ pub(crate) fn render_spec(proxy: &Proxy, spec: &str) -> RenderedConfig {
     proxy.render(&loaded.spec).unwrap()
 }
 
-/// Applies `spec` as revision `sequence`, and panics on failure.
 pub(crate) async fn apply(proxy: &mut Proxy, spec: &str, sequence: u64) -> ApplyOutcome {
     let desired = render_spec(proxy, spec);
     proxy.apply(&desired, revision(sequence)).await.unwrap()
@@ -223,7 +222,6 @@ pub(crate) fn is_running(pid: u32) -> bool {
     hafleet_haproxy::ProcessId::of(pid).is_some()
 }
 
-/// Sends `signal` to a process in the test's PID namespace.
 pub(crate) fn kill(pid: u32, signal: rustix::process::Signal) {
     let pid = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
     rustix::process::kill_process(pid, signal).unwrap();

@@ -45,13 +45,13 @@ fn spec(up: SocketAddr, client_timeout_secs: u16, backend_fields: &str) -> Strin
 const CHECK: &str = ", health_check: {type: http, interval: 20ms}";
 
 #[test]
-fn check_loaded_at_startup_is_toggled_at_runtime() {
+fn health_check_toggles_at_runtime_if_loaded_at_startup() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let up = spawn_app("up").await;
         let first = apply(&mut proxy, &spec(up, 10, CHECK), 1).await;
         let running = socket(&home, 1);
-        // Turn the check off and on again, twice.
+        // Turn the check off and on again, twice. `sequence` numbers the spec revisions.
         for sequence in [2, 4] {
             wait_for_status(&running, "down", "DOWN").await;
             let off = apply(&mut proxy, &spec(up, 10, ""), sequence).await;
@@ -101,7 +101,7 @@ async fn effective_weight(socket: &RuntimeSocket, server: &str) -> u64 {
 }
 
 #[test]
-fn slow_start_continues_across_reload_unless_server_moved() {
+fn slow_start_survives_reload_unless_server_port_changes() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let new_port = spawn_app("other").await.port();
@@ -133,7 +133,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
         })
         .await;
 
-        // The new timeout forces a reload, in which server `two` moves to another port.
+        // The new timeout forces a reload. The same spec also changes the port of server `two`.
         let applied = apply(&mut proxy, &spec(11, new_port), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let second_process = socket(&home, 2);
@@ -153,7 +153,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
             ApplyMethod::Nothing,
             "slow start is not drift"
         );
-        // A second reload does not restart the ramp either.
+        // Slow start also continues across a second reload.
         let applied = apply(&mut proxy, &spec(12, new_port), 3).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let third_process = socket(&home, 3);
@@ -168,7 +168,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
             effective_weight(&third_process, "one").await == 100
         })
         .await;
-        // In total, the ramp took about the configured 6 s.
+        // In total, slow start took about the configured 6 s.
         let elapsed = up_at.elapsed();
         let expected = Duration::from_millis(4_500)..Duration::from_millis(9_000);
         assert!(expected.contains(&elapsed), "{elapsed:?}");

@@ -130,7 +130,7 @@ fn hostname_is_resolved_at_each_reload() {
             )
         };
         apply(&mut proxy, &spec(100), 1).await;
-        // Nothing listens on the first address.
+        // Nothing listens on 127.0.0.21.
         assert_ne!(served_by(localhost(8080), "x", "/").await, "one");
 
         write_hosts("127.0.0.1");

@@ -50,7 +50,7 @@ async fn admin_state(home: &Home, socket_number: u64, server: &str) -> AdminStat
 }
 
 #[test]
-fn last_configuration_is_restored_and_recorded() {
+fn reboot_restores_last_configuration_and_records_the_process() {
     sandboxed(async || {
         let home = Home::new();
         let app = spawn_app("a").await;
@@ -155,7 +155,7 @@ fn unavailable_binds_are_omitted_until_available() {
             "the file has the full configuration"
         );
 
-        // A restarted agent remembers the omitted binds, and restores them once they are available.
+        // A restarted agent remembers the omitted binds, and adds them once their port and certificate are available.
         drop(proxy);
         let mut proxy = home.open().await;
         assert_eq!(
@@ -183,7 +183,7 @@ fn unavailable_binds_are_omitted_until_available() {
 }
 
 #[test]
-fn apply_restores_omitted_binds() {
+fn apply_adds_omitted_binds_once_their_ports_are_free() {
     sandboxed(async || {
         let home = Home::new();
         let app = spawn_app("a").await;
@@ -212,7 +212,7 @@ fn apply_restores_omitted_binds() {
             assert_eq!(served_by(localhost(port), "x", "/").await, "a");
         }
 
-        // Once the ports are free, the first spec is applied completely.
+        // Once the ports are free, applying the first spec again also binds port 8081.
         drop(holder_8082);
         drop(holder_8081);
         let applied = proxy.apply(&desired, revision(1)).await.unwrap();
@@ -375,7 +375,7 @@ fn haproxy_drops_root_without_losing_features() {
         let user = proxy.inspector().process_user().unwrap();
         assert_ne!(user.uid, 0, "{user:?}");
         assert_eq!(user.root_reason, None);
-        // Each new `maxconn` forces a reload, and also serves as the revision.
+        // Each new `maxconn` forces a reload. The test also uses that value as the revision number.
         for maxconn in 101..104 {
             let applied = apply(&mut proxy, &low_port_spec(maxconn), u64::from(maxconn)).await;
             assert_eq!(applied.change, ApplyMethod::Reload);

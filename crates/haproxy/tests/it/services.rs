@@ -23,7 +23,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Builds a spec with one server. Changing the timeout forces a reload. `extra_binds` is empty or starts with a comma.
+/// Builds a spec with one server. A new client timeout forces a reload. `extra_binds` is empty or starts with a comma.
 fn spec(app_port: u16, client_timeout_secs: u64, extra_binds: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{extra_binds}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n\
@@ -101,13 +101,13 @@ fn install_fake_systemctl(dir: &Path, config: &Path, start: &str) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn systemd_reloads_daemonized_master() {
+fn systemd_manages_master_in_daemon_mode() {
     sandboxed_as_root(async || assert_systemd_manages_master(START_DAEMON).await);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn systemd_reloads_notifying_master() {
+fn systemd_manages_master_with_type_notify() {
     let build = Command::new("haproxy").arg("-vv").output().unwrap();
     if String::from_utf8_lossy(&build.stdout).contains("-SYSTEMD") {
         eprintln!("skipped: this HAProxy was built without systemd");
@@ -133,7 +133,7 @@ async fn assert_systemd_manages_master(start: &str) {
     let unit = "haproxy.service".to_owned();
     let mut settings = settings(&home, &config, ProcessMode::Systemd { unit });
     settings.master_socket = Some(dir.join("master.sock"));
-    // HAProxy retries a failing bind for 2 s, so the timeout must be longer.
+    // HAProxy retries a failing bind for 2 s. The agent must wait longer than that to see the failure.
     settings.verify_timeout = Duration::from_secs(5);
     let mut proxy = Proxy::open(settings.clone()).await.unwrap();
     let port = spawn_app("a").await.port();
@@ -178,7 +178,7 @@ async fn assert_systemd_manages_master(start: &str) {
         (ApplyMethod::Nothing, worker)
     );
 
-    // A runtime change does not involve the service.
+    // A runtime change does not involve systemd, so the worker stays the same.
     let reweighted = spec(port, 104, "").replace(
         &format!("port: {port}"),
         &format!("port: {port}, weight: 7"),
@@ -200,7 +200,8 @@ async fn assert_systemd_manages_master(start: &str) {
     })
     .await;
 
-    // The master reports a bind failure only in `show proc`. The agent detects the failure and restores `haproxy.cfg`.
+    // A bind fails during a reload. The master reports this only in `show proc`, where the agent must detect it. The
+    // agent then restores `haproxy.cfg`.
     let before = std::fs::read_to_string(&config).unwrap();
     let failing = format!(
         "{}raw: |\n  frontend other\n    bind unix@/nowhere/at/all.sock\n    default_backend app\n",

@@ -63,10 +63,10 @@ fn only_the_matching_route_strips_its_prefix() {
     });
 }
 
-/// A backend has one HAProxy rewrite rule for each length of stripped prefix, and adding a rule needs a reload. `/one`
-/// and `/two` have the same length as `/api`, so they reuse its rule.
+/// A backend has HAProxy rewrite rules for each length of stripped prefix, and adding a rule needs a reload. `/one` and
+/// `/two` have the same length as `/api`, so they reuse its rules.
 #[test]
-fn strip_prefix_changes_at_runtime_if_prefix_length_is_in_use() {
+fn stripping_a_prefix_of_an_existing_length_needs_no_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let first = apply(&mut proxy, &spec(ROUTES), 1).await;

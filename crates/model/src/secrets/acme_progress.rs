@@ -27,9 +27,9 @@ pub struct AcmeProgress {
 pub struct OrderProgress {
     /// The names, key algorithm and profile that the attempts requested.
     pub request: CertificateRequest,
-    /// A digest of the certificate's entry in the spec and of its CAs. It shows whether they have changed since.
+    /// A digest of the certificate's settings in the spec, including its CAs. It detects later changes to the settings.
     pub settings: String,
-    /// The renewal time that the CA suggested. It is set only after that time has passed.
+    /// The time at which the CA suggested renewing the certificate. `None` while that time is still in the future.
     pub suggested_at: Option<Timestamp>,
     /// The time of the first failure since the last success.
     pub failing_since: Option<Timestamp>,
@@ -49,7 +49,7 @@ pub struct OrderProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OrderProblem {
-    /// The spec uses the certificate, but the fleet has no valid one.
+    /// The spec uses the certificate, but it has not been issued or is no longer valid.
     Missing,
     /// The current certificate is still valid, but its renewal is overdue.
     Overdue,
@@ -101,7 +101,7 @@ pub struct PendingOrder {
     pub poll_at: Option<Timestamp>,
     /// The number of consecutive polls that failed.
     pub failed_polls: u32,
-    /// Whether the key may be compromised. The certificate is then replaced and revoked as soon as it is issued.
+    /// Whether the key may be compromised. If so, the certificate is replaced and revoked as soon as it is issued.
     pub is_exposed: bool,
 }
 

@@ -106,7 +106,7 @@ impl Serialize for Times {
 
 impl<'de> Deserialize<'de> for Times {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Append `x` to a value that is not a string, so that 2 means 2x. Only an integer parses after that.
+        // Accept the number 2 as `2x`. Values of other types, such as `true`, still fail to parse with the added `x`.
         match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::String(text) => text.parse(),
             other => format!("{other}x").parse(),

@@ -30,8 +30,8 @@ impl CheckResult {
     }
 }
 
-/// Summarises the problems in the nodes' responses, `gathered.parts`. The problems have already been detected by the
-/// agent that handles the query.
+/// Summarises the problems that are listed in `gathered`. This function detects no problems itself: the agent that
+/// handles the query has already done that.
 pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     let reported = gathered
         .parts

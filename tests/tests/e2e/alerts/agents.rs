@@ -62,13 +62,13 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
         Box::new(move || {
             drop(clone);
             if !is_long_run() {
-                // The original node keeps reporting the duplicate for almost a minute. Long runs (`HAFLEET_LONG`) wait
-                // for the report to clear; short runs clear it by restarting the agent.
+                // The original node keeps reporting the duplicate for almost a minute. `make test-long` waits that
+                // long. Other runs clear the problem sooner by restarting the agent.
                 fixture.fleet.restart_agent(3);
             }
         })
     }),
-    // The node's certificate is invalid. A certificate that expires soon causes the same problem.
+    // The node's certificate is invalid. The problem ID also covers a certificate that expires soon.
     scenario("identity-ends", |fixture| {
         let file = fixture
             .fleet
@@ -80,7 +80,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
         fs::write(&file, "no certificate").expect("cert.pem should be writable");
         Box::new(move || fs::write(&file, &original).expect("cert.pem should be writable"))
     })
-    // Send requests to the affected node, to check that the reported severity matches the effect on clients.
+    // The problem's severity must match its effect on clients. Measure that effect on the affected node.
     .with_client_probe(|fixture| fixture.fails_on(&[1], 8080)),
 ];
 
@@ -187,7 +187,7 @@ fn create_world_readable_token<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
     // The agent rejects a world-readable token. Its error response refers the user to `hafleet status`.
     assert!(response.contains("hafleet status"), "{response}");
     Box::new(move || {
-        // The test machine has no `hafleet` group.
+        // Use the group `root`, because the test machine has no `hafleet` group.
         let documented =
             documented_command("monitoring.md", "openssl rand").replace("-g hafleet", "-g root");
         run(&documented.replace("/etc/hafleet/scrape.token", &path));

@@ -35,7 +35,6 @@ pub(crate) const CERTIFICATES: &[Scenario] = &[
     .with_client_probe(|_| false),
 ];
 
-/// Uploads a certificate and returns a spec that serves it.
 pub(crate) fn upload_and_build_spec(fleet: &Fleet) -> String {
     let certificate = load_or_generate_certificate(fleet);
     upload_as(

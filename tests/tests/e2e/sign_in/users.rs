@@ -141,8 +141,8 @@ fn callback_ignores_stray_requests_and_reports_a_denial() {
     let (mut approved_login, approved_url) = start_browser_flow("first");
     let (mut denied_login, denied_url) = start_browser_flow("second");
 
-    // The first login must succeed despite three stray arrivals at its callback: an idle connection, a favicon request
-    // and a code with the wrong `state`. Browsers open idle connections in advance.
+    // The first login's callback gets an idle connection, like those that browsers open in advance. It also gets two
+    // stray requests: one for the favicon, and one with the wrong `state`. The login must still succeed.
     let callback = url::Url::parse(&query_parameter(&approved_url, "redirect_uri")).unwrap();
     let address = ("127.0.0.1", callback.port().unwrap());
     let _idle_connection = fleet.outside().run(|| TcpStream::connect(address)).unwrap();
@@ -170,8 +170,8 @@ fn busy_redirect_port_is_reported() {
     let fixed_port = json!({"redirect_uri": "http://localhost:8400/callback"});
     let fields = merge(company_fields(), fixed_port);
     let (fleet, _issuer) = start_fleet(1, |issuer| vec![issuer.entry("company", fields.clone())]);
-    // Browsers resolve `localhost` to both addresses. Another program on either address could therefore receive the
-    // authorization code.
+    // Browsers resolve `localhost` to 127.0.0.1 and ::1. The login must fail if another program listens on either
+    // address, because that program could receive the authorization code.
     for ip in ["127.0.0.1", "::1"] {
         let Ok(_other_program) = fleet.outside().run(|| TcpListener::bind((ip, 8400))) else {
             eprintln!("skipped {ip}: this host does not support it");
@@ -248,7 +248,7 @@ fn device_flow_retries_transient_errors_and_reports_permanent_errors() {
     let (fleet, issuer) = start_fleet_with_fake_issuer();
     let user = fleet.client_as("grace", &[1]);
     let ca = fleet.root_ca_path();
-    // The issuer responds to the first polls with `errors`, each of which is an HTTP status and an OAuth error code.
+    // The issuer responds to the first polls with `errors`. Each entry is an HTTP status and an OAuth error code.
     let login = |errors: &[(u16, &'static str)]| {
         issuer.state().token_errors = errors.iter().copied().collect();
         user.run(&["login", "--ca", &ca, "--device"])
@@ -264,7 +264,7 @@ fn device_flow_retries_transient_errors_and_reports_permanent_errors() {
         .expect_code(0)
         .expect_stderr(&["ABCD-EFGH"]);
 
-    // A repeated login needs neither the fleet's address nor its CA, because the first login saved both.
+    // Another login needs neither the fleet's address nor its CA, because the successful login above saved both.
     let without_endpoints = fleet.client_as("grace", &[]);
     without_endpoints.run(&["login", "--device"]).expect_code(0);
     without_endpoints.run(&["status"]).expect_code(0);

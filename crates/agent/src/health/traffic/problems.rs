@@ -15,10 +15,11 @@ use crate::health::problems::{HealthSnapshot, format_names, node_ids, problem, t
 
 /// A node is an outlier only if its failure rate or latency is at least this multiple of its peers' value.
 const OUTLIER_FACTOR: u64 = 3;
-/// The fraction of unanswered requests that is critical. A web page takes about 20 requests, so at 5 % most page loads
-/// are affected.
+/// A problem is critical if at least this fraction of the requests gets no response from a server. A web page takes
+/// about 20 requests, so a rate of 5 % affects most page loads.
 const CRITICAL_UNANSWERED: f64 = 0.05;
-/// 5xx responses are critical once both thresholds are reached. They are high because some 5xx responses are normal.
+/// 5xx responses are critical at this fraction of the requests, if there are at least [`CRITICAL_5XX_COUNT`] of them.
+/// The thresholds are high because some 5xx responses are normal.
 const CRITICAL_5XX_FRACTION: f64 = 0.5;
 const CRITICAL_5XX_COUNT: u64 = 20;
 
@@ -49,8 +50,8 @@ struct Incident<'a> {
     is_unanswered: bool,
 }
 
-/// Returns one problem for each failing proxy. Skips a backend that is down, which is reported as `backend-down`. Also
-/// skips a backend that fails only on outlier nodes, which are reported as `lb-worse`.
+/// Returns one problem for each failing proxy. Skips a backend that is down or that fails only on outlier nodes. The
+/// problems `backend-down` and `lb-worse` already cover those cases.
 fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
     let mut down_backends = BTreeSet::new();
     let mut incidents_by_proxy: BTreeMap<Proxy<'_>, Vec<Incident<'_>>> = BTreeMap::new();
@@ -178,7 +179,8 @@ fn incident_problem(
     }
 }
 
-/// Suggests a rollback only if `change` is the newest revision, because a rollback would also undo any later revisions.
+/// Suggests a rollback if `change` is the newest revision. For an older revision, suggests only viewing its diff,
+/// because a rollback would also undo the later revisions.
 fn remedy_for_change(
     snapshot: &HealthSnapshot<'_>,
     change: Revision,
@@ -190,7 +192,7 @@ fn remedy_for_change(
         return format!("hafleet spec diff {change}");
     };
     // If the revision changed a team's part, roll back only that part. The revision's header usually names the part.
-    // It does not if the spec and all parts were applied together from a directory, so also search the change history.
+    // If the spec and all parts were applied together from a directory, only the change history identifies the part.
     let backend_change =
         (snapshot.find_change)(proxy, since_ms).filter(|found| found.header.id == spec.id);
     let changed_part = backend_change.and_then(|found| found.part);
@@ -198,7 +200,7 @@ fn remedy_for_change(
     format!("{} --wait 30s", rollback_command(parent.revision, part))
 }
 
-/// A node with more failures or higher latency to a backend than its peers in the same minute.
+/// A node whose connections to a backend fail more often or are slower than its peers' connections in the same minute.
 struct Outlier<'a> {
     member: &'a Member,
     stats: &'a BackendPerformance,
@@ -210,8 +212,8 @@ enum OutlierKind {
     Latency { own_ms: u64, peer_ms: u64 },
 }
 
-/// Returns the outliers, except for drained nodes. Nodes are compared only if they have requests for the same backend,
-/// so idle and newly started nodes are skipped. Nodes that do not run the fleet's spec are skipped too.
+/// Returns the outliers that are not drained. Nodes are compared per backend, so nodes without requests, such as newly
+/// started ones, are skipped. Nodes that do not run the fleet's spec are skipped too.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
     for member in serving_nodes(snapshot).filter(|member| member.report.local_config.is_none()) {
@@ -249,8 +251,7 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     outliers.into_values().collect()
 }
 
-/// Checks whether `member` performs clearly worse than `peers` for one backend. Connection failures are checked first,
-/// then latency.
+/// Checks whether `member` performs clearly worse than `peers` for one backend.
 fn compare_with_peers(
     member: &Member,
     stats: &BackendPerformance,
@@ -269,7 +270,7 @@ fn compare_with_peers(
     }
 
     // Latency is only comparable within a zone. `latency_range_ms` is the range of a node's recent mean latencies.
-    // Compare this node's minimum with the peers' maximum. The absolute margin `SLOW_MS` filters out small differences.
+    // This node's minimum must exceed the peers' maximum both by a factor and by an absolute margin, `SLOW_MS`.
     let same_zone = peers
         .iter()
         .filter(|(peer, _)| peer.report.zone == member.report.zone);

@@ -82,7 +82,7 @@ impl fmt::Display for CaptureState {
 #[derive(Debug, Clone)]
 struct Update {
     batch: CaptureBatch,
-    /// The totals of all earlier batches. A lagging subscriber subtracts what it has received to find what it missed.
+    /// The totals of all earlier batches. A subscriber whose own totals are lower has missed batches.
     before: Totals,
 }
 
@@ -103,7 +103,7 @@ impl Update {
     }
 }
 
-/// The channels of a running capture. The collector exits when the last subscription drops them.
+/// The channels of a running capture. All subscriptions share this value, and the collector exits when it is dropped.
 #[derive(Debug)]
 struct Channels {
     updates: broadcast::Sender<Update>,
@@ -157,8 +157,9 @@ impl Inspector {
 }
 
 impl CaptureSubscription {
-    /// Waits for the next batch. One arrives as soon as there are records, and at least once per second. The status is
-    /// [`CaptureState::Active`] only once capturing has started, so later requests are not missed. Cancel-safe.
+    /// Waits for the next batch. A batch arrives as soon as there are records, and at least once per second.
+    /// Cancel-safe. A batch reports [`CaptureState::Active`] only after HAProxy has started capturing, so the capture
+    /// covers the requests that follow such a batch.
     pub async fn next(&mut self) -> CaptureBatch {
         loop {
             // `self.channels` keeps the channel open, so an error can only mean that this subscriber missed batches.
