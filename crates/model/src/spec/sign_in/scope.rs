@@ -76,8 +76,7 @@ pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule)
         ));
     }
 
-    // A claim's name may be written as a JSON pointer, so `/ref` is the same claim as `ref`.
-    let mut names = rule.claims.keys().map(|name| name.trim_start_matches('/'));
+    let mut names = rule.claims.keys().map(|key| claim_name(key));
     if !provider.is_for_users() && names.all(|name| GENERIC_CLAIMS.contains(&name)) {
         let message = "the rule would admit any project of the issuer: add a claim that identifies yours, such as \
              `repository_id`, `project_id` or `sub`";
@@ -88,7 +87,7 @@ pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule)
     // other issuers may have non-numeric IDs.
     let mut claims = rule.claims.iter();
     let (name, value) = claims.find(|(name, value)| {
-        REPOSITORY_CLAIMS.contains(&name.as_str()) && value.to_string().parse::<u64>().is_err()
+        REPOSITORY_CLAIMS.contains(&claim_name(name)) && value.to_string().parse::<u64>().is_err()
     })?;
     let is_shared_issuer = customer_claims(provider).is_some();
     is_shared_issuer.then(|| {
@@ -118,6 +117,12 @@ pub(in crate::spec) fn branch_warnings(spec: &Spec) -> impl Iterator<Item = Diag
 
 impl SignInRule {
     fn has_any_claim(&self, names: &[&str]) -> bool {
-        names.iter().any(|name| self.claims.contains_key(*name))
+        let mut keys = self.claims.keys();
+        keys.any(|key| names.contains(&claim_name(key)))
     }
+}
+
+/// Removes the slash from a key that is written as a JSON pointer, because `/ref` is the same claim as `ref`.
+fn claim_name(key: &str) -> &str {
+    key.strip_prefix('/').unwrap_or(key)
 }

@@ -164,6 +164,7 @@ fn overly_broad_rules_are_rejected() {
             "would admit other customers",
         ),
         (GITHUB, "repository_id: acme/shop", "use the numeric ID"),
+        (GITHUB, "/repository_id: acme/shop", "use the numeric ID"),
         (
             gitlab,
             "project_path: acme/shop",
@@ -237,6 +238,8 @@ fn write_access_from_any_branch_causes_a_warning() {
         ("{claims: {repository_id: 1}}", 0),
         ("{claims: {repository_id: 1}, role: operator}", 1),
         ("{claims: {repository_id: 1}, teams: [shop]}", 1),
+        ("{claims: {repository_id: 1, /ref: main}, role: admin}", 0),
+        ("{claims: {/repository_id: 1}, role: admin}", 1),
         (
             "{claims: {repository_id: 1, environment: production}, role: admin}",
             0,
