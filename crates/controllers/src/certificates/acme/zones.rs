@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of orders that may concurrently write to one zone and wait for propagation. All Route 53 zones count as
-/// one zone here. Route 53 allows only five requests per second in total, and DNS failover needs some of them.
+/// one zone here. Route 53 has one request rate limit per account, and DNS failover needs part of it.
 const MAX_CONCURRENT_WRITERS: usize = 4;
 const MAX_CNAME_DEPTH: usize = 8;
 
