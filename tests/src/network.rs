@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::deadline::wait_until;
 use crate::namespace::{Namespace, ip};
 
-/// The switch's nftables rules. They drop packets by (source, destination) address pair, unplugged port and protocol.
+/// The switch's nftables rules. They drop a packet if its address pair, bridge port or protocol is in one of the sets.
 /// Rules for random packet loss are added to the chain `lossy`.
 const RULES: &str = "table bridge faults {
     set pairs { type ipv4_addr . ipv4_addr; }
@@ -136,7 +136,6 @@ impl Network {
         self.update_partitions("delete", &[(from, to)]);
     }
 
-    /// Randomly drops `percent` percent of the packets between `first` and `second`.
     pub fn add_packet_loss(&self, first: Ipv4Addr, second: Ipv4Addr, percent: u8) {
         for (from, to) in [(first, second), (second, first)] {
             let rule = format!(

@@ -56,7 +56,7 @@ pub enum Failure {
     UnknownNode(NodeId),
     #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),
-    /// The string explains whether no live node has an intermediate CA, or only the requested node lacks one.
+    /// The request needs an intermediate CA, but none is available. The string is the start of the message.
     #[error(
         "{0}: create an intermediate CA with `hafleet pki intermediate`, which requires the root CA's key"
     )]
@@ -115,7 +115,7 @@ pub enum Failure {
     )]
     HasOwnConfiguration {
         node: NodeId,
-        /// A description of the configuration and its author.
+        /// A description of the local configuration and its author.
         own: String,
     },
     #[error(
@@ -156,7 +156,7 @@ pub enum Failure {
     ClientLacksRollouts,
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     PreviouslyRolledBack(String),
-    /// The spec would undo a revision that was written while the command was waiting. The string describes that change.
+    /// The spec would undo a revision that was written while the command waited. The string describes that revision.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
@@ -234,7 +234,7 @@ fn format_missing(missing: &[String]) -> String {
 
 /// The values of `ErrorInfo.reason`. Clients use them to distinguish errors that have the same status code.
 pub mod reason {
-    /// The expected revision is no longer current. Metadata: `current`, unless the conflict is about a part.
+    /// The expected revision is no longer current. Metadata: `current`. A conflict on a team's part has no metadata.
     pub const REVISION_CONFLICT: &str = "REVISION_CONFLICT";
     /// There is no quorum. Metadata: `live`, `known`, `needed` and the human-readable `missing`.
     pub const NO_MAJORITY: &str = "NO_MAJORITY";
@@ -385,7 +385,6 @@ fn split_position(text: &str) -> Option<(u64, Option<u64>, &str)> {
     }
 }
 
-/// Returns whether a spec was rejected because another rollout is in progress.
 pub fn is_rollout_in_progress(status: &Status) -> bool {
     has_reason(status, reason::ROLLOUT_UNDER_WAY)
 }

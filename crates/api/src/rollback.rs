@@ -1,14 +1,14 @@
-//! Derives from the spec's history what a rollback undoes. The leader acts on this plan, and the CLI previews it.
+//! Plans a rollback from the spec's history. The leader executes the plan, and the CLI previews it.
 //!
-//! A rollback undoes the revisions after its target. By default, it skips changes to the teams' parts and *feed
-//! updates*, which are revisions from `hafleet file put --feed`. [`RollbackScope`] makes it undo those revisions too.
-//! The plan's `kept` field lists the newest skipped update of each feed file.
+//! A rollback undoes the revisions after its target. By default, it keeps two kinds of revision: changes to the teams'
+//! parts, and *feed updates* (revisions from `hafleet file put --feed`). [`RollbackScope`] makes it undo them too.
+//! For each feed file, the plan's `kept` field lists only the newest update that is kept.
 
 use hafleet_model::Revision;
 
 use crate::v1;
 
-/// The kinds of revision that a rollback undoes in addition to changes of the fleet's spec.
+/// Selects whether a rollback also undoes feed updates and changes to parts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RollbackScope {
     pub feeds: bool,

@@ -1,4 +1,5 @@
-//! Tests of fork detection and convergence in [`History`]. A history is oldest first, and an ancestry newest first.
+//! Tests of fork detection and convergence in [`History`]. A history is oldest first, and its *head* is the newest
+//! revision. An *ancestry* lists the ancestors of an incoming revision, newest first.
 
 use std::collections::BTreeSet;
 
@@ -60,6 +61,7 @@ fn all_local_revisions_become_conflicts_without_a_common_ancestor() {
     assert_eq!(classification, adoption(&[id(3, 1)], &[id(1, 1), id(1, 2)]));
 }
 
+/// `classify_final` is for a sender that cannot supply more ancestors.
 #[test]
 fn short_ancestry_counts_as_a_fork_only_in_classify_final() {
     let local = history(&[id(1, 1)]);
@@ -145,8 +147,8 @@ fn trees() -> impl Strategy<Value = Vec<(usize, u64)>> {
     prop::collection::vec((0..20_usize, 0..3_u64), 1..20)
 }
 
-/// Returns the path from the root to each revision in `tree`. A parent index wraps around at the number of paths built
-/// so far. The parent index 0 starts a new root.
+/// Returns the path from the root to each revision in `tree`. The parent index `n` selects the `n`th revision, and 0
+/// starts a new root. An index that is too large wraps around.
 fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
     let mut paths: Vec<Vec<RevisionId>> = vec![Vec::new()];
     for (number, (parent, term_increment)) in tree.iter().enumerate() {
@@ -208,7 +210,7 @@ proptest! {
         }
     }
 
-    /// This holds even if two revisions with different digests share the highest revision number.
+    /// The head is the same even if two revisions with different digests share the highest revision number.
     #[test]
     fn head_is_independent_of_arrival_order(tree in trees(), order in prop::collection::vec(0..20_usize, 20..40)) {
         let paths = paths_of(&tree);

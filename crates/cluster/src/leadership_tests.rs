@@ -1,17 +1,18 @@
 //! Tests of the election state machine with simulated time, and a gossip interval of 1 s. A `Gone` peer has exited. A
-//! `Silent` peer has merely stopped sending heartbeats.
+//! `Silent` peer has merely stopped sending heartbeats. An *unreachable* peer is one whose connection has broken.
 //!
 //! The expected times follow from the election delay:
 //!
 //! - 10 s by default (the *full* delay)
-//! - 6 s if the leader is unreachable
-//! - 1.5 s if the leader exited or all nodes responded (the *fast* delay)
+//! - 6 s if the leader is silent and unreachable, and this node is connected to a majority
+//! - 1.5 s if the leader exited, or if all nodes have responded with their claims (the *fast* delay)
 //!
 //! Each live peer with a lower ID adds 1.5 s. A change is noticed at the next 100 ms step, so a leader that exits at
 //! 30,000 ms is replaced at 31,600 ms.
 //!
-//! A node *stalls* if `now` jumps ahead without a step. After a start or a stall, it is *settling* and does not yet
-//! replace a failed leader. In a *succession*, a quorum confirms that no leader is reachable, and the delay is skipped.
+//! A node *stalls* if `now` jumps ahead without a step. After a start or a stall, the node is *settling* and does not
+//! yet replace a failed leader. In a *succession*, a quorum confirms that no leader is reachable and promises the node
+//! a new term. The node then claims that term without a delay.
 
 use super::*;
 
@@ -358,7 +359,7 @@ fn leader_claims_a_new_term_if_a_dead_node_had_a_higher_term() {
 fn unpersisted_claim_is_retried() {
     let mut fixture = Fixture::new("a", &[]);
     fixture.observation.have_all_responded = true;
-    // Pass the fast delay in two short steps, because one long step would count as a stall.
+    // Let the fast delay elapse in two short steps, because one long step would count as a stall.
     fixture.now += Duration::from_millis(900);
     fixture.step_without_persisting();
     fixture.now += Duration::from_millis(900);
@@ -423,7 +424,7 @@ fn first_election_waits_for_settling_peers() {
     assert!(!fixture.leadership.is_settling(fixture.now));
 }
 
-/// Once all nodes have responded, the settling `a` may claim early too, so `b` waits an extra 1.5 s for it.
+/// Once all nodes have responded, even a settling node may claim. `b` therefore waits an extra 1.5 s for `a`.
 #[test]
 fn failover_waits_for_settling_peers_if_all_nodes_have_responded() {
     let lower = ElectionPeer {
@@ -508,15 +509,15 @@ fn stalled_follower_does_not_claim_on_stale_observations() {
 }
 
 #[test]
-fn leader_pauses_only_after_two_intervals_without_activity() {
+fn only_a_stall_of_two_gossip_intervals_interrupts_the_leader() {
     let mut fixture = Fixture::new_leader("a", &["b"]);
+    // `record_activity` shows that the node is running, so these 2.7 s without a step are not a stall.
     for _ in 0..3 {
         fixture.now += Duration::from_millis(900);
         fixture.leadership.record_activity(fixture.now);
     }
     fixture.step();
     assert!(matches!(fixture.leadership.role(), Role::Leader(_)));
-    // A stall of under two gossip intervals does not interrupt the leader.
     fixture.now += Duration::from_millis(1_900);
     fixture.step();
     assert!(
@@ -582,7 +583,7 @@ fn succession_winner_follows_a_leader_that_appeared_meanwhile() {
     fixture
         .leadership
         .on_succession_finished(fixture.now, Some(Term(5)));
-    // The promised term is the highest, but `c` already leads.
+    // This node was promised term 5, but `c` has already claimed term 4.
     fixture.observation.highest_term = Term(5);
     assert_eq!(fixture.step(), Decision::NoChange);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(4)));

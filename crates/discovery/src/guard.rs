@@ -3,7 +3,7 @@
 //! A guard tracks a set of *items*: either the servers of a backend, or the services that are defined in etcd.
 //! Additions take effect immediately. A removal is *deferred* in two cases:
 //!
-//! - So many items disappear in one polling interval that a faulty source is the likelier cause.
+//! - Too many items disappear within one polling interval, which suggests a faulty source.
 //! - The item is *flapping*: it keeps disappearing and reappearing.
 //!
 //! The item is then *kept* until an operator approves the removal, or until the item has been missing from enough
@@ -23,7 +23,7 @@ const FLAP_WINDOW_INTERVALS: u32 = 30;
 pub struct GuardLimits {
     /// The largest percentage of items that may be removed immediately within one interval.
     pub max_shrink: u8,
-    /// The number of consecutive polls that must agree on a deferred removal.
+    /// The number of consecutive polls from which a kept item must be missing before it is removed.
     pub required_polls: u32,
     /// The time between polls of the sources.
     pub interval: Duration,
@@ -36,7 +36,7 @@ impl GuardLimits {
     }
 
     /// Returns the minimum time between two polls that count toward a removal. A burst of responses thus counts only
-    /// once. The time is shorter than an interval, to allow for jitter.
+    /// once. The minimum is 80% of an interval, to allow for jitter.
     fn min_poll_spacing(&self) -> Duration {
         self.interval.mul_f32(0.8)
     }
@@ -54,7 +54,7 @@ pub struct GuardDecision<K: Ord> {
 pub struct DeferredRemoval<K: Ord> {
     pub reason: DeferralReason,
     pub items: BTreeSet<K>,
-    /// The number of consecutive polls that have agreed so far.
+    /// The number of consecutive polls from which all of `items` have been missing.
     pub polls: u32,
     pub required_polls: u32,
 }
@@ -126,8 +126,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         self.absent_polls.values_mut().for_each(|polls| *polls = 0);
     }
 
-    /// Compares `current` with `desired`, the items that the sources now report, and decides which missing items stay.
-    /// Set `is_poll` if every source has responded since the last poll. Other checks do not count toward a removal.
+    /// Decides which missing items are kept. `current` holds the items in use, and `desired` holds the items that the
+    /// sources now report. Set `is_poll` if every source has responded since the last poll.
     pub fn check(
         &mut self,
         current: &BTreeSet<K>,
@@ -164,7 +164,6 @@ impl<K: Ord + Clone> RemovalGuard<K> {
 
         let deferred = (!kept.is_empty()).then(|| DeferredRemoval {
             reason: shrink_reason.unwrap_or(DeferralReason::Flapping),
-            // Report the count of the item that is furthest from confirmation.
             polls: kept
                 .iter()
                 .filter_map(|key| self.absent_polls.get(key))
@@ -229,7 +228,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         for key in missing {
             match self.absent_polls.get_mut(key) {
                 Some(polls) => *polls += u32::from(is_counted),
-                // The first response that lacks an item starts its count at 1, even if `is_poll` is not set.
+                // An item's first absence always counts, even outside a poll. Later absences count only in polls.
                 None => {
                     self.absent_polls.insert(key.clone(), 1);
                     self.last_counted_poll = Some(now);

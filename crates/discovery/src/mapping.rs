@@ -64,8 +64,8 @@ pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     by_name.into_values().collect()
 }
 
-/// Resolves name clashes in `discovered` without renaming any server that is already in `stored`, the current
-/// endpoints. Names must be stable, because drains and weight overrides refer to servers by name.
+/// Resolves name clashes in `discovered`. `stored` holds the backend's current endpoints, which keep their names.
+/// Names must be stable, because drains and weight overrides refer to servers by name.
 ///
 /// If a new server has the same name as another server, the new server gets a [`qualified_name`].
 pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {

@@ -135,7 +135,7 @@ pub fn plain_words(line: &str) -> Vec<&str> {
 }
 
 /// Tracks the settings `T` that proxies inherit. A proxy inherits from the `defaults` section that it names with
-/// `from`, or else from the latest one (Configuration Manual, section 4, "Proxies").
+/// `from`. Without `from`, it inherits from the last `defaults` section above it (Configuration Manual, section 4).
 #[derive(Debug)]
 pub struct Inheritance<'t, T> {
     named: BTreeMap<&'t str, T>,

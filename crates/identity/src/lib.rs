@@ -2,8 +2,8 @@
 //! encryption.
 //!
 //! Every connection to an agent port uses TLS 1.3, and both sides present a certificate. The certificate's URI SAN is a
-//! SPIFFE ID that names the fleet and a node or user. It is verified during the handshake, so a peer from outside the
-//! fleet can never send a request.
+//! SPIFFE ID that names the fleet and a node or user. That ID is verified during the handshake, so a peer from outside
+//! the fleet can never send a request.
 //!
 //! # Identities and certificates
 //!

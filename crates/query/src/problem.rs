@@ -55,8 +55,8 @@ pub struct Problem {
     /// The stable ID that alerts and runbooks use, such as `haproxy-as-root`.
     pub id: String,
     pub level: Level,
-    /// The affected object, such as a backend, `BACKEND/SERVER`, a certificate or a DNS name. May be empty. The subject
-    /// is never a node, because `nodes` lists those.
+    /// The affected object, such as a backend, `BACKEND/SERVER`, a certificate or a DNS name. May be empty. Affected
+    /// nodes go in `nodes` instead.
     pub subject: String,
     pub nodes: Vec<String>,
     pub since: Option<Timestamp>,
@@ -71,7 +71,8 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// The ID of the problem that the caller's certificate expires soon. No other problem depends on the caller.
+    /// The ID that reports the upcoming expiry of the API caller's certificate. All other problems are the same for
+    /// every caller.
     pub const CALLER_CERTIFICATE_ID: &str = "your-certificate-ends";
 
     /// Merges problems that differ only in their nodes and start time, keeping the earliest start. The result is sorted

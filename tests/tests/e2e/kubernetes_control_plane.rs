@@ -1,5 +1,5 @@
-//! Tests discovery and sign-in against a real kube-apiserver and kube-controller-manager. Discovery uses the service
-//! account that hafleet ships. Only `make test-kubernetes` runs these tests.
+//! Tests discovery and sign-in against a real kube-apiserver and kube-controller-manager. Discovery authenticates as
+//! the ServiceAccount from hafleet's manifests. Only `make test-kubernetes` runs these tests.
 //!
 //! `start_fleet` starts a fleet and the cluster `blue`, which has the Service `shop/web`. Pods respond with their name.
 
@@ -32,7 +32,7 @@ fn wait_source_error(fleet: &Fleet, fragment: &str) {
     });
 }
 
-fn wait_listed(fleet: &Fleet, fragment: &str) {
+fn wait_source_list_contains(fleet: &Fleet, fragment: &str) {
     wait_for(fragment, FLEET_TIMEOUT, || {
         let output = fleet.client().run(&["source", "list"]).to_string();
         if output.contains(fragment) {
@@ -87,8 +87,8 @@ fn servers_stay_while_the_api_server_fails() {
     load.stop_expecting_no_errors();
     wait_routes(&fleet, &Pod::names(&pods));
 
-    // The pods change while the cluster is unreachable. etcd then compacts its history, so the leader's watch cannot
-    // resume where it stopped.
+    // The pods change while the cluster is unreachable. Compact etcd's history and restart the API server, so that the
+    // fleet leader's watch cannot resume where it stopped.
     fleet.network().unplug(cluster.address());
     cluster.remove(pods.remove(0));
     pods.extend(cluster.start_pods(1));
@@ -118,7 +118,7 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
     cluster
         .control_plane
         .kubectl(&["delete", "clusterrolebinding", "hafleet-reader"]);
-    wait_listed(&fleet, "grant list and watch on");
+    wait_source_list_contains(&fleet, "grant list and watch on");
     wait_routes(&fleet, &Pod::names(&pods));
 
     // Discovery resumes with a RoleBinding for one namespace, which the manual offers as a least-privilege setup.
@@ -134,7 +134,7 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
         cluster.source("wbe", "via: pods"),
     ];
     fleet.apply(1, &spec_with_sources(&[&sources[0], &sources[1]], &[]));
-    wait_listed(
+    wait_source_list_contains(
         &fleet,
         "Service shop/wbe does not exist; the namespace has web",
     );
@@ -230,11 +230,11 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
         list.backends.iter().any(|backend| backend.servers == 2)
     });
 
-    // Both pods become unready. `max_shrink` may allow the removal of the first pod. Removing the last pod would empty
-    // the backend, so that removal must wait for an operator's approval.
+    // Both pods become unready. Discovery defers a removal that would empty the backend, so at least one pod must keep
+    // serving. The high `shrink_confirm` defers the removal until an operator approves it.
     pods.iter().for_each(|pod| cluster.set_ready(pod, false));
-    wait_listed(&fleet, "has no ready pods");
-    wait_listed(&fleet, "hafleet source approve app");
+    wait_source_list_contains(&fleet, "has no ready pods");
+    wait_source_list_contains(&fleet, "hafleet source approve app");
     for number in fleet.node_numbers() {
         let response = fleet.http_get(number).unwrap();
         assert!(
@@ -251,7 +251,7 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
     fleet.node_mut(1).settings_mut().zone = Some("b".to_owned());
     let mut cluster = Cluster::start(&fleet, "blue", 1);
     fleet.start_agents();
-    // Add the Kubernetes nodes `node-2` (zone b), `node-3` and `node-4` (zone c). Fleet node 1 is also in zone b.
+    // The Kubernetes node `node-1` already exists. Add `node-2` in zone b, and `node-3` and `node-4` in zone c.
     cluster.add_node("b");
     cluster.add_node("c");
     cluster.add_node("c");
@@ -267,8 +267,8 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
         )
     };
 
-    // By default, each ready Kubernetes node is a server, at the Service's NodePort. Fleet node 2 has no zone, so it
-    // uses all of them.
+    // By default, each ready Kubernetes node is a server, at the Service's NodePort. Load balancer 1 is in zone b, and
+    // prefers the server in that zone. Load balancer 2 has no zone, so it uses all servers.
     apply("port: http");
     fleet.wait_routes_to_names(&[1], &["blue-node-2"]);
     fleet.wait_routes_to_names(
@@ -382,7 +382,8 @@ fn service_account_signs_in_with_its_token() {
         plane.kubectl(&command.split(' ').collect::<Vec<_>>());
     }
 
-    // The OIDC provider `discovered` makes the agent fetch the cluster's signing keys. The binding above allows that.
+    // For the OIDC provider `discovered`, the agent fetches the cluster's signing keys anonymously. The
+    // ClusterRoleBinding above allows that.
     let claims = json!({"/kubernetes.io/namespace": "default", "/kubernetes.io/serviceaccount/name": "deployer"});
     let rules = json!([{"claims": claims, "user": "deployer", "role": "operator"}]);
     let provider = json!({"name": "discovered", "issuer": plane.url(), "audience": "hafleet-shop", "ca": CA_FILE, "rules": rules});

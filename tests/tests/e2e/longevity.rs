@@ -21,18 +21,18 @@ const SECONDS_PER_DAY: i64 = 86_400;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The path, on the machines, of the file that sets their clock.
 const CLOCK_FILE: &str = "/srv/clock";
-/// The number of a short-lived machine. Each call of `assert_works` joins it, destroys it and removes it.
+/// The machine number of `lb4`. Each call of `assert_works` adds this machine to the fleet, and later removes it.
 const TEMPORARY_NODE: u8 = 4;
 
-/// A fleet's machines and name server (Knot DNS), with a simulated date. The `Site` is their simulated network. It has
-/// a shared directory, which all machines see as `/srv`.
+/// A fleet's machines and name server (Knot DNS), with a simulated date. The `Site` provides their network and a shared
+/// directory, which all machines see as `/srv`.
 struct AgingFleet {
     machines: Vec<SiteMachine>,
     knot: Knot,
     site: Site,
     /// The machines' clock file, which they see as [`CLOCK_FILE`].
     machine_clock: PathBuf,
-    /// The name server's clock file. It is separate because knotd stalls if its clock moves backwards.
+    /// The name server's clock file. One test moves the machines' clock backwards, which would stall knotd.
     knot_clock: PathBuf,
     /// The offset of day 0 from the real time, in seconds.
     start_offset: i64,
@@ -83,8 +83,8 @@ impl AgingFleet {
         Some(fleet)
     }
 
-    /// Restores a fleet that release 596981f created with `hafleet init` and `node token`. It has no intermediate CA,
-    /// and its root CA is in `/srv/authority`. Except on the first node, certificates last only 30 days.
+    /// Restores an archived fleet that the release at commit 596981f created. The fleet has no intermediate CA, and its
+    /// root CA is in `/srv/authority`. The certificates of `lb2` and `lb3` last only 30 days.
     fn from_release() -> Option<Self> {
         let site = Site::new();
         let shared = site.shared_dir();
@@ -103,7 +103,7 @@ impl AgingFleet {
         for number in 1..=3 {
             let machine = fleet.boot_machine(number)?;
             let files = format!("/srv/lb{number}/.");
-            // Give the admin an identity on every machine.
+            // Copy this machine's files. Also copy root's home directory from `lb1`, which holds the admin's identity.
             let copied = machine.run("cp", &["-a", "/srv/lb1/root", &files, "/"]);
             copied.expect_code(0);
             machine.systemd.systemctl_checked(&["start", AGENT_UNIT]);
@@ -292,7 +292,7 @@ fn unattended_fleet_keeps_working() {
     let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
         return;
     };
-    // Only `make test-long` goes past day 45. `node_rejoins_automatically_after_a_year_offline` always reaches day 500.
+    // The short run stops at day 45. That suffices because the next test covers 500 days in every run.
     fleet.assert_works_on_days(&[0, 21, 45]);
     if is_long_run() {
         fleet.assert_works_on_days(&[67, 91, 120, 364, 366, 730, 3_650]);

@@ -89,7 +89,7 @@ fn serve_and_reload(fleet: &Fleet) -> String {
     fleet.wait_formed();
     let agent = fleet.node(1).agent_process();
     assert_eq!(uid_and_capabilities(agent.pid), (UID, CAPABILITY_MASK));
-    // Root must own these files, so that no other process of the agent's user can read them (proc(5)).
+    // These files expose the agent's secrets. Root must own them, to hide them from processes with this UID (proc(5)).
     for file in ["environ", "mem"] {
         let path = format!("/proc/{}/{file}", agent.pid);
         let owner = fs::metadata(path).expect("the process runs").uid();
@@ -163,7 +163,8 @@ fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
          listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n"
     );
     // The agent's lb-agent API (port 6666) trusts local root processes. This HAProxy runs as root and forwards a remote
-    // request to that API. The agent must reject the request, although it cannot inspect a root process's sockets.
+    // request to that API. The agent must reject the request. The difficulty is that a non-root agent cannot inspect
+    // a root process's sockets, and so cannot see directly that the connection comes from HAProxy.
     let mut root_haproxy = Command::new("haproxy");
     root_haproxy
         .args(["-db", "-f"])

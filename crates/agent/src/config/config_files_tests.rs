@@ -71,7 +71,7 @@ fn fixtures_cover_every_key() {
     let sections = sections
         .into_iter()
         .filter(|name| !["dns_keys", "kubernetes"].contains(name));
-    // The error for an unknown key lists the section's valid keys. Each must be covered. "" stands for the top level.
+    // To learn a section's valid keys, load an unknown key and parse the error. The section "" is the top level.
     for section in sections.chain([""]) {
         let (header, prefix) = match section {
             "" => (String::new(), String::new()),

@@ -55,7 +55,6 @@ impl Tasks {
         }
     }
 
-    /// Spawns a control loop under its `Reconcile::NAME`.
     pub(crate) fn spawn_loop<R: Reconcile + 'static>(&mut self, reconciler: R, schedule: Schedule) {
         self.spawn(
             R::NAME,

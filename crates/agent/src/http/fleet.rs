@@ -27,8 +27,8 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_rollouts(handles, exposition, &status);
     write_agent(handles, exposition);
     write_certificates(handles, exposition, local_node);
-    // Every agent exports the problems as `PROBLEM_SEEN`. To avoid duplicates across the fleet, only the leader also
-    // exports them as `PROBLEM`. If an agent knows of no leader, it exports `PROBLEM` too.
+    // Two metrics list the same problems. Every agent exports `PROBLEM_SEEN`. Only the leader exports `PROBLEM`, so
+    // that each problem appears once per fleet. An agent that knows of no leader also exports `PROBLEM`.
     let reports_for_fleet = leadership.leader.is_empty() || leadership.leader == status.node_id;
     let problems = status.problems.iter().cloned().map(Problem::from);
     let problems: Vec<_> = problems.collect();
@@ -177,7 +177,6 @@ fn write_applies(handles: &HttpHandles, exposition: &mut Exposition) {
         .sample(&[], handles.local.metrics.drift());
 }
 
-/// Writes the metrics of control loops, connections and gossip.
 fn write_agent(handles: &HttpHandles, exposition: &mut Exposition) {
     exposition.metric(&catalog::ROUNDS_TOTAL);
     for (task, rounds) in reconcile::round_counts() {
@@ -202,7 +201,7 @@ fn write_agent(handles: &HttpHandles, exposition: &mut Exposition) {
         .sample(&[], handles.fleet.cluster.rejected_frames());
 }
 
-/// Writes the expiry times of the node certificate (`use="agent"`) and of TLS certificates (`use="traffic"`).
+/// Writes the expiry times of the node's certificate (`use="agent"`) and of HAProxy's certificates (`use="traffic"`).
 fn write_certificates(
     handles: &HttpHandles,
     exposition: &mut Exposition,
@@ -218,7 +217,7 @@ fn write_certificates(
         .filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)))
         .map(|(name, bundle)| (name, bundle.leaf().clone()))
         .collect();
-    // If a certificate is both served and stored, export the expiry of the copy that HAProxy serves.
+    // HAProxy may serve a different version of a certificate than the secrets contain. Prefer the served version.
     let served = handles.served.borrow().clone();
     let mut expiries: BTreeMap<_, _> = served
         .iter()

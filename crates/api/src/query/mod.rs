@@ -1,5 +1,5 @@
-//! The `Query` service, which runs checks and expressions across the fleet. Each node contributes its local data as a
-//! [`Part`]. A [`QueryHandler`] executes the validated requests. `terms` is the wire name of [`QueryOptions`].
+//! The `Query` service, which runs checks and expressions across the fleet. A [`QueryHandler`] executes the validated
+//! requests. Here, a [`Part`] is one node's contribution to a query, and is unrelated to the teams' parts.
 
 pub mod convert;
 
@@ -22,7 +22,7 @@ use crate::v1::query_client::QueryClient;
 use crate::v1::query_server::{Query, QueryServer};
 use crate::{Failure, v1};
 
-/// The completeness and freshness that a query requires.
+/// The completeness and freshness that a query requires. Protobuf requests carry these options in their `terms` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueryOptions {
     /// The number of nodes that may be missing from the result.

@@ -1,7 +1,7 @@
 //! The transitions of a rollout: whether a spec needs one, and how it advances, pauses and rolls back.
 //!
-//! An *automatic* rollout has a `plan` of waves, indexed from 0. A manual canary has no plan. A rollout is identified
-//! by `Rollout::submitted`, the digest of its candidate before any edits.
+//! An *automatic* rollout has a `plan` of waves, indexed from 0. A *manual* rollout has only canaries, and no plan. A
+//! rollout is identified by `Rollout::submitted`, the digest of its candidate before any edits.
 //!
 //! In the *last wave*, the candidate has been promoted to the fleet's spec, but its traffic is still being analysed.
 
@@ -79,8 +79,8 @@ impl Rollouts {
             let unpromoted = in_progress.filter(|rollout| rollout.promoted().is_none());
             return Ok(unpromoted.map_or(Delivery::Direct, Delivery::Aborts));
         }
-        // If a part changes during the rollout, a resubmitted spec includes the new part and no longer matches
-        // `submitted`. The candidate has the new part too, so also compare with the candidate's current digest.
+        // Compare `spec` with the candidate both as submitted and as it is now (`patch.result`). The two differ if a
+        // team has changed a part during the rollout. A resubmitted spec then includes the changed part.
         let is_resubmitted = |rollout: &Rollout| {
             let patch = rollout.patch_for(current.revision_id().digest);
             rollout.submitted == digest || patch.is_some_and(|patch| patch.result == digest)
@@ -95,7 +95,6 @@ impl Rollouts {
             _ => {}
         }
 
-        // Plan a new rollout, and select the canaries of its first wave.
         let Some(mut plan) = self.rollout_plan(&current, spec, options.accepted_proxies) else {
             return Ok(Delivery::Direct);
         };
@@ -135,8 +134,8 @@ impl Rollouts {
         Ok(Delivery::Waves(current, new_rollout.into()))
     }
 
-    /// Fails if the most recent rollback was a regression or an abort of the candidate `digest`. The user must pass
-    /// `--again` to retry such a candidate.
+    /// Fails if the last rollback was of the candidate `digest`, and was caused by a regression or an abort. The user
+    /// must pass `--again` to retry such a candidate.
     fn ensure_not_rolled_back(&self, digest: Digest) -> Result<(), Failure> {
         let last_rollback = self.fleet.overrides.newest().value.rollback.clone();
         if let Some(rollback) = last_rollback
@@ -148,14 +147,14 @@ impl Rollouts {
         Ok(())
     }
 
-    /// Returns the automatic rollout that is in progress for the spec `current`, in a canary wave or in its last wave.
+    /// Returns the automatic rollout in progress. `current` must be either its base spec or its promoted candidate.
     fn active_rollout(&self, current: &Document) -> Option<Arc<Rollout>> {
         let revision_id = current.revision_id();
         let rollout = self.fleet.overrides.unexpired().rollout?;
         let is_based_on_current = rollout.patch_for(revision_id.digest).is_some();
         let is_active =
             rollout.plan.is_some() && (is_based_on_current || rollout.is_promoted_to(revision_id));
-        // In a fleet with one load balancer, the analysis of a change does not block the next change.
+        // A fleet with one load balancer skips the canary. Such a rollout must not block the next change, so ignore it.
         (is_active && !rollout.skipped_canary()).then_some(rollout)
     }
 
@@ -203,7 +202,7 @@ impl Rollouts {
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
         let (Some(plan), Advance::NextWave) = (&rollout.plan, target) else {
-            // No waves apply: the canary is manual, or the caller skips the remaining waves.
+            // Either the rollout is manual and has no waves, or the caller skips the remaining waves.
             return self.writer.promote(rollout, intent).await;
         };
         let NextWave::Wave(wave, nodes) = self.select_next_wave(rollout, plan).await else {
@@ -235,7 +234,7 @@ impl Rollouts {
             Some((_, candidate)) => self.eligible_nodes(&candidate).await,
             None => Vec::new(),
         };
-        // A rollout without nodes is either new or suspended, so its current wave still has to run.
+        // `nodes` is empty if the current wave has not started yet, or awaits a retry. Do not skip that wave.
         let first_wave = if rollout.nodes.is_empty() {
             plan.wave
         } else {
@@ -285,7 +284,7 @@ impl Rollouts {
             }
             expect_digest(rollout, expected_digest)?;
             audit.set_subject(node_names(&rollout.nodes));
-            // A manual canary has no waves to pause.
+            // A manual rollout has no waves to pause.
             rollout.plan.as_ref().map(drop).ok_or(Failure::NoWaves)
         };
         let change = |rollout: &mut Rollout| {
@@ -297,8 +296,7 @@ impl Rollouts {
         Ok(written.await?.into())
     }
 
-    /// Rolls back the canary or the last wave, whichever is in progress. An empty `expected_digest` matches any
-    /// candidate.
+    /// Rolls back the rollout, even in its last wave. An empty `expected_digest` matches any rollout.
     pub(crate) async fn abort(
         &self,
         author: Author<'_>,
@@ -338,7 +336,7 @@ impl Rollouts {
         Ok(written.into())
     }
 
-    /// Builds the `ApplySpec` response for a spec that is the candidate of `rollout`, based on `current`.
+    /// Builds the response to an `ApplySpec` call that submitted the candidate of `rollout`.
     pub(crate) fn apply_response(
         &self,
         current: &Document,
@@ -389,7 +387,7 @@ fn expect_same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure>
     }
 }
 
-/// Fails if `expected` is not the digest of the rollout's candidate. An empty `expected` matches any candidate.
+/// Fails if `expected` differs from `rollout.submitted`. An empty `expected` matches any rollout.
 pub(crate) fn expect_digest(rollout: &Rollout, expected: &str) -> Result<(), Failure> {
     let expected: Option<Digest> = optional("expected_digest", expected)?;
     match expected.is_none_or(|expected| rollout.submitted == expected) {

@@ -57,7 +57,6 @@ pub(crate) async fn leave(
     )
 }
 
-/// Describes what stops when the node leaves, for the confirmation prompt.
 fn describe_impact(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> String {
     let is_witness = detail.node.as_ref().is_some_and(|node| node.witness);
     let connections = detail.connections().unwrap_or_default();
@@ -77,7 +76,7 @@ fn describe_impact(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> St
 async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(), Failure> {
     let request = client.request(v1::ListDnsRequest {});
     let dns = into_message(client.admin.list_dns(request).await)?;
-    // Skip the drain if the fleet has no DNS records and HAProxy keeps running. There would be nothing to wait for.
+    // Without DNS records and without `--stop-haproxy`, there is nothing to wait for, so skip the drain.
     if dns.names.is_empty() && !args.stop_haproxy {
         return Ok(());
     }

@@ -58,8 +58,8 @@ impl RollbackArgs {
     }
 }
 
-/// Restores the revision that the user names. Without a revision, undoes the last change. If that change is a rollout
-/// that has not been promoted yet, the rollout is aborted instead.
+/// Restores the revision that the user names. If the user names none, aborts the rollout in progress, or undoes the
+/// last change if there is no unpromoted rollout.
 pub(crate) async fn run(
     args: &RollbackArgs,
     target: &Target,
@@ -70,8 +70,8 @@ pub(crate) async fn run(
         return roll_back_part(client, id, args, printer).await;
     }
 
-    // If the user names no revision, the change to undo may be a rollout. A dry run needs the rollout even with an
-    // explicit revision, to show that the rollback would abort it.
+    // If the user names no revision, the change to undo may be a rollout. A dry run always looks up the rollout,
+    // because restoring any revision aborts it, and the preview must say so.
     let active_rollout = match args.revision.is_none() || args.dry_run {
         true => rollout::fetch_unpromoted_rollout(&mut client).await?,
         false => None,
@@ -88,7 +88,7 @@ pub(crate) async fn run(
     // revision, so the rollback fails instead of undoing a change that the user has not seen.
     let (revision, previewed_revision) = match (args.revision, &active_rollout) {
         (Some(revision), _) => (revision, None),
-        // Only a dry run gets here with a rollout. Aborting the rollout would keep the current revision.
+        // Only a dry run gets here. A real run would just abort the rollout, so the target is the current revision.
         (None, Some(_)) => (parse_revision(&current.revision)?, None),
         (None, None) => {
             let change = last_change(&history, args.scope())?;
@@ -124,8 +124,8 @@ pub(crate) async fn run(
     });
     let response = into_message(client.admin.rollback_spec(request).await)?;
     print_fleet_warnings(&response);
-    // `plan.kept` lists the feed updates that should be kept. An old leader does not support keeping them, and is
-    // recognised by the missing `rollback` field in its response.
+    // `plan.kept` lists the feed updates that should be kept. A response without `rollback` comes from an old leader,
+    // which cannot keep them.
     if response.rollback.is_none() && !plan.kept.is_empty() {
         print::note(
             "the leader is older than 0.4.0, so it has also undone the feed updates (warning)",
@@ -201,7 +201,7 @@ async fn plan_part_rollback(
     } else if !current.previous_revision.is_empty() {
         parse_revision(&current.previous_revision)?
     } else if let Some(removal) = changes.first() {
-        // An empty previous revision means that the part does not exist now, so its newest change was its removal.
+        // `previous_revision` is empty, so the part does not exist now. Its newest change must be its removal.
         parse_revision(&removal.parent)?
     } else {
         return Err(Failure::invalid(format_args!(
@@ -239,7 +239,7 @@ async fn fetch_current_revision(client: &mut Client) -> Result<v1::RevisionInfo,
     Ok(current.revision.unwrap_or_default())
 }
 
-/// Returns the revision that a rollback undoes by default: the newest one in `scope`.
+/// Returns the newest revision that is in `scope`. A rollback undoes this revision if the user names no target.
 fn last_change(
     history: &[v1::RevisionInfo],
     scope: RollbackScope,

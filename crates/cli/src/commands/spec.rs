@@ -115,7 +115,7 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
     let mut revisions = history.revisions.clone();
-    // `tried` lists the canaries that were rolled back. Insert them into the history, which is sorted newest first.
+    // `tried` lists the rollouts that were rolled back. Insert a row for each, keeping the rows sorted newest first.
     for canary in history.tried.iter().map(canary_history_entry) {
         let seconds = |info: &v1::RevisionInfo| info.written_at.as_ref().map(|at| at.seconds);
         let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&canary);

@@ -1,7 +1,7 @@
 //! The tables that hold each document's history, conflicts and bodies.
 //!
-//! A revision's metadata (its *header*) is in the history or the conflicts. Its text (the *body*) is stored separately.
-//! Files that a body refers to (*attachments*) are stored by the `texts` module; the header lists their digests.
+//! A revision's metadata (its *header*) is in either the history table or the conflicts table. Its text (the *body*) is
+//! in the bodies table. The `texts` module stores the files that a body refers to (*attachments*).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -30,7 +30,7 @@ pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> =
 pub struct HistoryRecord {
     #[serde(rename = "stamp")]
     pub id: RevisionId,
-    /// `None` if the revision has yet to be fetched, and is known only as an ancestor of a later revision.
+    /// `None` if this node has not fetched the revision, and knows only its ID from a later revision.
     pub header: Option<Header>,
 }
 
@@ -55,7 +55,7 @@ pub enum ConflictReason {
 /// The changes to one document's tables, applied in a single transaction.
 #[derive(Debug, Default)]
 pub struct StoreChange {
-    /// A revision to store in the history. It either becomes the newest, or completes an entry that has no header.
+    /// A revision to store in the history: either the newest, or an older one of which only the ID was known.
     pub put: Option<Document>,
     /// A revision that is stored directly as a conflict.
     pub conflict: Option<(Document, ConflictReason)>,
@@ -176,7 +176,7 @@ impl Store {
     }
 
     /// Deletes the bodies that match `should_erase`, but always keeps the body of `newest`. Returns the number of
-    /// deleted bodies. The deleted text stays in the file until [`Store::rewrite`].
+    /// deleted bodies. Their bytes remain in the database file until [`Store::rewrite`].
     pub(crate) fn erase_bodies(
         &self,
         kind: DocumentKind,
@@ -212,7 +212,7 @@ impl Store {
     pub(crate) fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut tables = Tables::open(transaction, kind)?;
-            // These attachments are known to be stored already, so they need not be written again.
+            // The newest revision's attachments are already stored, so `texts::put` below can skip them.
             let stored_attachments = tables.newest_attachments()?;
             // Remove the `lost` revisions first, because their replacements may have the same keys.
             for (revision_id, reason) in &change.lost {
@@ -229,10 +229,10 @@ impl Store {
                 tables.put_body(document)?;
             }
             tables.enforce_retention(change)?;
-            // Store new attachments, and delete those that no stored body references any more.
             let mut released_attachments = std::mem::take(&mut tables.released_attachments);
             // `texts::sweep` opens these tables again, and redb allows only one handle per table.
             drop(tables);
+            // Store new attachments, and delete those that no stored body references any more.
             let conflict_document = change.conflict.iter().map(|(document, _)| document);
             for document in change.put.iter().chain(conflict_document) {
                 texts::put(transaction, document.attachments(), &stored_attachments)?;
@@ -403,7 +403,7 @@ impl<'t> Tables<'t> {
         change: &StoreChange,
     ) -> Result<(), TransactionError> {
         let existing = self.read_record(revision_id.revision)?;
-        // The entry may already have been replaced, by an earlier write that reported an error but reached the disk.
+        // An earlier attempt at this change may have reached the disk despite an error, and replaced the entry.
         let Some(record) = existing.filter(|record| record.id == revision_id) else {
             return Ok(());
         };
@@ -418,7 +418,6 @@ impl<'t> Tables<'t> {
         }
     }
 
-    /// Deletes conflicts, lowest revision first, until at most `limit` remain.
     fn trim_conflicts(&mut self, limit: usize) -> Result<(), TransactionError> {
         let conflicts = read_conflicts(self.kind, &self.conflicts)?;
         let excess = conflicts.len().saturating_sub(limit);

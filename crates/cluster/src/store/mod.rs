@@ -284,8 +284,8 @@ impl Store {
         Ok(highest)
     }
 
-    /// Promises to accept writes in `term` only from `leader`, and to reject earlier terms. Returns `term` on success,
-    /// or a higher term on rejection. See [`Storage::promise`](crate::storage::Storage::promise).
+    /// Promises to accept writes in `term` only from `leader`, and to reject earlier terms. Returns `term` on success.
+    /// If a later term or another promise prevents the promise, returns a higher term that `leader` must exceed.
     ///
     /// # Errors
     /// Fails if the promise cannot be persisted. The caller must then not act on it.
@@ -296,7 +296,7 @@ impl Store {
                 &transaction.open_table(META_TEXT)?,
             )
         })?;
-        // A repeated or rejected promise needs no write.
+        // `check` returns `Some` if the promise was already made or cannot be made. Neither case needs a write.
         if let Some(result) = promises.check(term, leader) {
             return Ok(result);
         }
@@ -349,7 +349,7 @@ impl Store {
         body: impl Fn(&Database) -> Result<T, TransactionError>,
     ) -> Result<T, StoreError> {
         let first_result = {
-            // `None` means that an earlier call failed to reopen the database. `Poisoned` triggers another attempt.
+            // If an earlier call failed to reopen the database, return `Poisoned` so that this call tries again.
             let database = self.database.read();
             database
                 .as_ref()

@@ -101,7 +101,7 @@ pub async fn rotate_key(
     Ok(written.into_response(&audit))
 }
 
-/// Finds where the spec uses each certificate. This renders the spec, so it needs a permit, as spec validation does.
+/// Finds where the spec uses each certificate. This renders the spec, so it shares validation's concurrency limit.
 async fn certificate_usage<T>(
     writer: &CertificateWriter,
     permits: &Permits,

@@ -1,4 +1,4 @@
-//! DNS records that list the nodes in service.
+//! Publishes the addresses of the nodes in service as DNS records.
 //!
 //! The leader's [`controller`] passes each node's [`service_state`] and [`probe`] result to the `hafleet-dns` crate.
 //! That crate plans the record changes, and prevents replaced leaders from writing.

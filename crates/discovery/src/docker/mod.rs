@@ -70,7 +70,7 @@ impl DockerSource {
 
     /// Connects to the engine and sends each listing to `sender`, until a request fails.
     ///
-    /// Returns `Ok` if only the event stream ends. The next connection will show whether the engine is still reachable.
+    /// Returns `Ok` if the event stream ends. That need not be an outage, and the next connection will detect one.
     async fn run_session(
         &self,
         sender: &ResponseSender,
@@ -119,7 +119,7 @@ impl Source for DockerSource {
         let mut schedule = PollSchedule::new(self.settings.interval);
         loop {
             let result = self.run_session(sender, &mut schedule).await;
-            // Back off after every session, including a session that returned `Ok`.
+            // Use the error backoff before every reconnect, even if the session returned `Ok`.
             let delay = schedule.after_error();
             if let Err(error) = result {
                 sender.send(Err(error));

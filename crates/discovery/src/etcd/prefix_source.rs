@@ -33,9 +33,9 @@ pub(super) struct PrefixSource {
     prefix: String,
     settings: SourceSettings,
     parser: KeyParser,
-    /// Once this is set, leftover v2 keys are ignored.
+    /// Whether a v3 key has ever appeared. From then on, v2 keys are ignored.
     has_seen_v3_keys: AtomicBool,
-    /// Once this is set, a disabled v2 API causes an error instead of an empty response.
+    /// Whether a v2 key has ever appeared. From then on, a disabled v2 API is an error instead of an empty response.
     has_seen_v2_keys: AtomicBool,
 }
 
@@ -274,7 +274,7 @@ impl PrefixSource {
     }
 
     /// Waits until about one poll interval after `sent_at`. Then returns `(key_count, revision)` from a quorum read.
-    /// A broken watch is as silent as an idle watch. The caller detects it by comparing the result with its own keys.
+    /// A broken watch may just stay silent. The caller detects that by comparing this result with its own keys.
     async fn run_idle_check(
         &self,
         member: &Member,
@@ -330,8 +330,8 @@ impl<'a> Publisher<'a> {
         }
     }
 
-    /// Returns the earliest time of the next parse. Waiting nine times as long as the last parse took limits parsing to
-    /// a tenth of the elapsed time.
+    /// Returns the earliest time of the next parse. The wait is at least nine times the duration of the last parse, so
+    /// parsing uses at most 10% of the time.
     fn next_parse_at(&self) -> Instant {
         self.parsed_at + BATCH_INTERVAL.max(self.last_parse_duration * 9)
     }

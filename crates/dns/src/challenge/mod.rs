@@ -1,7 +1,7 @@
 //! TXT records for ACME DNS-01 challenges (RFC 8555, section 8.4).
 //!
-//! Any leader may write these records without holding a lease. Each write is a compare-and-swap of the whole record
-//! set, so concurrent writers, including other programs, never lose each other's values.
+//! Unlike other DNS records, these need no lease, so any leader may write them. Each write is a compare-and-swap of the
+//! whole record set, so concurrent writers, including other programs, never lose each other's values.
 //!
 //! The value that the ACME CA checks is a *digest*. Beside each digest, the fleet writes a *marker*: a second TXT value
 //! that contains the fleet's name and the digest. A new leader uses the markers to [sweep](ChallengeZone::sweep) the
@@ -41,7 +41,7 @@ const MAX_ATTEMPTS: u32 = 8;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
-/// If a name server cannot be queried, it is assumed to have the new records after this time.
+/// The time after a write at which an unreachable name server is assumed to have the new records.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The digests that the ACME CA must find, keyed by the DNS name that the CA queries.
@@ -108,7 +108,7 @@ enum Edit {
 }
 
 impl ChallengeZone {
-    /// Opens `zone`, as named in the spec, for the challenges of `owner`.
+    /// Opens a zone for the challenges of the fleet `owner`. `zone` is the zone's name or ID from the spec.
     ///
     /// # Errors
     /// Fails if the zone does not exist or is ambiguous, or if the lookup fails.
@@ -127,7 +127,7 @@ impl ChallengeZone {
         self.provider.zone()
     }
 
-    /// Reads the zone's domain name from the provider. This is needed if the spec gives only the zone's ID.
+    /// Reads the zone's apex (its domain name) from the provider. This is needed if the spec gives only the zone's ID.
     ///
     /// # Errors
     /// Fails if the zone cannot be read.
@@ -141,8 +141,8 @@ impl ChallengeZone {
 
     /// Finds the `names` that have a CNAME to another zone, and maps each of them to the CNAME's target.
     ///
-    /// This method reads the zone through the provider, because a DNS query cannot distinguish an explicit CNAME from a
-    /// wildcard CNAME. Only an explicit CNAME delegates the challenge. A challenge record overrides a wildcard.
+    /// A wildcard CNAME does not count, because a challenge record would override it. A DNS query cannot distinguish a
+    /// wildcard CNAME from an explicit one, so this method reads the zone through the provider.
     ///
     /// # Errors
     /// Fails if the zone cannot be read. Transient errors are retried for up to about 20 s first.
@@ -151,7 +151,7 @@ impl ChallengeZone {
         names: &BTreeSet<String>,
     ) -> Result<BTreeMap<String, String>, ChallengeError> {
         let (mut view, mut retries) = (ZoneView::default(), Retries::new());
-        // Each pass reads the names that `locate` needs in order to follow the CNAMEs one step further.
+        // `view` holds the records read so far. Each pass reads the names needed to follow the CNAMEs one step further.
         loop {
             let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());
             for name in names {
@@ -401,7 +401,8 @@ impl Retries {
     }
 }
 
-/// Returns changes that set the TXT values at `name` to `after`. They fail if the set no longer equals `before`.
+/// Returns changes that replace the TXT values at `name` with `after`. The provider rejects these changes if its
+/// record set no longer equals `before`.
 fn compare_and_swap(
     name: &str,
     before: Option<&RecordSet>,

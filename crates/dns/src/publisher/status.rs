@@ -42,7 +42,7 @@ pub struct Rival {
 /// The desired and observed state of one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameStatus {
-    /// The provider's ID of the zone, or the name from the spec until the lookup succeeds.
+    /// The provider's ID of the zone. Until that ID has been looked up, this is the zone's name from the spec.
     pub zone: String,
     pub name: String,
     pub desired: Vec<RecordSet>,
@@ -99,7 +99,7 @@ impl Publisher {
         let mut deadlines = Vec::new();
         for (zone_id, reconciler) in &self.reconcilers {
             let zone_failure = reconciler.retry.last_failure().map(|(_, error)| error);
-            // A zone has one client per identity, such as a TSIG key, and each client has its own backoff.
+            // A zone has one API client per credential, such as a TSIG key. Each client fails and backs off separately.
             let client_failure = || reconciler.clients.backoff_error(now);
             if let Some(error) = zone_failure.cloned().or_else(client_failure) {
                 // Several zone names in the spec can refer to the same ID.
@@ -113,15 +113,15 @@ impl Publisher {
             // Add a placeholder for each name in the spec that has no status yet.
             let spec_names = names_by_zone.get(zone_id).into_iter().flatten();
             let placeholders: Vec<_> = spec_names
-                .filter(|published| {
-                    let name = normalize_name(&published.name);
+                .filter(|spec_name| {
+                    let name = normalize_name(&spec_name.name);
                     !statuses.iter().any(|status| status.name == name)
                 })
-                .map(|published| unread_status(zone_id, published))
+                .map(|spec_name| unread_status(zone_id, spec_name))
                 .collect();
             statuses.extend(placeholders);
             for mut status in statuses {
-                // A zone failure blocks every name in the zone. A client failure does not, so it is not added here.
+                // Only `zone_failure` is added, because `client_failure` need not block every name in the zone.
                 status
                     .held_back
                     .extend(zone_failure.map(ToString::to_string));
@@ -163,10 +163,10 @@ impl Publisher {
                 .zone_errors
                 .extend(zone_error.map(|error| (zone_name.clone(), error)));
             let spec_names = input.publication.records.iter();
-            for published in
-                spec_names.filter(|published| SpecZone::of(published) == entry.spec_zone)
+            for spec_name in
+                spec_names.filter(|spec_name| SpecZone::of(spec_name) == entry.spec_zone)
             {
-                let mut status = unread_status(&published.zone, published);
+                let mut status = unread_status(&spec_name.zone, spec_name);
                 status.held_back.extend(reason.clone());
                 report.names.push(status);
             }
@@ -176,10 +176,10 @@ impl Publisher {
     }
 }
 
-fn unread_status(zone: &str, published: &PublishedName) -> NameStatus {
+fn unread_status(zone: &str, spec_name: &PublishedName) -> NameStatus {
     NameStatus {
         zone: zone.to_owned(),
-        name: normalize_name(&published.name),
+        name: normalize_name(&spec_name.name),
         desired: Vec::new(),
         published: Vec::new(),
         read_at: None,

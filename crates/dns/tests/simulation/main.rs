@@ -1,4 +1,4 @@
-//! Tests of the publisher against an in-memory zone: scripted rounds, and competing leaders under random faults.
+//! Tests the DNS publisher against an in-memory zone, with scripted scenarios and with random faults and rival leaders.
 
 #![cfg(test)]
 

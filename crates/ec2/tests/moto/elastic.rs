@@ -83,7 +83,8 @@ async fn stale_leader_cannot_take_an_elastic_ip_that_has_moved() {
             .is_some()
     );
 
-    // The second leader resumes with stale state. `associate` returns `Ok(None)` if the Elastic IP is already in use.
+    // The second leader resumes. Its `disassociate` has no effect, because it names the old association. Its
+    // `associate` then returns `Ok(None)`, which means that the Elastic IP is in use.
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(
         ec2.associate(&associated, &third_node_addresses[1]).await,

@@ -1,5 +1,5 @@
-//! Converts a `haproxy.cfg` to a spec. Frontends, backends and servers become structured fields where the spec has
-//! them, and everything else is kept as raw text.
+//! Converts a `haproxy.cfg` to a spec. Settings of frontends, backends and servers become structured fields if the spec
+//! format has such fields. Everything else is kept as raw text.
 //!
 //! The conversion is verified: the spec is rendered again, and the two configurations are compared semantically
 //! ([`normalize`]). A section that differs is kept as raw text. If differences remain, the whole file is stored
@@ -43,7 +43,7 @@ pub struct ImportNote {
 #[derive(Debug, Clone, Copy)]
 struct TlsContext<'a> {
     certificate_dir: &'a str,
-    /// The default minimum TLS version of binds, or `None` if `global` sets it with options that have no spec field.
+    /// The default minimum TLS version of binds. `None` if `global` sets it in a way that the spec cannot express.
     min_version: Option<&'a str>,
 }
 
@@ -88,7 +88,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
         );
     }
 
-    // Render the draft, and keep each section that differs from the original as raw text. Repeat until all match.
+    // Render the draft and compare it with the original. Make each differing section raw, and repeat until all match.
     loop {
         let (spec, mut notes) = draft.to_spec();
         let body = render_body(&spec, node, engine);

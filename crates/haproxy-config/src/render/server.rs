@@ -38,8 +38,8 @@ pub struct RenderedServer {
     pub port: u16,
     /// The load-balancing weight, from 0 to 256.
     pub weight: u16,
-    /// Whether hafleet can set the weight through the Runtime API. It cannot with static algorithms (Configuration
-    /// Manual, section 4.2, `balance`), or if HAProxy's `agent-check` may have set the weight.
+    /// Whether hafleet can set the weight through the Runtime API. This is false for static balancing algorithms
+    /// (Configuration Manual, section 4.2, `balance`), and if HAProxy's `agent-check` may have set the weight.
     pub can_set_weight: bool,
     /// The operator's override; `ready` by default.
     pub admin: AdminState,
@@ -47,7 +47,7 @@ pub struct RenderedServer {
     /// weight, `maxconn`, admin state and `check_options`.
     pub fixed_options: Arc<str>,
     pub is_checked: bool,
-    /// The health check options. Empty if the Runtime API cannot toggle the check; `fixed_options` then has them.
+    /// The health check options. If the Runtime API cannot toggle the check, they are in `fixed_options` instead.
     pub check_options: Arc<str>,
     /// The health check port, if it differs from `port`.
     pub check_port: Option<u16>,
@@ -70,7 +70,7 @@ impl RenderedServer {
         self.source.tls.is_some()
     }
 
-    /// Returns whether the server is a backup in a backend with `prefer_own_zone`, and was rendered with weight 0.
+    /// Returns whether the server got weight 0 because the spec marks it as a backup and sets `prefer_own_zone`.
     pub(super) fn is_last_resort(&self) -> bool {
         self.weight == 0 && self.source.weight > 0
     }
@@ -88,8 +88,8 @@ impl RenderedServer {
     }
 
     /// Returns the arguments of `add server` that follow the server's name (Management Guide, section 9.3), or `None`
-    /// if the server is not dynamic. The arguments may contain a host name or [`super::MAPS_DIR_VAR`], which must be
-    /// resolved before the command is sent, because `add server` resolves neither.
+    /// if the server is not dynamic. The arguments may contain a host name or [`super::MAPS_DIR_VAR`]. The caller must
+    /// resolve both before it sends the command.
     pub fn args(&self) -> Option<Vec<String>> {
         if !self.is_dynamic {
             return None;
@@ -144,7 +144,7 @@ pub(super) struct ServerSettings {
 }
 
 /// Renders `server`, whose spec path is `path`. If the backend hashes by server ID, `id` places the server on the hash
-/// ring. `neighbour` is any server that was already rendered. To save memory, equal option strings are shared with it.
+/// ring. `neighbour` is any server that was already rendered. To save memory, the result reuses its equal strings.
 pub(super) fn render_server(
     lines: &mut Lines,
     path: &str,
@@ -158,8 +158,8 @@ pub(super) fn render_server(
     let address: Option<IpAddr> = server.address.parse().ok();
     let socket = server.socket();
 
-    // With `prefer_own_zone`, only a `use-server` rule may select an explicit backup, so its weight is 0. It also gets
-    // no cookie, because sticky clients would stay on it after the other servers recover.
+    // With `prefer_own_zone`, an explicit backup gets weight 0, so that only a `use-server` rule can select it. It also
+    // gets no cookie, because sticky clients would stay on it after the other servers recover.
     let is_last_resort = settings.has_zone_failover && server.is_explicit_backup();
     let weight = if is_last_resort { 0 } else { server.weight };
     let has_cookie = settings.has_cookie && !is_last_resort;
@@ -291,8 +291,8 @@ fn intern(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
 
 fn append_maxconn<'l>(line: Line<'l>, maxconn: Option<u32>, settings: &ServerSettings) -> Line<'l> {
     match maxconn {
-        // Removing `maxconn` must restore the limit from `default-server`, which only a reload can do. The keyword is
-        // therefore part of the signature, and only its value is left out.
+        // If the server later loses its `maxconn`, only a reload can restore the limit from `default-server`. The
+        // keyword is therefore part of the reload signature, and only its value is left out.
         Some(limit) if settings.has_default_maxconn => line.literal("maxconn").runtime_value(limit),
         _ => line
             .outside_signature(true)

@@ -97,8 +97,8 @@ pub(super) struct Adopted {
     pub(super) previous_dir_lock: Option<File>,
 }
 
-/// Finds hafleet's HAProxy processes and selects the active one. That is the recorded process if it is still serving,
-/// and otherwise the newest process that responds. All others are soft-stopped, which completes an interrupted reload.
+/// Finds hafleet's HAProxy processes and selects the active one. The recorded process is preferred if it still serves.
+/// The fallback is the newest process that responds. All others are soft-stopped, to complete an interrupted reload.
 pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     let mut managed = find_managed(files);
     let recorded = match read_applied(files)? {
@@ -160,7 +160,6 @@ fn contains_process(managed: &[ManagedProcess], process: ProcessId) -> bool {
     managed.iter().any(|other| other.process == process)
 }
 
-/// Soft-stops the `managed` processes other than `active`, and returns them.
 fn soft_stop_all_except(
     active: Option<ProcessId>,
     managed: &[ManagedProcess],
@@ -179,8 +178,8 @@ fn soft_stop_all_except(
 /// Finds the recorded process after the data directory was moved or copied. The process's command line then still names
 /// the original directory.
 ///
-/// If the original directory still exists, it is locked and the lock is returned too. If another agent holds that lock,
-/// the process belongs to that agent and the result is `None`.
+/// If the original directory still exists, this function locks it and also returns the lock. If another agent holds
+/// that lock, the process belongs to that agent and the result is `None`.
 fn find_relocated(state: &AppliedState, files: &Files) -> Option<(ManagedProcess, Option<File>)> {
     if !state.process.is_alive() {
         return None;
@@ -217,7 +216,7 @@ async fn is_still_active(state: &AppliedState, files: &Files, managed: &[Managed
     }
     let socket = ActiveProcess::from_applied_state(state, files).socket;
     match RuntimeSocket::new(&socket).info().await {
-        // The process can be stopping if an agent died after it stopped the process and before it started a new one.
+        // `is_stopping` is true if the previous agent soft-stopped this process and died before starting the next.
         Ok(info) => info.pid == state.process.pid && !info.is_stopping,
         Err(_) => true,
     }
@@ -293,8 +292,8 @@ pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     }
 }
 
-/// Undoes an interrupted apply that wrote a configuration file but never activated it. In that case, `state` matches
-/// the backup and not the file, so the backup is restored. Returns the discarded text, or `None` if nothing was undone.
+/// Restores the previous `haproxy.cfg` if `state` matches that file and not the current one. This happens if an agent
+/// died after writing a new file and before activating it. Returns the discarded text, or `None` if nothing changed.
 fn restore_recorded_config(
     files: &Files,
     state: &AppliedState,

@@ -1,4 +1,4 @@
-//! New servers receive traffic only after they pass a health check.
+//! A new server receives traffic only after it passes a health check, unless no other server of its backend is up.
 //!
 //! The agent marks a new server as down, and marks it as up after its first successful check. HAProxy's `check_status` is
 //! `L4OK` after a successful TCP check, and `L4CON` after a refused connection.
@@ -86,7 +86,7 @@ fn new_server_waits_for_first_check_while_others_serve() {
         let ready_port = spawn_app("ready").await.port();
         let two = [("old", old_port), ("ready", ready_port)];
         let added = apply(&mut proxy, &spec(10, &two), 2).await;
-        // `generation` numbers the HAProxy processes. On older versions, adding the server starts a second process.
+        // `generation` numbers the HAProxy processes from 1. Older HAProxy versions need a reload to add the server.
         let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
         assert_eq!(
             server_stats(&socket(&home, generation), "ready")

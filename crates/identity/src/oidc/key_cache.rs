@@ -17,7 +17,7 @@ use crate::https::HttpsClient;
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The age at which keys are fetched again, so that a withdrawn key stops working.
 const REFRESH_AGE: Duration = Duration::from_mins(10);
-/// The maximum age of keys that are still used when a refresh fails.
+/// While refreshes fail, the cached keys remain in use until they reach this age.
 const MAX_AGE: Duration = Duration::from_hours(24);
 /// The total timeout for fetching the provider's metadata and keys. The agent closes a sign-in connection after 30 s,
 /// and must respond before then.
@@ -97,7 +97,7 @@ impl CachedKeys {
             return result;
         }
 
-        // If the fetch fails, use the stale keys. Report the fetch error only if they do not include the token's key.
+        // If the fetch fails, keep using the cached keys. Report the fetch error only if the token's key is not cached.
         let fetched = Arc::clone(&self).refresh(fetch).await;
         let keys = self.keys_newer_than(MAX_AGE);
         let result = keys.map_or(Err(IdTokenError::UnknownKey), |keys| verify(&keys));

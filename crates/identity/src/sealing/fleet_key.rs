@@ -22,7 +22,7 @@ hafleet_model::serde_as_text!(KeyId);
 
 const KEY_BYTES: usize = 32;
 const ID_HEX_DIGITS: usize = 16;
-/// Sealing uses no associated data, because [`hpke_info`] already binds the key to its fleet.
+/// Sealing uses no associated data, because [`hpke_info`] already binds the sealed key to its fleet.
 const NO_ASSOCIATED_DATA: &[u8] = b"";
 
 /// The ID of a fleet key: a digest prefix that reveals nothing about the key.
@@ -184,7 +184,7 @@ impl SealedKey {
     /// Decrypts the fleet key with the recipient's private key.
     ///
     /// # Errors
-    /// Fails if the key was encrypted for another node or fleet, or was modified.
+    /// Fails if the fleet key was sealed for another node or fleet, or was modified.
     pub fn open(&self, node_key: &NodeKey, fleet: &FleetName) -> Result<FleetKey, SealingError> {
         let malformed = |_| SealingError::Malformed {
             what: "the encrypted fleet key",

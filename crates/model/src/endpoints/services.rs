@@ -15,7 +15,7 @@ pub struct SkippedService {
     pub reason: String,
 }
 
-/// Returns the services that [`effective_spec`](super::effective_spec) skips.
+/// Returns the services that [`effective_spec`](super::effective_spec) cannot add to `spec`, each with the reason.
 pub fn skipped_services(spec: &Spec, services: &[Service]) -> Vec<SkippedService> {
     if services.is_empty() {
         return Vec::new();
@@ -32,8 +32,8 @@ pub fn skipped_services(spec: &Spec, services: &[Service]) -> Vec<SkippedService
 
 /// Adds `services` to `spec` in name order, and returns the services that were skipped.
 ///
-/// The services' routes come after the spec's routes. They are sorted from most to least specific, because the first
-/// matching route wins.
+/// The services' routes come after the spec's routes. The first matching route wins, so the services' routes are
+/// sorted from most to least specific.
 pub(super) fn add_services(spec: &mut Spec, services: &[Service]) -> Vec<SkippedService> {
     let Some(source) = spec.discovery.services.clone() else {
         let reason = "service discovery from etcd is not enabled: set `discovery.services`";

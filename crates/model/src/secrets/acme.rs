@@ -60,7 +60,7 @@ pub struct IssuanceRecord {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub is_renewal_requested: bool,
-    /// What the fleet ordered, which may differ from what the CA issued. Releases before 0.4.0 did not record it.
+    /// The request that the fleet sent. The issued certificate may differ from it. `None` in records from before 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<CertificateRequest>,
     /// When the fleet received the certificate. Its `notBefore` does not show this time, because CAs backdate it.
@@ -71,7 +71,6 @@ pub struct IssuanceRecord {
     pub is_early_renewal: bool,
 }
 
-/// A replaced certificate that awaits revocation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRevocation {
     /// The name under which the certificate was stored.
@@ -158,8 +157,8 @@ impl AcmeAccount {
         })
     }
 
-    /// Returns the stored form. The key is deliberately not PEM-encoded. Older agents treat this entry as a TLS
-    /// certificate, and would write a PEM key to a file that HAProxy can read.
+    /// Returns the stored form. The key is deliberately not PEM-encoded, because older agents treat this entry as a TLS
+    /// certificate. They would write a PEM key to a file that HAProxy can read.
     pub(super) fn encode(&self) -> Confidential {
         let registrations = self.registrations.iter().map(|(directory, registration)| {
             let binding = registration.binding.as_ref();

@@ -89,7 +89,7 @@ pub fn is_kubernetes_name(name: &str) -> bool {
         && !name.ends_with('-')
 }
 
-/// Warns about HTTP backends that would keep sending requests to a pod's address after another application reuses it.
+/// Warns about HTTP backends that cannot detect when Kubernetes has given a pod's address to another application.
 pub(super) fn kubernetes_warnings(spec: &Spec) -> Vec<Diagnostic> {
     let targets_pods =
         |source: &Source| matches!(source, Source::Kubernetes(source) if source.via == Via::Pods);

@@ -1,5 +1,7 @@
-//! Tests of [`WriterClock`] under clock skew, late delivery and restarts. The clock estimates the time on the leader
+//! Tests of [`WriterClock`] under clock skew, late delivery and restarts. It estimates the current time on the leader
 //! that wrote a document. A *checkpoint* is a reading that is saved across a restart. Times are in milliseconds.
+//!
+//! The last argument of `for_document`, like the argument of `checkpoint`, is the node's local wall-clock time.
 
 use hafleet_model::{Digest, DocumentKind, Header, Revision, Term};
 
@@ -40,7 +42,7 @@ async fn clock_ignores_local_skew_and_syncs_only_once() {
     advance_minutes(10).await;
     clock.sync_with_leader(WRITTEN_AT + 10 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
-    // A second sync is ignored, so a jump of the leader's clock or a new leader cannot move the expiry.
+    // A second sync is ignored, so a new leader or a jump of the leader's clock cannot change when overrides expire.
     clock.sync_with_leader(WRITTEN_AT + 500 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
     let expiry = clock.instant_at(WRITTEN_AT + 60 * MINUTE).unwrap();
@@ -64,7 +66,7 @@ async fn elapsed_time_survives_restarts() {
     let document = document();
     let mut local_ms = 77 * MINUTE;
     let mut clock = WriterClock::for_document(&document, None, local_ms);
-    // The local wall clock resets to 0 at each restart, and the clock is never synced with a leader.
+    // The local wall clock resets to 0 at each restart, and the `WriterClock` never syncs with a leader.
     for restart in 1..=10 {
         advance_minutes(5).await;
         let checkpoint = clock.checkpoint(local_ms + 5 * MINUTE).unwrap();

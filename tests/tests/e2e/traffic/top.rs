@@ -18,7 +18,7 @@ fn rankings_sum_the_requests_of_all_nodes() {
         watcher.wait_ranking(|ranking| ranking.seconds > 1.0);
     }
 
-    // Send five requests. `top` groups IPv6 clients by /64. It ignores a host's case and port, and a path's query.
+    // Send five requests. `top` groups IPv6 clients by /64. It ignores query strings, and the case and port of a host.
     for number in [1, 2] {
         fleet.send_request(
             number,

@@ -1,5 +1,5 @@
 //! Reads server states from a running HAProxy, through a runtime socket or a stats page. `hafleet adopt` reloads
-//! HAProxy. It uses these states to keep servers drained, and to verify that the reload changed no state.
+//! HAProxy, and uses these states to keep drained servers drained and to verify that the reload changed no state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,7 +38,6 @@ impl ServerStates {
             .map(|statistics| Self::from_statistics(&statistics))
     }
 
-    /// Queries the first stats page that responds.
     pub(super) async fn from_stats_page(
         haproxy: &HaproxyInstance,
         config_text: &str,

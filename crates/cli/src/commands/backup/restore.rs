@@ -1,7 +1,7 @@
 //! `hafleet restore`: loads a backup into a fleet.
 //!
 //! A restored fleet starts *on hold*: it leaves the original fleet's DNS records, VIPs, Elastic IPs and ACME renewals
-//! alone. The *take-over* ends the hold. Secrets are encrypted with the `age` tool's format. This command decrypts
+//! alone. The *take-over* ends the hold. A backup's secrets are encrypted in the `age` format. This command decrypts
 //! them locally, so the private key (the *age identity*) never leaves this machine.
 
 use std::path::{Path, PathBuf};
@@ -164,7 +164,7 @@ async fn confirm_replacement(
     let Some(current) = status.spec else {
         return Ok(String::new());
     };
-    // Do not prompt for the backup of another fleet, because the leader will reject it anyway.
+    // Skip the prompt if the backup has a different fleet name, because the leader will reject that backup anyway.
     let is_other_fleet = status.fleet != backup.fleet.as_str();
     if consent.yes || is_other_fleet {
         return Ok(current.revision);

@@ -50,7 +50,7 @@ impl LoginArgs {
         self.token_env.is_some() || self.token_file.is_some()
     }
 
-    /// Returns the given options that select where the ID token comes from, as command-line arguments.
+    /// Returns the options that the user passed to select the ID token's source, as command-line arguments.
     pub(super) fn source_arguments(&self) -> Vec<String> {
         let token_file = self.token_file.as_ref();
         let options = [

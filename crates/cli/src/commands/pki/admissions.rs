@@ -1,8 +1,8 @@
 //! `hafleet pki list`, and the report of the tokens and certificates that a revoked user issued.
 //!
 //! An *admission* is an agent's record of a certificate that it issued. The *holder* is the user or node that received
-//! the certificate. The user or node that authorized the certificate has *admitted* the holder. Both are written as
-//! paths, such as `person/ada` or `node/lb1`.
+//! the certificate. The *admitter* (`admitted_by`) is the user or node that authorized it. Holders and admitters are
+//! written as paths, such as `person/ada` or `node/lb1`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -59,11 +59,11 @@ pub(super) fn user_names(admissions: &[Admission]) -> BTreeSet<String> {
 /// The follow-up information that an admin needs after revoking users.
 #[derive(Default, Serialize)]
 pub(super) struct RevocationReport {
-    /// The revoked names of which the fleet has no record.
+    /// The revoked users who appear in no admission. Their names may be misspelt.
     unknown: Vec<UnknownUser>,
     /// The IDs of the revoked users' unused join tokens.
     cancelled_tokens: Vec<String>,
-    /// The users and nodes that still have access after being admitted by a revoked user, directly or indirectly.
+    /// The users and nodes that a revoked user admitted, directly or indirectly, and that still have access.
     admitted: Vec<Admission>,
     /// The reasons why this report may be incomplete.
     missing: Vec<String>,
@@ -155,7 +155,7 @@ impl RevocationReport {
         }
     }
 
-    /// Prints `summary` and the report. JSON output has the fields of `published` instead of `summary`.
+    /// Prints the report. Text output starts with `summary`, and JSON output starts with the fields of `published`.
     pub(super) fn print(
         &self,
         published: &v1::PublishRevocationsResponse,
@@ -215,8 +215,8 @@ impl RevocationReport {
     }
 }
 
-/// Returns the admissions that trace back to `users`, except expired and revoked ones. The search is transitive: if a
-/// user admitted A and A admitted B, the result includes both A and B.
+/// Returns the admissions that trace back to `users`, except expired and revoked ones. The search is transitive: if one
+/// of `users` admitted A, and A admitted B, the result includes both A and B.
 fn admitted_by(users: &[UserName], admissions: &[Admission]) -> Vec<Admission> {
     let mut admitters_to_visit: Vec<_> = users
         .iter()
@@ -285,7 +285,7 @@ mod tests {
             ..Admission::default()
         };
         let (valid, revoked) = (false, true);
-        // The users `bob` and `backup` admitted each other. The chain continues from `backup` to `lb9`, then to `root`.
+        // The revoked users `bob` and `backup` admitted each other. `backup` admitted `lb9`, and `lb9` admitted `root`.
         let admissions = [
             admission("person/carol", "person/ada", valid),
             admission("person/backup", "person/bob", revoked),

@@ -30,8 +30,8 @@ use crate::progress::Progress;
 const REDACTION_NOTICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
      not: review the bundle before you share it.";
 
-/// The configuration files, which are redacted when they are collected. Any other file may quote their secrets, and is
-/// *scrubbed* later: the [`Scrubber`] searches it for the secrets that redaction found.
+/// The configuration files. The [`Redactor`] removes their secrets during collection, and remembers those secrets. The
+/// [`Scrubber`] later removes the same secrets from all other files, which may quote them.
 const REDACTED_FILES: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
 
 #[derive(Debug, Default, Serialize)]

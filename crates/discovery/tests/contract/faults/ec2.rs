@@ -136,7 +136,6 @@ async fn discovers_instances_and_their_changes() {
     assert_eq!(kinds, [&AddressKind::Private, &AddressKind::Public]);
     assert_eq!(server.addresses[0].ip.to_string(), cloud.private_ip(&first));
 
-    // The source notices a launch, a changed tag, a termination and a stop.
     let second = cloud.launch_instance(&web, &[]);
     running.wait_for_ids(&[&first, &second]).await;
     cloud.set_tag(&first, "port", "82");
@@ -282,8 +281,8 @@ async fn throttled_sources_wait_at_least_an_interval() {
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
     let calls = cloud.proxy().actions().len() as u128;
-    // Allow each of the two sources one poll at startup, one spare poll, and one poll per interval. Jitter shortens an
-    // interval by up to 10%.
+    // Each of the two sources polls once at startup and once per interval. Allow one more poll each as a margin.
+    // The factor 0.9 is there because jitter shortens an interval by up to 10%.
     let max_calls = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
     assert!((6..=max_calls).contains(&calls), "{calls} in {elapsed:?}");
     first.stop().await;

@@ -27,11 +27,12 @@ pub struct PartRecord {
     /// The user who last changed the part; empty if unknown.
     pub changed_by: String,
     pub changed_at: Option<Timestamp>,
-    /// The spec revision that the part's last change was based on. Order changes by this field, not by `changed_at`.
+    /// The spec revision just before the part's last change. To tell which of two changes is newer, compare this field
+    /// and not `changed_at`.
     pub previous: Option<Revision>,
 }
 
-/// The parts of a merged spec, and the origin of each item that they added.
+/// The parts of a merged spec, and a record of which part added each item.
 #[derive(Debug)]
 pub(in crate::spec) struct MergedParts {
     /// The admin's spec before the merge.
@@ -42,7 +43,7 @@ pub(in crate::spec) struct MergedParts {
     added: BTreeMap<String, AddedItems>,
 }
 
-/// The items that parts have appended to one list of the spec.
+/// The origins of the items that parts have appended to one list of the spec.
 #[derive(Debug)]
 struct AddedItems {
     /// The index of the first added item in the merged list.
@@ -129,7 +130,7 @@ impl LoadedSpec {
         }
     }
 
-    /// Like [`Self::unmerged`], but does not copy. Its `files` may lack content that was loaded after the merge.
+    /// Borrows the admin's spec. Unlike in [`Self::unmerged`], `files` may lack content loaded after the merge.
     pub(in crate::spec) fn own_spec(&self) -> &Spec {
         let merged = self.merged.as_ref();
         merged.map_or(&self.spec, |merged| &merged.unmerged)
@@ -236,8 +237,8 @@ impl MergedParts {
         }
     }
 
-    /// Adds each certificate once, even if several parts list it. On each bind, the teams' certificates follow the
-    /// admin's, because HAProxy serves a bind's first certificate to any host that has no certificate of its own.
+    /// Adds each certificate once, even if several parts list it. HAProxy uses a bind's first certificate as the
+    /// default for unknown hosts, so the teams' certificates go after the admin's.
     fn add_certificates(&mut self, spec: &mut Spec) {
         let mut orders = BTreeMap::new();
         for (certificate, origin) in
@@ -288,8 +289,8 @@ fn route_order(route: &Route) -> impl Ord + use<> {
     )
 }
 
-/// Returns a redirect's sort key. For the same host and path, `path` goes before `path_prefix`. Any remaining tie goes
-/// to the redirect that sets `scheme`.
+/// Returns a redirect's sort key. For the same host and path, an exact match (`path`) goes before a prefix match
+/// (`path_prefix`). If that is also equal, a redirect that sets `scheme` goes first.
 fn redirect_order(redirect: &Redirect) -> impl Ord + use<> {
     let path = redirect.path.as_ref().or(redirect.path_prefix.as_ref());
     (

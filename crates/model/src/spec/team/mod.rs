@@ -85,7 +85,7 @@ impl Team {
         self.members.iter().any(|member| member == user)
     }
 
-    /// Returns whether the grant covers `host`. For a wildcard, the grant must cover every matching name.
+    /// Returns whether the grant covers `host`. If `host` is a wildcard, the grant must cover every matching name.
     pub fn has_host(&self, host: &str) -> bool {
         self.hosts.iter().any(|granted| host_covers(granted, host))
     }

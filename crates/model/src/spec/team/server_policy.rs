@@ -9,8 +9,8 @@ use crate::spec::{
 };
 use crate::{AddressVerdict, AgentPorts};
 
-/// The IPv6 address of the EC2 instance metadata service. It needs its own check, because it is not link-local. The
-/// IPv4 address is link-local, so `AgentPorts::check` already rejects it.
+/// The IPv6 address of the EC2 instance metadata service. `AgentPorts::check` rejects the service's IPv4 address as
+/// link-local. The IPv6 address is not link-local, so it needs its own check.
 const EC2_METADATA: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254));
 
 /// The rules for the servers of one team's backend.
@@ -86,8 +86,8 @@ impl ServerPolicy {
             ));
         }
 
-        // Even an explicit grant excludes frontends. A request that re-enters HAProxy comes from a node's address, so
-        // the request could bypass the admin's access rules.
+        // Even an explicit grant does not allow the fleet's own frontends as servers. A request that re-enters HAProxy
+        // comes from a node's address, so the request could bypass the admin's access rules.
         self.is_frontend(target, socket.port(), agents).then(|| {
             format!("{socket} is a frontend of this fleet: use the application's address and port")
         })

@@ -136,12 +136,13 @@ fn each_error_is_reported_at_its_field_path() {
     }
 }
 
-/// The top-level `addresses` section defines VIPs. A record publishes them with the address kind `moving`.
+/// In a record, `addresses: [moving]` publishes the VIPs. The spec defines the VIPs in a top-level section, which is
+/// also called `addresses`.
 #[test]
 fn vip_record_needs_a_vip_and_allows_no_other_addresses_or_routing() {
-    let error_text = |record: &str, addresses: &str| {
+    let error_text = |record: &str, vips: &str| {
         let record = format!("{{zone: Z1, name: www.example.com, {record}}}");
-        let text = format!("version: 1\ndns: {{records: [{record}]}}\naddresses: [{addresses}]\n");
+        let text = format!("version: 1\ndns: {{records: [{record}]}}\naddresses: [{vips}]\n");
         load(&text).map_or_else(|diagnostics| diagnostics.to_string(), |_| String::new())
     };
     let address = "{ip: 192.0.2.10}";
