@@ -134,7 +134,7 @@ fn check_node_report(bytes: &[u8]) {
     }
 }
 
-/// Parses `bytes` as a DNS response, and checks the selected SRV targets. The query is taken from the response itself.
+/// Parses `bytes` as a DNS response to the question that it contains, and checks the selected SRV targets.
 fn check_dns_response(bytes: &[u8]) {
     let Ok(message) = Message::from_vec(bytes) else {
         return;

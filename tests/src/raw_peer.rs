@@ -43,8 +43,7 @@ impl<'a> RawPeer<'a> {
         }
     }
 
-    /// Sends `bytes` over TLS to the agent of `target`, and returns the data received until the connection closes or
-    /// stalls.
+    /// Sends `bytes` over TLS to the agent of `target`. Returns all data received until the agent closes or stalls.
     pub fn send(&self, target: &Node, bytes: &[u8]) -> Vec<u8> {
         let config = self
             .credentials
@@ -128,10 +127,9 @@ impl<'a> RawPeer<'a> {
         })
     }
 
-    /// Calls `AcceptLeave` on the agent of `target`, to announce that this peer is leaving the fleet. `generation` is
-    /// the peer's generation number.
+    /// Calls `AcceptLeave` on the agent of `target`, to announce that this peer is leaving the fleet.
     ///
-    /// If `user` is given, the call appears to be forwarded on behalf of the user whose identity is in that directory.
+    /// `user` is a directory with a user's identity. If it is given, the call is sent on behalf of that user.
     ///
     /// # Errors
     /// Returns the gRPC status if the agent rejects the call.

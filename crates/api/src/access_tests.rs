@@ -119,7 +119,7 @@ fn representative_methods_allow_the_expected_callers() {
 }
 
 #[test]
-fn only_viewer_methods_that_evaluate_a_spec_are_always_audited() {
+fn audited_viewer_methods_are_those_that_evaluate_a_spec() {
     let audited = ADMIN_METHODS.iter().filter(|(name, ..)| {
         let method = method(&format!("/hafleet.v1.Admin/{name}"));
         method.is_some_and(Method::is_audited)
@@ -131,7 +131,8 @@ fn only_viewer_methods_that_evaluate_a_spec_are_always_audited() {
     assert_eq!(audited_for_viewers, ["CheckSpec", "PlanSpec", "PlanPart"]);
 }
 
-/// `Gate` admits every user to these methods, so each handler must complete the check. The leader checks writes.
+/// `Gate` admits every user to a `RoleOrTeam` method, so the handler must complete the authorization. All of these
+/// methods run on the leader, except the `Watch` methods, which only read.
 #[test]
 fn only_known_methods_leave_authorization_to_their_handlers() {
     let deferred = ADMIN_METHODS.iter();
@@ -155,8 +156,8 @@ fn only_known_methods_leave_authorization_to_their_handlers() {
     );
 }
 
-/// `PutIssuer` stores the intermediate CA, and `CertifyPerson` issues a user certificate. Nodes gain no access through
-/// these methods, because they already hold the intermediate CA's key.
+/// A method is privileged if its access rule is audited. `PutIssuer` stores the intermediate CA, and `CertifyPerson`
+/// issues a user certificate. Neither gives a node new access, because every node holds the intermediate CA's key.
 #[test]
 fn nodes_may_call_only_two_privileged_methods() {
     let node = &all_principals()[0];

@@ -51,8 +51,8 @@ pub trait Ec2Api: ElasticIpApi + Debug + Send + Sync {
         ids: &BTreeSet<String>,
     ) -> Result<BTreeMap<String, String>, SourceError>;
 
-    /// Returns the account's enabled regions, or `None` if the credentials may not list them. The request goes to
-    /// `fallback_region` if the client's region is unknown.
+    /// Returns the account's enabled regions, or `None` if the credentials lack permission to list them. The request
+    /// goes to `fallback_region` if the client's region is unknown.
     ///
     /// # Errors
     /// See [`Ec2Api::instances`].

@@ -44,8 +44,8 @@ impl Target {
     }
 }
 
-/// The value of `--output`. For `compat update` it names the output file, as in the scripts that the command replaces.
-/// For all other commands it selects the format.
+/// The value of `--output`, which normally selects the format. For `compat update` it names the output file instead, to
+/// match the scripts that this command replaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
     Format(Format),
@@ -199,7 +199,6 @@ const NO_EXPIRY: [&str; 2] = ["forever", "ever"];
 
 const FOR_SYNTAX: &str = "expected an integer and a unit (ms, s, m, h or d), such as 30m or 7d";
 
-/// Parses `--for` where the expiry is optional.
 pub(crate) fn expiry(text: &str) -> Result<Expiry, String> {
     if NO_EXPIRY.contains(&text) {
         return Ok(Expiry(None));
@@ -226,7 +225,7 @@ pub(crate) fn canary_expiry(text: &str) -> Result<Duration, String> {
 
 /// Parses `--for` where an expiry is required. `forever` fails with `no_expiry_error`.
 fn required_expiry(text: &str, no_expiry_error: &str) -> Result<Duration, String> {
-    // Use a different syntax error, because the one from `expiry` suggests `forever`.
+    // Replace the syntax error from `expiry`, because it suggests `forever`, which is not allowed here.
     let Expiry(duration) = expiry(text).map_err(|_| FOR_SYNTAX.to_owned())?;
     duration.ok_or_else(|| no_expiry_error.to_owned())
 }
@@ -259,8 +258,8 @@ pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
 }
 
 /// Returns whether `argument` is a duration or a likely typo of one, such as `30`, `1.5` or an empty shell variable.
-/// Such a typo must stay the value of `--wait` and cause a usage error. As a positional argument, it could be mistaken
-/// for a weight or a revision.
+/// [`move_bare_wait`] leaves such a typo as the value of `--wait`, where it causes a usage error. As a positional
+/// argument, the typo could be mistaken for a weight or a revision.
 fn resembles_duration(argument: &OsStr) -> bool {
     let bytes = argument.as_encoded_bytes();
     bytes.first().is_none_or(u8::is_ascii_digit)

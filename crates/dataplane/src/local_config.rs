@@ -16,7 +16,7 @@ use tokio::time::timeout;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 const FORMAT_VERSION: u32 = 1;
 
-/// A spec for this node only, with its author. It is stored on disk as JSON.
+/// A spec for this node only. It is stored on disk as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalConfig {
     version: u32,
@@ -59,7 +59,7 @@ impl LocalConfig {
         Document::new(header, self.spec.as_str()).ok()
     }
 
-    /// Builds the gossip report. `error` is the reason why HAProxy does not run this configuration.
+    /// Builds the gossip report. `error` is set if HAProxy failed to apply this configuration.
     pub fn report(&self, error: Option<String>) -> LocalConfiguration {
         LocalConfiguration {
             author: self.author.clone(),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rejected_config_restores_previous_one() {
+    async fn previous_config_is_restored_after_a_failed_apply() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("local.json");
         let store = LocalConfigStore::open(path.clone()).unwrap();

@@ -1,7 +1,7 @@
 //! Tests of the evaluator's rules, driven through a simulated leader.
 //!
 //! A *source*, such as a file or a DNS name, reports the servers of a backend. `SPEC` has one backend with two file
-//! sources. The *guard* defers a large removal of servers until `shrink_confirm` polls agree.
+//! sources. The *guard* defers a large removal of servers until `shrink_confirm` consecutive polls (default 3) agree.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -211,8 +211,9 @@ fn terminating_pods_drain_unless_the_backend_has_no_other_server() {
         leader.receive_pods([&blue, &green]),
         "blue.1=0 blue.2=0 green.3=100"
     );
-    // The drained blue pods are removed immediately. The guard defers the removal of `green.3`, which is in service.
+    // The drained blue pods are removed immediately.
     assert_eq!(leader.receive_pods([&[], &green]), "green.3=100");
+    // The guard defers the removal of `green.3`, because that pod was in service.
     assert_eq!(leader.receive_pods([&[], &[]]), "green.3=100");
 }
 
@@ -242,7 +243,7 @@ fn old_servers_are_kept_until_new_sources_respond() {
 }
 
 #[test]
-fn empty_first_response_of_new_sources_is_deferred() {
+fn removal_is_deferred_if_new_sources_report_no_servers() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
     let new_spec = SPEC.replace("/one", "/three").replace("/two", "/four");
@@ -431,8 +432,8 @@ fn etcd_services_become_backends_and_their_removal_is_guarded() {
         })
     };
 
-    // `db` lists no server addresses (upstreams), so its name is resolved through DNS.
-    // `app` has the same name as a backend in the spec.
+    // Each service in etcd becomes a backend. `db` lists no server addresses (upstreams), so its name is resolved
+    // through DNS. `app` is skipped, because the spec already has a backend with that name.
     let initial = vec![
         service("db", None),
         service("shop", Some("192.0.2.7:80")),
@@ -563,7 +564,7 @@ fn server_names(evaluation: &Evaluation) -> Vec<&str> {
 }
 
 #[test]
-fn every_source_skips_only_the_servers_at_agent_ports() {
+fn servers_at_agent_ports_are_skipped_for_every_source_kind() {
     for source in [
         "{file: {path: /x}}",
         "{etcd: {port: 1}}",
@@ -598,14 +599,12 @@ fn every_source_skips_only_the_servers_at_agent_ports() {
 
 #[test]
 fn loopback_requires_opt_in_but_existing_servers_are_kept() {
-    // With `loopback: true`, a loopback server is accepted.
     let addresses = [("loopback", "127.0.0.5:80"), ("external", "192.0.2.7:80")];
     let mut leader = leader_with_agent("{file: {path: /x, loopback: true}}");
     let evaluation = evaluate_result(&mut leader, response_at(&addresses));
     assert_eq!(server_names(&evaluation), ["external", "loopback"]);
     assert!(evaluation.rejected.is_empty() && evaluation.on_loopback.is_empty());
 
-    // Without `loopback: true`, the server is rejected.
     let mut leader = leader_with_agent("{file: {path: /x}}");
     let evaluation = evaluate_result(&mut leader, response_at(&addresses));
     assert_eq!(server_names(&evaluation), ["external"]);
@@ -616,7 +615,7 @@ fn loopback_requires_opt_in_but_existing_servers_are_kept() {
     );
     assert!(rejected.reason.contains("`loopback: true`"), "{rejected:?}");
 
-    // An older release stored a loopback server. That server is kept, but a new loopback server is rejected.
+    // If an older release has stored a loopback server, that server is kept. A new loopback server is still rejected.
     let mut leader = leader_with_agent("{file: {path: /x}}");
     leader.document = legacy_endpoints(&addresses);
     let extended = [addresses.as_slice(), &[("new", "127.0.0.6:80")]].concat();
@@ -700,7 +699,7 @@ fn servers_outside_team_networks_are_removed_immediately() {
     };
 
     let mut leader = Leader::new(SPEC);
-    // The second grant is narrower. The servers that it excludes are removed without being deferred.
+    // The first network contains servers 1 to 3, and the second only server 1. The guard does not defer that removal.
     for (network, accepted) in [("192.0.2.0/30", 3), ("192.0.2.1", 1)] {
         leader.spec = spec_granting(network);
         let binding = bindings::source_bindings(&leader.spec, &[], "shop").pop();

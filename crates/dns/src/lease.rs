@@ -39,7 +39,7 @@ pub enum Lease {
     Held,
     /// The name has no owner.
     Free,
-    /// The claimant may take over. It has a higher term than the holder, and it has a quorum or the lease has expired.
+    /// The claimant has a higher term than the holder, and may take over. This needs a quorum or an expired lease.
     Acquirable,
     /// The claimant has a higher term but no quorum. It must wait this long for the holder's lease to expire.
     Wait(Duration),

@@ -178,7 +178,8 @@ impl InstalledCertificates {
         installed.cloned().collect()
     }
 
-    /// Returns the certificate directory as it can appear in a configuration: unquoted, and quoted if it needs quotes.
+    /// Returns the spellings of the certificate directory to search for in a configuration. These are the unquoted
+    /// path, and also the quoted path if it contains special characters.
     fn path_prefixes(&self) -> Vec<String> {
         if self.by_name.is_empty() {
             return Vec::new();

@@ -39,13 +39,14 @@ pub struct RawBind<'t> {
     pub section: Option<&'t str>,
     pub line: &'t str,
     pub ports: RangeInclusive<u16>,
-    /// The IP address. `None` unless the line is certain to bind a TCP socket to that address on every node.
+    /// The IP address, if the line certainly binds a TCP socket to it on every node. For example, this is `None` for a
+    /// host name, inside `.if`, and in a disabled proxy.
     address: Option<IpAddr>,
 }
 
 impl RawBind<'_> {
-    /// Returns whether this bind certainly conflicts with a bind on `address` and `port`. `None` means the wildcard.
-    /// A specific address does not conflict with the wildcard, because the kernel prefers the more specific socket.
+    /// Returns whether this bind certainly conflicts with a bind on `address` and `port`. Pass `None` for the wildcard
+    /// address. A specific address does not conflict with the wildcard, because the kernel prefers the specific socket.
     pub fn overlaps(&self, address: Option<IpAddr>, port: u16) -> bool {
         let is_same_address = match address {
             None => self.address.is_some_and(|bound| bound.is_unspecified()),
@@ -55,7 +56,7 @@ impl RawBind<'_> {
     }
 }
 
-/// Returns the binds in `text`, which is either whole sections or the body of one.
+/// Returns the binds in `text`, which contains either whole sections or a section body without its header.
 pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
     let (mut binds, mut if_depth) = (Vec::<RawBind<'_>>::new(), 0_usize);
     for section in sections(text) {

@@ -4,7 +4,8 @@
 //!
 //! A private [extension](crate::extension) revokes by name instead, so it needs no record of serial numbers. Each of
 //! its entries has a [`Holder`], such as a node or user, and a *cutoff* time. The entry revokes the holder's
-//! certificates whose validity began before the cutoff. It also revokes their renewals by an intermediate CA.
+//! certificates whose validity began before the cutoff. If an intermediate CA has renewed such a certificate, the
+//! renewed certificate is revoked too.
 //!
 //! `nextUpdate` is ignored. The entries of a stale CRL are still correct, and the fleet must keep working if an
 //! operator forgets to reissue the CRL.
@@ -117,7 +118,6 @@ impl RevocationList {
         }
         let der = match CertificateRevocationListDer::from_pem_slice(crl) {
             Ok(der) => der.as_ref().to_vec(),
-            // Input that is not PEM is treated as DER.
             Err(_) => crl.to_vec(),
         };
         let (trailing_bytes, parsed) =
@@ -153,8 +153,8 @@ impl RevocationList {
         })
     }
 
-    /// Restricts a CRL from an intermediate CA, which may revoke only users. Drops all other holders. Also drops all
-    /// serial numbers, because they could belong to nodes or CAs. The signed DER is unchanged.
+    /// Keeps only the entries that revoke users by name, because an intermediate CA's CRL may revoke only users. Serial
+    /// numbers are dropped too, because they could belong to nodes or CAs. The signed DER is unchanged.
     pub(crate) fn retain_users(mut self) -> Self {
         self.revoked.clear();
         self.holders

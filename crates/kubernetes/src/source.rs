@@ -24,7 +24,7 @@ pub(crate) struct ServiceSource {
     pub(crate) cluster: Result<Arc<Cluster>, SourceError>,
     pub(crate) query: KubernetesQuery,
     pub(crate) interval: Duration,
-    /// The start of the first interval. It is the same for all sources, so their repeat timers fire together.
+    /// The start of the first interval. All sources share this value.
     pub(crate) timer_origin: Instant,
 }
 

@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 const MAX_RECORDS: usize = 100;
-/// The capacity of the export queue. Further records are dropped.
 const EXPORT_QUEUE_CAPACITY: usize = 1_000;
 const TRACE_ID_DIGITS: usize = 32;
 const SPAN_ID_DIGITS: usize = 16;
@@ -37,7 +36,8 @@ pub struct TraceRecord {
     pub part: v1::TracePart,
 }
 
-/// The ID of a revision's trace, which is identical on all nodes.
+/// The ID of a revision's trace, which is identical on all nodes. The first 32 hexadecimal digits of the digest are the
+/// trace ID, and the next 16 are the ID of the root span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceId(Digest);
 
@@ -48,8 +48,7 @@ impl TraceId {
         Self(Digest::of(text.as_bytes()))
     }
 
-    /// Returns the ID of the leader's span, which is the root of the trace. The digest's first 32 hexadecimal digits
-    /// are the trace ID, and the next 16 are this span ID.
+    /// Returns the ID of the leader's span, which is the root of the trace.
     pub fn root_span_id(self) -> [u8; 8] {
         let span_id = self.hex_slice(TRACE_ID_DIGITS, SPAN_ID_DIGITS);
         u64::try_from(span_id).unwrap_or_default().to_be_bytes()
@@ -113,7 +112,6 @@ impl Traces {
         records.push_back(record);
     }
 
-    /// Returns this node's trace parts for the revision with `header`.
     pub fn parts_for(&self, header: &Header) -> Vec<v1::TracePart> {
         let id = TraceId::from_header(header);
         let records = self.records.lock();
@@ -190,7 +188,6 @@ mod tests {
         assert_eq!((parts.len(), parts[0].error.as_str()), (1, ""));
         assert_eq!(step_start_time(&parts[0].steps[0]), step.started_at);
 
-        // The ID has the same value as text and as bytes, and differs between revisions.
         let id = TraceId::from_header(&header("1.2"));
         assert_eq!(id.to_string().len(), 32);
         assert_eq!(

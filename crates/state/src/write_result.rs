@@ -33,8 +33,8 @@ pub struct WriteResult {
 impl WriteResult {
     /// Returns the result for a write request whose content equals the `current` revision.
     ///
-    /// Normally nothing is written. If `current` is not known to be committed, a fork could still replace it. In that
-    /// case, this commits the same content as a new revision by `author`, and returns the new revision.
+    /// Writes nothing if a quorum is known to have stored `current`. Otherwise a fork could still replace `current`, so
+    /// this function commits the same content as a new revision by `author`.
     pub async fn confirm_existing(cluster: &Cluster, current: &Document, author: &str) -> Self {
         let confirmed = cluster
             .ensure_committed(current, author, CONFIRM_TIMEOUT)
@@ -164,7 +164,7 @@ pub fn describe_role(role: &Role) -> String {
 pub fn write_failure(error: WriteError) -> Failure {
     let message = with_causes(&error);
     match error {
-        // These errors wrote nothing, so map them to `NoLeader`, which makes the caller retry. A failed
+        // Nothing was written, so a retry is safe. `NoLeader` is used because it makes the caller retry. A failed
         // `Expect::Absent` means that a concurrent write created the document's first revision.
         WriteError::NotLeader { .. }
         | WriteError::Superseded

@@ -3,8 +3,8 @@
 //! Nodes, writes and elections are identified by their indices in [`State`]. A *head* is a node's newest revision ID.
 //! Each function returns `None` if its step is not possible in the given state.
 //!
-//! A node that responds to a request for heads *promises* to reject earlier terms. Tests turn `keeps_promises` off to
-//! confirm that the model checker finds the resulting violations.
+//! A node that responds to a request for heads *promises* to reject earlier terms. Some tests set
+//! `FleetModel::keeps_promises` to `false`, to confirm that the model checker finds the resulting violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,12 +67,12 @@ impl FleetModel {
         Some(())
     }
 
-    /// Starts an election in a new term. The node `candidate` wants to lead, and `peer` is its only voter.
+    /// Starts an election in a new term. The node `candidate` wants to lead, and requests a vote only from `peer`.
     fn start_election(&self, state: &mut State, candidate: usize, peer: usize) -> Option<()> {
         let peers = (0..self.bounds.nodes).filter(|node| *node != candidate);
         let view = view_of(candidate, None, peers.map(|node| (node, None)))?;
         let mut machine = Succession::begin(&id(candidate)?, &view);
-        // The candidate first asks which leader the peer can reach. `Ok(None)` is the response "none".
+        // The candidate first asks which leader the peer can reach. `Ok(None)` means that the peer reaches no leader.
         let SuccessionAction::RequestPromises(_) = machine.on_leader_response(&id(peer)?, Ok(None))
         else {
             return None;
@@ -92,8 +92,8 @@ impl FleetModel {
         Some(())
     }
 
-    /// Requests the peer's promise in election `index`, and closes the election. Checks that the term has at most one
-    /// winner (I2).
+    /// Requests the peer's vote, which is a promise for the term of election `index`, and closes the election. Checks
+    /// that the term has at most one winner (I2).
     fn deliver_vote_request(
         &self,
         state: &mut State,
@@ -104,7 +104,7 @@ impl FleetModel {
         let leader = id(election.candidate)?;
         let term = election.term;
         let voter = state.nodes.get_mut(election.peer)?;
-        // A peer promises by responding to a request for heads. Without `keeps_promises`, the peer always agrees.
+        // A vote request is a request for heads. Without `keeps_promises`, the peer agrees regardless of the term.
         let has_promised = voter.update(|documents| match self.keeps_promises {
             true => handlers::heads(documents, &leader, term).is_ok(),
             false => true,
@@ -114,7 +114,7 @@ impl FleetModel {
             .on_promise(&id(election.peer)?, has_promised);
 
         let candidate = state.nodes.get_mut(election.candidate)?;
-        // A promise is void once the candidate knows a later term.
+        // The candidate cannot win if it has learned of a later term since the election started.
         let is_term_latest = candidate.highest_term() == term;
         election.is_open = false;
         election.is_elected = is_reply_delivered
@@ -182,14 +182,15 @@ impl FleetModel {
         Some(())
     }
 
-    /// Recreates the production state machine of a write that has already performed its first step.
+    /// Recreates the production state machine of a write in progress, because the model does not store that machine.
     fn write_machine(&self, write_state: &WriteState) -> Option<PendingWrite> {
+        // `prepared_term` affects only the first step, which `begin_write` has already performed.
         let prepared_term = None;
         let (machine, _first_step) = write_state.machine(self.bounds.nodes, prepared_term)?;
         Some(machine)
     }
 
-    /// Passes the heads that have arrived to the leader's state machine, and performs the step that it returns.
+    /// Passes the heads that have arrived to the leader's state machine, and performs the resulting `WriteStep`.
     fn finish_heads(&self, state: &mut State, write: usize) -> Option<()> {
         let write_state = state.writes.get(write)?;
         let machine = self.write_machine(write_state)?;
@@ -202,7 +203,7 @@ impl FleetModel {
     fn advance_write(&self, state: &mut State, write: usize, step: WriteStep) -> Option<()> {
         let leader_index = state.writes.get(write)?.leader;
         match step {
-            // Later `DeliverHeadsRequest` steps deliver the requests.
+            // Nothing happens yet. The model delivers each request later, as a `Step::DeliverHeadsRequest`.
             WriteStep::RequestHeads { .. } => Some(()),
             WriteStep::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
@@ -229,7 +230,8 @@ impl FleetModel {
         let leader = state.nodes.get_mut(write_state.leader)?;
         leader.prepared_term = Some(write_state.term);
         let leader_term = leader.leader_term;
-        // Real leaders draw distinct random fleet IDs. Deriving the value from the term keeps the model deterministic.
+        // A fleet's first write generates a random fleet ID from `entropy`. Deriving `entropy` from the term keeps the
+        // model deterministic, and still gives each term a different ID.
         let entropy = u128::from(write_state.term.0) << 64;
         let appended = leader.update(|documents| {
             let document = machine
@@ -282,7 +284,7 @@ impl FleetModel {
 
         let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
-        // To model a broken promise, raise the push's term so that the peer cannot reject it as outdated.
+        // To model a peer that breaks its promise, raise the push's term so that the peer cannot reject it as outdated.
         let term = match self.keeps_promises {
             true => write_state.term,
             false => write_state.term.max(peer_node.highest_term()),
@@ -320,8 +322,8 @@ impl FleetModel {
         }
     }
 
-    /// Finishes a write. If the write is committed, checks I4: the write must descend from every write that had been
-    /// committed when it started.
+    /// Finishes a write. If the write is committed, checks I4: its revision must descend from every revision that was
+    /// committed before this write started.
     fn acknowledge(&self, state: &mut State, write: usize) -> Option<()> {
         let write_state = state.writes.get_mut(write)?;
         let revision_id = write_state.revision_id()?;

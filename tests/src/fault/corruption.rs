@@ -24,7 +24,7 @@ pub enum Corruption {
 
 /// Corrupts a node's store and restarts its agent. If the store is still usable, the agent rejoins the fleet.
 /// Otherwise, the agent only manages HAProxy, and logs that the operator should rename the damaged file. `inject`
-/// then renames the file, so `recover` has nothing to do.
+/// follows that advice, which leaves nothing for `recover` to do.
 #[derive(Debug)]
 pub struct CorruptStore {
     node: usize,
@@ -72,7 +72,7 @@ impl Fault for CorruptStore {
                 "{}",
                 new_log()
             );
-            // The agent recovers without a restart.
+            // Once the file is renamed, the agent recovers without a restart.
             fs::rename(&store, store.with_extension("redb.damaged"))
                 .expect("corrupt store should be moved aside");
         }

@@ -94,14 +94,14 @@ impl Fleet {
     #[track_caller]
     pub fn assert_routes_to(&self, number: usize, servers: &[BackendServer]) {
         let expected: BTreeSet<_> = servers.iter().map(server_name).collect();
-        let max_samples = 20;
+        let max_batches = 20;
         let mut actual = Ok(BTreeSet::new());
-        for _ in 0..max_samples {
+        for _ in 0..max_batches {
             actual = self
                 .responding_servers(number, 2 * servers.len())
-                .map(|sample| {
+                .map(|batch| {
                     let earlier = actual.unwrap_or_default();
-                    earlier.into_iter().chain(sample).collect()
+                    earlier.into_iter().chain(batch).collect()
                 });
             let is_incomplete =
                 matches!(&actual, Ok(actual) if actual.is_subset(&expected) && *actual != expected);
@@ -112,7 +112,6 @@ impl Fleet {
         assert_eq!(actual, Ok(expected));
     }
 
-    /// Sends `count` requests to node `number` and returns the names of the servers that responded.
     fn responding_servers(&self, number: usize, count: usize) -> Result<BTreeSet<String>, String> {
         let address = self.node(number).traffic_address();
         let request = |_| {

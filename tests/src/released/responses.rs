@@ -1,4 +1,5 @@
-//! Recorded responses to CLI commands and HTTP requests, and the check that current responses are compatible with them.
+//! Checks that current responses to CLI commands and HTTP requests are compatible with the *released* responses, which
+//! were recorded from an earlier release.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -85,8 +86,8 @@ fn compare(
                 let (current, released) = (current.len(), released.len());
                 differences.push(format!("{path} has {current} of {released} elements"));
             }
-            // A released element may have moved to another index, because a history lists newer entries first. If the
-            // element matches nowhere, report how it differs from the current element at its original index.
+            // A released element may match at any index, because new entries in a history shift the older entries. If
+            // there is no match, report how the element differs from the current element at the same index.
             let is_present = |released| {
                 let is_match = |current| incompatibilities(current, released, mode).is_empty();
                 current.iter().any(is_match)

@@ -1,7 +1,7 @@
 //! Tests `hafleet backup` and `hafleet restore`, including a restore onto new machines after all nodes are lost.
 //!
-//! A restored fleet is *on hold*: it leaves DNS records, VIPs, Elastic IPs and ACME CAs alone until `restore
-//! --take-over`. A backup encrypts its secrets with `age`, to the public keys (*recipients*) in the spec.
+//! A restored fleet is *on hold*: it leaves DNS records, VIPs, Elastic IPs and ACME CAs alone until the *take-over*
+//! (`restore --take-over`). A backup encrypts its secrets with `age`, to the public keys (*recipients*) in the spec.
 
 use std::fs;
 use std::net::IpAddr;
@@ -27,13 +27,13 @@ use hafleet_tests::{CommandOutput, Fleet, repeat_for, wait_until};
 
 use crate::{ANSWER_NO, EXIT_INVALID, EXIT_REFUSED};
 
-/// How long a fleet on hold is watched. Its controllers would act within a fraction of this time.
+/// How long a test checks that a fleet on hold changes nothing. Without the hold, the fleet would act much sooner.
 const HOLD_OBSERVATION: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An `age` key pair, for the encryption of a backup's secrets.
 struct AgeKey {
-    /// The file with the private key.
+    /// The path of the private key, which `age` calls an identity.
     identity_path: String,
     /// The spec section that lists the public key.
     spec_section: String,
@@ -62,7 +62,6 @@ fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// Runs `hafleet` with the space-separated `arguments`.
 fn run(fleet: &Fleet, arguments: &str) -> CommandOutput {
     fleet
         .client()
@@ -141,14 +140,14 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     add_intermediate_ca(fleet);
     fleet.apply_and_wait(1, &spec);
     let certificate = acme.wait_served("www.example.com", None);
-    // This host has the address that the next line blocks.
+    // External host 1 has the address 10.77.0.201.
     let blocked_host = fleet.add_external_host(1);
     run_ok(fleet, "block add 10.77.0.201 --for 1h");
     run_ok(fleet, "server maint app/s0 -m corrupt-disk");
-    // `--wait` also waits for `server maint` to take effect, because both overrides are in one document.
+    // This `--wait` also covers the `server maint` above, because both overrides are in one document.
     run_ok(fleet, "server weight app/s1 7 --for 1h --wait 60s");
 
-    // `s0` is in maintenance, so only `s1` and the discovered server respond.
+    // `s0` is in maintenance, so only `s1` (which responds with `backend 8002`) and the discovered server are left.
     let serving_bodies = ["backend 8002", "s8101"];
     // Checks the servers, certificate, block and attachment, which must be the same before and after the restore.
     let assert_same_responses = |acme: &AcmeFleet| {
@@ -227,7 +226,6 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     );
     assert_eq!(acme.ca.state().requests.len(), ca_requests_before);
 
-    // The take-over lifts the hold.
     let taken = run_ok(fleet, "restore --take-over");
     assert!(
         taken.stdout.contains("took over shop.example.com"),
@@ -251,10 +249,10 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     );
     assert!(!problem_ids(fleet).contains(&"restore-on-hold".to_owned()));
     assert_same_responses(&acme);
-    // The only order so far is that of the original fleet.
+    // The new fleet has not ordered a certificate. The ACME CA has seen only the original fleet's order.
     assert_eq!(acme.ca.count("new-order"), 1);
 
-    // The restored account can still renew the certificate.
+    // The restored ACME account can still renew the certificate.
     acme.point_at_fleet("www");
     acme.renew();
     acme.wait_served("www.example.com", Some(&certificate));
@@ -312,7 +310,7 @@ fn restore_with_the_same_root_ca_keeps_revocations_and_dns_records() {
     let fleet = &dns.fleet;
     start_agents(fleet);
     add_intermediate_ca(fleet);
-    // The new fleet revokes `trent` before the restore, which must keep that revocation too.
+    // The new fleet revokes `trent` before the restore. The restore must keep that revocation too.
     run_ok(fleet, "pki revoke --person trent --publish");
     let batches_before = dns.recorder().batches().len();
     run_ok(fleet, &format!("restore {backup}"));
@@ -334,13 +332,13 @@ fn restore_with_the_same_root_ca_keeps_revocations_and_dns_records() {
 fn elastic_ip_moves_only_after_the_take_over() {
     let mut cloud = ElasticIpFleet::start(1);
     let allocation_id = cloud.allocation_ids[0].clone();
-    // Keep the Elastic IP off n1's EC2 instance, so that the take-over has to move it.
+    // The new fleet will run on n1's EC2 instance. Place the Elastic IP elsewhere, so that the take-over must move it.
     run_ok(&cloud.fleet, "node drain n1");
     cloud.fleet.apply_and_wait(1, &cloud.spec());
     let holder = cloud.wait_held_by(&allocation_id, &[2, 3]);
     let backup = back_up(&cloud.fleet);
 
-    // The new fleet's only node runs on n1's instance.
+    // Replace the fleet with a single node on that instance, and give the node its secondary private IPs.
     drop(cloud.fleet.replace_nodes(1, RootCa::New));
     cloud.set_configured(1, true);
     start_agents(&cloud.fleet);
@@ -355,7 +353,7 @@ fn elastic_ip_moves_only_after_the_take_over() {
 
 #[test]
 #[ignore = "needs root"]
-fn backup_is_private_audited_and_reports_omissions() {
+fn backup_is_admin_only_and_warns_about_omissions() {
     let fleet = Fleet::builder().nodes(2).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
     let key = AgeKey::generate(&fleet);
@@ -387,7 +385,6 @@ fn backup_is_private_audited_and_reports_omissions() {
         fs::metadata(&path).unwrap().permissions().mode() & 0o777,
         0o600
     );
-    // `backup` does not overwrite a file that is not a backup.
     run(&fleet, &format!("backup {}", key.identity_path))
         .expect_failure(EXIT_INVALID, &["not a backup file"]);
 
@@ -467,7 +464,7 @@ fn rejected_restore_changes_nothing() {
         run(&fleet, &format!("restore {file} --key {key} --yes"))
             .expect_failure(EXIT_INVALID, &[error]);
     }
-    // A missing key, a missing or declined confirmation, and a dry run also change nothing.
+    // Nothing changes either without a key, without a confirmation, or in a dry run.
     run(&fleet, &format!("restore {path} --yes")).expect_failure(EXIT_INVALID, &["--key"]);
     let arguments = ["restore", &path, "--key", key_path];
     fleet

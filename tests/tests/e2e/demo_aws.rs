@@ -15,7 +15,7 @@ use hafleet_tests::wait_for;
 /// The AWS endpoint and HTTP proxy in the simulated user's environment. The demo must never connect to it.
 const DECOY: &str = "127.0.0.99:4566";
 
-/// Returns variables that would send the SDK, the AWS CLI or curl somewhere other than the demo.
+/// Returns environment variables that would divert the AWS SDK, the AWS CLI or curl from the demo's emulator.
 fn user_environment(scratch: &ScratchDir) -> Vec<(&'static str, String)> {
     let url = format!("http://{DECOY}");
     let profile = format!("[profile production]\nregion = eu-west-1\nendpoint_url = {url}\n");
@@ -51,8 +51,8 @@ struct Terminal<'a> {
 
 impl Terminal<'_> {
     fn run(&self, commands: &str) -> String {
-        // The script loads the state file (`$0`), runs the commands, and saves the state again. It saves `PATH`, all
-        // `HAFLEET_*` variables, all functions, and the steps' variable `id` if that is set.
+        // The script loads the state file (`$0`), runs the commands, and saves the state again. The state is `PATH`,
+        // all `HAFLEET_*` variables, all functions, and the variable `id` once a step has set it.
         let script = format!(
             ". \"$0\"\n{commands}\n{{ declare -p PATH ${{!HAFLEET_*}} ${{id+id}}; declare -f; }} > \"$0\""
         );
@@ -116,7 +116,7 @@ fn printed_commands_work_and_reach_only_the_emulator() {
         state: files.file("shell-state", ""),
     };
     let all_addresses = ["127.0.0.11", "127.0.0.12", "127.0.0.13"];
-    // Returns the addresses of the nodes that `step` does not kill. The step's text contains only the killed address.
+    // Returns the addresses of the nodes that `step` does not kill. A step mentions no node address but the killed one.
     let survivors = |step: &str| -> Vec<_> {
         let survivors = all_addresses
             .into_iter()

@@ -14,7 +14,7 @@ use hafleet_tests::{is_long_run, repeat_for, wait_for, wait_until};
 use crate::CHECK_WARNING;
 
 const ELASTIC_IP_COUNT: u32 = 1;
-/// The problem ID for a node that cannot receive an Elastic IP.
+/// The problem ID that is reported if an Elastic IP could not be moved, for example because a node cannot receive it.
 const IMMOVABLE: &str = "elastic-ip-immovable";
 /// The problem ID for an Elastic IP that is stuck on a node that should not hold it.
 const STRANDED: &str = "elastic-ip-stranded";
@@ -38,7 +38,8 @@ fn place_on_first_node(elastic: &ElasticIpFleet) {
     wait_responding_on(elastic, &vec![1; elastic.allocation_ids.len()]);
 }
 
-/// Waits until every Elastic IP responds. `expected` lists each Elastic IP's holder by node number, in ascending order.
+/// Waits until every Elastic IP responds. `expected` is the sorted list of the holders' node numbers. For example,
+/// `[1, 1]` means that n1 holds both Elastic IPs.
 #[track_caller]
 fn wait_responding_on(elastic: &ElasticIpFleet, expected: &[usize]) {
     wait_for(
@@ -140,7 +141,7 @@ fn drained_holder_keeps_its_address_until_a_target_is_permitted() {
     );
     assert_eq!(associations(&elastic), original_associations);
     wait_responding_on(&elastic, &[1]);
-    // An empty tag lifts the fault.
+    // With an empty tag, EC2 accepts n2 as a target.
     elastic.set_tag(2, ASSOCIATION_ERROR, "");
     wait_responding_on(&elastic, &[2]);
 }
@@ -207,7 +208,7 @@ fn elastic_ip_maps_only_to_allowed_private_ips_with_a_listener() {
         fleet.apply_and_wait(1, &(spec.clone() + &addresses));
     };
 
-    // The address can be placed on n1 and n3, but not on n2.
+    // The Elastic IP can be placed on n1 and n3, but not on n2.
     fleet.apply_and_wait(1, &spec);
     run_node_command(&elastic, "drain", 3);
     apply_elastic_ip("");
@@ -265,8 +266,8 @@ fn denied_border_group_check_is_skipped_and_reported() {
             "ec2:DescribeAvailabilityZones",
         ],
     );
-    // Without the check, the leader attempts the move to n2. EC2 rejects it, so the address returns to n1, which is
-    // drained but still serves.
+    // The leader does not know that n2 is in another border group, and attempts the move. EC2 rejects it, so the
+    // Elastic IP returns to n1, which is drained but still serves.
     let original_associations = associations(&elastic);
     run_node_command(&elastic, "undrain", 2);
     run_node_command(&elastic, "drain", 1);
@@ -290,7 +291,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     fleet.apply_and_wait(1, &elastic.spec());
     let first_holder = elastic.wait_held_by(allocation_id, &all_nodes);
     let missing_permission = "the permission ec2:DisassociateAddress is missing";
-    // `check health` may connect to any node, so wait until gossip has carried the problem to all of them.
+    // The `check health` command below may connect to any node, so wait until all nodes report the problem.
     for number in &all_nodes {
         elastic.wait_problem(*number, IMMOVABLE, Some(missing_permission));
     }
@@ -366,11 +367,11 @@ fn partitioned_leader_respects_its_successors_dns_lease() {
         fleet.client().run(&command).expect_code(0);
         elastic.wait_held_by(allocation_id, &others);
     }
-    // Wait for one DNS lease period, so that the last move is not recent when the partition starts.
+    // A recent move would by itself stop a leader without a quorum. Wait for one lease TTL to rule that reason out.
     repeat_for(Instant::now(), LEASE, || {});
 
-    // The successor keeps renewing its lease in DNS. The isolated leader sees those renewals, so it must not move the
-    // Elastic IP to itself (I21).
+    // The other nodes elect a successor, which keeps renewing its lease on the DNS name. The partitioned leader sees
+    // those renewals, so it must not move the Elastic IP to itself (I21).
     fleet.partition(leader);
     repeat_for(Instant::now(), 3 * LEASE, || {
         let holder = elastic.holder(allocation_id);

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{CHECK_CRITICAL, CHECK_OK, CHECK_UNKNOWN, CHECK_WARNING};
 
-/// Returns a spec with two backends. `app` has all `servers`, with health checks, and the last server is a backup.
+/// Returns a spec with two backends. `app` has all `servers` with health checks, and uses the last server as a backup.
 /// `solo` has only the first server, without health checks. Each server is named after its port, such as `s8101`.
 fn spec(servers: &[BackendServer]) -> String {
     let mut text = String::from(
@@ -39,7 +39,7 @@ fn start_fleet() -> (Fleet, Vec<BackendServer>) {
     (fleet, servers)
 }
 
-/// Runs `hafleet check` through n2. [`query`] uses n3, to show that any agent can aggregate the results.
+/// Runs `hafleet check` through n2. [`query`] uses n3 instead, which shows that any agent can aggregate the results.
 fn check(fleet: &Fleet, args: &[&str]) -> CommandOutput {
     fleet.client_for(2).run(&[&["check"], args].concat())
 }
@@ -299,7 +299,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     fleet.resume_agent(3);
     wait_check(&fleet, &["up", "app"], CHECK_OK);
 
-    // A dead agent also makes the result UNKNOWN, unless the responses of the other nodes are already CRITICAL.
+    // A dead agent also makes the result UNKNOWN, unless the other nodes' responses alone make it CRITICAL.
     fleet.kill_agent(3);
     wait_check(&fleet, &["converged"], CHECK_UNKNOWN);
     check(&fleet, &["up", "app"]).expect_code(CHECK_UNKNOWN);
@@ -318,11 +318,11 @@ fn unresponsive_node_makes_the_result_unknown() {
         .run(&["query", "size(lbs)", "--allow-missing", "1"])
         .expect_code(CHECK_OK);
     assert_eq!(result.stdout.trim_end(), "2");
-    // `wait` exits with UNKNOWN while a node is missing. With `--allow-missing`, it evaluates the condition, and exits
-    // with status 1 if the condition is still false at the timeout.
+    // `wait` exits with UNKNOWN while a node is missing, even if the condition is `true`.
     client
         .run(&["wait", "true", "--timeout", "300ms", "--interval", "100ms"])
         .expect_code(CHECK_UNKNOWN);
+    // With `--allow-missing`, `wait` evaluates the condition. It exits with status 1 if that stays false.
     let wait_options = [
         "--timeout",
         "4s",
@@ -356,7 +356,7 @@ fn queries_require_the_viewer_role() {
         first_line(&result).starts_with("UP UNKNOWN - no identity"),
         "{result}"
     );
-    // A usage error exits with UNKNOWN, so that monitoring systems do not mistake it for an outage.
+    // `uphill` is not a check. A usage error exits with UNKNOWN, so that monitoring does not mistake it for an outage.
     fleet
         .client()
         .run(&["check", "uphill"])

@@ -13,7 +13,7 @@ use crate::renewal_schedule::{DEFAULT_LIFETIME, retry_delay};
 use crate::{AcmeError, AcmeErrorKind, RenewalInfo};
 
 /// The interval between preflight checks doubles from this minimum to the maximum. The interval starts short, because
-/// the first checks usually fail only until HAProxy has the new spec.
+/// an early failure usually means only that HAProxy has not applied the new spec yet.
 const MIN_PREFLIGHT_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 pub(super) const MAX_PREFLIGHT_INTERVAL: SignedDuration = SignedDuration::from_secs(45);
 
@@ -23,7 +23,7 @@ enum RunState {
     #[default]
     Idle,
     Running,
-    /// The certificate has changed since the check started.
+    /// The check is still running, but the certificate has changed since the check started.
     Outdated,
 }
 
@@ -90,7 +90,7 @@ impl PreflightCheck {
     pub(super) fn record(&mut self, outcome: PreflightOutcome, now: Timestamp) {
         if self.run.finish() {
             self.first_checked_at.get_or_insert(now);
-            // Using the time since the first check as the interval doubles it each time.
+            // Use the time since the first check as the interval. Later checks thus run 1, 2, 4, 8... seconds after it.
             let interval = self
                 .age(now)
                 .clamp(MIN_PREFLIGHT_INTERVAL, MAX_PREFLIGHT_INTERVAL);

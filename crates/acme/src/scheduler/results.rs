@@ -24,22 +24,24 @@ const ORDER_TIMEOUT: SignedDuration = SignedDuration::from_hours(4);
 const DEFAULT_POLL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
 /// The cap on the poll interval that a CA may request. Some CAs request a day but finish within minutes.
 const MAX_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
-/// The shortest poll interval that is stored for the next leader. Shorter ones are not worth a write of the secrets.
+/// The next poll time is stored in the secrets, for a future leader, only if the interval is at least this long.
+/// A shorter interval is not worth a write.
 const MIN_STORED_POLL_INTERVAL: SignedDuration = SignedDuration::from_mins(2);
 /// A new certificate is served immediately even if its `not_before` is up to this far in the future. The likely cause
 /// is that the leader's clock is behind.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
-/// How often an improved preflight outcome may end a backoff early. Without a limit, flapping DNS would cause endless
-/// orders.
+/// How many times a changed preflight outcome may end a backoff early. Without a limit, flapping DNS would cause
+/// endless orders.
 const MAX_EARLY_RETRIES: u32 = 4;
-/// The stricter limit for inconclusive outcomes. Such an outcome changes with the resolved addresses, and some
-/// CDNs return different addresses for every lookup.
+/// Replaces [`MAX_EARLY_RETRIES`] if the preflight outcome is inconclusive. Such an outcome counts as changed whenever
+/// the resolved addresses change, and some CDNs return different addresses for every lookup.
 const MAX_INCONCLUSIVE_RETRIES: u32 = 2;
 /// The backoff after a CA issues an unusable certificate. Let's Encrypt allows one duplicate certificate per 34 hours.
 const DELAY_AFTER_UNUSABLE: SignedDuration = SignedDuration::from_hours(36);
 
 impl ManagedCertificate {
-    /// Records a preflight outcome. If DNS has improved since validation last failed, the backoff ends early.
+    /// Records a preflight outcome. If the outcome has changed since the last order attempt, a user may have fixed DNS.
+    /// A confirmed or inconclusive outcome then ends any backoff that a failed challenge caused.
     pub(super) fn record_preflight(&mut self, outcome: PreflightOutcome, now: Timestamp) {
         self.preflight.record(outcome, now);
         let progress = &mut self.progress;
@@ -75,7 +77,7 @@ impl ManagedCertificate {
         self.is_expedited = true;
     }
 
-    /// Ignores the result if the spec entry now requests a different certificate or no longer lists `ca`.
+    /// Ignores the result if the spec now requests a different certificate, or no longer lists `ca` for it.
     pub(super) fn record_order(
         &mut self,
         ca: &Ca,
@@ -200,7 +202,7 @@ impl ManagedCertificate {
                 leaf.not_after
             ));
         }
-        // `record_issued` waits for a certificate to become valid, but the order would time out during so long a wait.
+        // `record_issued` waits for a certificate to become valid, but it cannot wait longer than `ORDER_TIMEOUT`.
         if leaf.not_before > now + ORDER_TIMEOUT {
             return Err(format!(
                 "it is not valid before {}; check the leader's clock",
@@ -242,7 +244,7 @@ impl ManagedCertificate {
             if pending.failed_polls < FAILURES_BEFORE_FALLBACK {
                 return;
             }
-            // Polling keeps failing. Start the backoff below, so that the next listed CA can take over.
+            // Polling keeps failing. Keep the order, but also start the backoff below, so that the next CA is tried.
         } else {
             (self.progress.pending, self.next_poll) = (None, None);
         }
@@ -252,7 +254,6 @@ impl ManagedCertificate {
         }
     }
 
-    /// Starts or extends this certificate's backoff at the CA with the URL `directory`.
     fn back_off(&mut self, directory: &str, error: &AcmeError, now: Timestamp) {
         let previous_failures = self
             .progress

@@ -3,8 +3,8 @@
 //! - [`run`] is the entry point. [`resources`] opens the certificates, ports and store, and [`start`] wires the
 //!   components together.
 //! - [`settings`] derives component settings from `agent.toml`. [`leader_tasks`] starts the leader's controllers.
-//! - [`standalone`] manages HAProxy until the agent can join its fleet. [`standalone_marker`] reports that state to
-//!   local commands.
+//! - [`standalone`] manages HAProxy until the agent can join its fleet. [`standalone_marker`] tells local commands why
+//!   the agent cannot join yet.
 //! - [`mod@check`] implements `hafleet agent --check`. [`adopt`] takes over a running HAProxy.
 //! - [`tasks`] supervises the agent's tasks. [`mod@error`] lists the fatal errors.
 //! - [`log`] sets up logging, and [`notify`] reports to systemd.

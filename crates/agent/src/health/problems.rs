@@ -24,7 +24,6 @@ pub(super) const HOUR_MS: i64 = 3_600_000;
 const MAX_LISTED_NAMES: usize = 4;
 const MAX_CAUSE_CHARS: usize = 160;
 
-/// The fleet state from which problems are derived.
 pub(crate) struct HealthSnapshot<'a> {
     pub(crate) view: &'a View,
     /// The overrides that have not expired.
@@ -109,7 +108,7 @@ impl<'a> HealthSnapshot<'a> {
         self.view.live()
     }
 
-    /// Returns the live nodes that run HAProxy. A *witness* is a node that only counts toward the quorum.
+    /// Returns the live nodes except *witnesses*. A witness runs no HAProxy, and only counts toward the quorum.
     pub(super) fn live_balancers(&self) -> impl Iterator<Item = &'a Member> {
         self.live_members()
             .filter(|member| !member.report.is_witness)
@@ -150,7 +149,7 @@ impl<'a> HealthSnapshot<'a> {
             return None;
         }
         let mut missing = node_ids(dead);
-        // A new node counts each seed that it has never reached as a dead member.
+        // Seed addresses that this node has never reached count as dead members too.
         missing.extend(self.view.unreached_seeds.iter().cloned());
         let symptom = format!(
             "No quorum: {live} of {known} known nodes are live, {quorum} required; changes are blocked"
@@ -179,7 +178,8 @@ impl<'a> HealthSnapshot<'a> {
         })
     }
 
-    /// If one of the `dead` peers rejects this node's certificate, returns this node's ID and the rejection's reason.
+    /// A peer appears dead if it rejects this node's certificate. If one of the `dead` peers does so, returns this
+    /// node's ID and the reason for the rejection.
     fn certificate_rejection(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
         let rejection = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {

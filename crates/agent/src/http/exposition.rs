@@ -40,7 +40,6 @@ pub(crate) enum MetricType {
     Unknown,
 }
 
-/// A filter on metric family names.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FamilyFilter {
     /// Whether each explicitly named family is included.
@@ -67,8 +66,8 @@ impl FamilyFilter {
     }
 }
 
-/// The size of a response chunk in bytes. With thousands of servers, a response has several megabytes. It is split into
-/// chunks because the allocator would not return one large buffer to the OS.
+/// The size of a response chunk in bytes. With thousands of servers, a response has several megabytes. The response is
+/// built in chunks, because the allocator would not return the memory of a single large buffer to the OS.
 const CHUNK_SIZE: usize = 64 * 1024;
 /// A chunk counts as full when it has fewer than this many free bytes.
 const CHUNK_HEADROOM: usize = CHUNK_SIZE / 16;
@@ -82,7 +81,7 @@ pub(crate) struct Exposition {
     current_chunk: String,
     /// The name of the current family's samples, including any `_total` suffix.
     sample_name: String,
-    /// The label names that `catalog` defines for the current family. `None` for HAProxy's metrics.
+    /// The label names that `catalog` defines for the current family. `None` if the family is one of HAProxy's.
     label_names: Option<&'static [&'static str]>,
     filter: FamilyFilter,
     /// Whether the current family passes the filter. If not, its samples are discarded.
@@ -123,7 +122,7 @@ impl Exposition {
         self
     }
 
-    /// Starts a family. All its samples must be written before the next family starts.
+    /// Starts a family, and ends the previous family.
     pub(crate) fn family(&mut self, name: &str, kind: MetricType, help: &str) -> &mut Self {
         self.label_names = None;
         self.is_included = self.filter.includes(name);
@@ -195,7 +194,6 @@ impl Exposition {
         self
     }
 
-    /// Returns the response body as a list of chunks.
     pub(crate) fn finish(mut self) -> Vec<String> {
         if self.format == Format::OpenMetrics {
             self.current_chunk.push_str("# EOF\n");

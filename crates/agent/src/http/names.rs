@@ -8,7 +8,7 @@ use MetricType::{Counter, Gauge};
 /// A column of `show stat` and the metrics derived from it.
 pub(super) struct Column {
     pub(super) name: &'static str,
-    /// The metric name for each of [`KINDS`], or `None` if the column does not apply.
+    /// The metric name for each row kind in [`KINDS`], or `None` if rows of that kind lack the column.
     pub(super) metrics: [Option<&'static str>; KINDS.len()],
     pub(super) kind: MetricType,
     /// Whether the value must be converted from milliseconds to seconds.
@@ -187,7 +187,7 @@ pub(super) const PROCESS: &[(&str, &str, MetricType)] = process! {
     "BusyPolling" Gauge "busy_polling_enabled";
     "FailedResolutions" Gauge "failed_resolutions";
     "TotalBytesOut" Counter "bytes_out_total";
-    // HAProxy 2.6 misspells this field.
+    // HAProxy 2.6 misspells this field, so both spellings are listed.
     "TotalSplicdedBytesOut" Counter "spliced_bytes_out_total";
     "TotalSplicedBytesOut" Counter "spliced_bytes_out_total";
     "BytesOutRate" Gauge "bytes_out_rate";

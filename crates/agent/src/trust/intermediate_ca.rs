@@ -1,7 +1,7 @@
 //! Access to the fleet's intermediate CA, with which each node issues its own certificate.
 //!
-//! The CA is stored in the fleet's secrets. A newly created CA is *pending*: it stays in files beside the node's
-//! certificate until the leader has stored it.
+//! The CA is stored in the fleet's secrets. A new CA is *pending* until the leader has added it to the secrets.
+//! Meanwhile, it is kept in files beside the node's certificate.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use tokio::time::{sleep, timeout};
 use super::node_certificate::renewed_files;
 use crate::config::Config;
 
-/// How long a node waits to receive the CA through replication.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -39,8 +38,7 @@ impl IntermediateCaProvider {
         candidates.find(|ca| self.credentials.trusts_intermediate_ca(ca))
     }
 
-    /// Waits up to [`REPLICATION_TIMEOUT`] for the intermediate CA, because a new node must first fetch the fleet's
-    /// secrets.
+    /// Waits up to [`REPLICATION_TIMEOUT`] for the CA, because a new node must first fetch the fleet's secrets.
     pub(crate) async fn wait_for_current(&self) -> Option<IntermediateCa> {
         let poll = async {
             loop {
@@ -75,7 +73,8 @@ pub(crate) fn candidates(
     stored.into_iter().chain(load_pending(config))
 }
 
-/// Loads the pending CA, if any. Returns `None` if the files hold a per-node CA, which the fleet does not share.
+/// Loads the pending CA, if any. The same files may instead hold a CA that belongs to this node alone. Such a CA is
+/// never shared with the fleet, so it is ignored.
 pub(crate) fn load_pending(config: &Config) -> Option<IntermediateCa> {
     let [certificate, key] = pending_files(config);
     let ca = IntermediateCa::load(&config.fleet, &certificate, &key);

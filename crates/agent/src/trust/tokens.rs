@@ -1,6 +1,8 @@
 //! Persistent storage of the join tokens that this node created. New nodes exchange them for certificates.
 //!
 //! A token is valid only at the node that created it, so single use can be enforced without consensus.
+//!
+//! Revoking a node or user sets a *cutoff* time for it. Its certificates from before the cutoff become invalid.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -24,7 +26,7 @@ pub(crate) struct StoredToken {
     pub(crate) id: String,
     /// The digest of the token's secret. The secret itself is never stored.
     pub(crate) secret: Digest,
-    /// The only node that may use the token, or `None` for any node.
+    /// The only node that may join with the token, or `None` for any node.
     pub(crate) node: Option<NodeId>,
     /// The addresses granted to the joining node. If empty, the node is granted the address from which it connects.
     pub(crate) addresses: Vec<IpAddr>,
@@ -33,22 +35,20 @@ pub(crate) struct StoredToken {
     pub(crate) author: String,
     /// The node that has redeemed the token.
     pub(crate) used_by: Option<NodeId>,
-    /// The latest *cutoff* that was known when the token was created. Revoking a node or user sets a cutoff time, and
-    /// invalidates its certificates from before that time. A node with a later cutoff was revoked after the token was
-    /// created, so it cannot use the token.
+    /// The latest cutoff of any node or user when the token was created. If the joining node has a later cutoff, it was
+    /// revoked after the token was created, and cannot use the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
     #[serde(default)]
     pub(crate) author_serial: String,
     /// When the author first obtained the certificate; renewals do not change this time. The token is cancelled if the
-    /// author has a later cutoff.
+    /// author's cutoff is after this time.
     #[serde(default)]
     pub(crate) author_held_since_ms: i64,
 }
 
 impl StoredToken {
-    /// Returns the user who created the token, parsed from `author`.
     pub(crate) fn creator(&self) -> Option<Holder> {
         let (name, _) = self.author.split_once(" (")?;
         name.parse().ok().map(Holder::User)
@@ -229,7 +229,6 @@ fn without_long_expired(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredTok
     recent.cloned().collect()
 }
 
-/// Finds the token with `id` and `secret`, and checks that it is valid. If `node` is given, the token must allow it.
 fn find_valid<'a>(
     stored: &'a [StoredToken],
     id: &str,

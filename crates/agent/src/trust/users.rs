@@ -16,7 +16,7 @@ use tonic::{Request, Response};
 
 use super::rpc::{TrustApi, publish_crl};
 
-/// Issues a user certificate. The field `request` is the certificate signing request, and `lasting` is the TTL.
+/// Issues a user certificate. In `CertifyPersonRequest`, the field `request` is the CSR, and `lasting` is the TTL.
 pub(crate) async fn certify(
     trust: &TrustApi,
     request: Request<v1::CertifyPersonRequest>,
@@ -29,8 +29,8 @@ pub(crate) async fn certify(
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
 
-    // A caller with a node certificate may use this method only on that same node. Such a caller gains no new access:
-    // having the node's key means that it is already root on this machine.
+    // A caller with a node certificate may call only the agent of that same node. Such a caller gains no new access,
+    // because it has the node's key and therefore is already root on this machine.
     let calling_node = caller.identity.node_id();
     if calling_node.is_some_and(|node| *node != trust.fleet.node) {
         let denied = Failure::Denied {
@@ -118,7 +118,7 @@ pub(crate) async fn list_admissions(
         .map(|node| admission_store.fetch_and_merge(&trust.fleet.cluster, node));
     let failures = join_all(fetches).await.into_iter().filter_map(Result::err);
 
-    // Only live peers were queried. Also report the dead nodes as missing, if they still count towards the quorum.
+    // Dead nodes were not queried. Report them as missing too, unless they no longer count towards the quorum.
     let view = trust.fleet.view();
     let unreachable = view
         .members

@@ -19,12 +19,12 @@ use crate::files::ResolvedSpec;
 use crate::parts;
 use crate::rollout_store::canary_ended_message;
 
-/// The effect of spec edits on a running canary.
+/// The effect of spec edits on a running rollout.
 pub(crate) enum CandidateEffect {
     None,
-    /// The canary continues with the edited candidate.
+    /// The rollout continues with the edited candidate.
     Continues,
-    /// The canary ends once the edits are committed, because they cannot be applied to its candidate.
+    /// The rollout ends once the edits are committed, because they cannot be applied to its candidate.
     Ends(CanaryEnding),
 }
 
@@ -34,10 +34,11 @@ pub(crate) struct CanaryEnding {
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the candidate, before the edited spec `next` replaces the fleet's spec `current`.
+    /// Applies `edits` to the candidate. `current` is the fleet's spec, and `next` is that spec with the edits applied.
+    /// The caller commits `next` afterwards.
     ///
-    /// Afterwards, the rollout's `patches` field holds two candidates: the old candidate as a patch to `current`, and
-    /// the edited candidate as a patch to `next`. Each canary switches to the edited candidate when it receives `next`.
+    /// The rollout's `patches` field then holds two candidates: the old candidate as a patch to `current`, and the
+    /// edited candidate as a patch to `next`. A canary switches to the edited candidate when it receives `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,
@@ -46,7 +47,7 @@ impl SpecWriter {
         intent: &WriteIntent,
     ) -> Result<CandidateEffect, Failure> {
         let rollout = self.fleet.rollout();
-        // A forced write rolls back any canary, so there is no candidate to edit.
+        // A forced write aborts any rollout, so there is no candidate to edit.
         let rollout = rollout.filter(|_| !intent.force);
         let Some((rollout, candidate_text)) = rollout else {
             return Ok(CandidateEffect::None);
@@ -81,7 +82,8 @@ impl SpecWriter {
             author: rollout.provenance.author.clone(),
             reason,
         };
-        // A promoted candidate is monitored for a while (the *last wave*). A new spec revision would end that wave.
+        // In a rollout's *last wave*, the promoted candidate is monitored on all nodes. Reject the change during that
+        // wave, because a new spec revision would end the monitoring.
         if let Some(rollout) = self.fleet.promoted_rollout() {
             return Err(rejection(
                 &rollout,
@@ -92,13 +94,13 @@ impl SpecWriter {
             return Ok(CandidateEffect::None);
         };
 
-        // Copy the part from `next` to the candidate. If `next` has removed the part, remove it from the candidate too.
         let specs = &self.fleet.specs;
         let mut candidate_parts = parts::read(specs, &candidate_text)?;
         let current_parts = parts::read(specs, current.body())?;
         if parts::text_of(&candidate_parts, id) != parts::text_of(&current_parts, id) {
             return Err(rejection(&rollout, "it changes the same part".to_owned()));
         }
+        // Copy the part from `next` to the candidate. If `next` has removed the part, remove it from the candidate too.
         candidate_parts.remove(id);
         candidate_parts.extend(parts::read(specs, next)?.remove_entry(id));
         let files = HashMap::from([(
@@ -141,7 +143,7 @@ impl SpecWriter {
         Ok(CandidateEffect::Continues)
     }
 
-    /// Rolls back a canary whose candidate could not be edited. Returns a warning for the caller.
+    /// Aborts a rollout whose candidate could not be edited. Returns a warning for the caller.
     pub(crate) async fn end_canary(&self, ending: CanaryEnding, author: &str) -> Diagnostic {
         let CanaryEnding { rollout, reason } = ending;
         let roll_back = |overrides: &mut Overrides| overrides.roll_back(reason.clone(), now_ms());
@@ -151,7 +153,7 @@ impl SpecWriter {
             self.store
                 .update_overrides(is_expected, author, &reason, &files, roll_back);
         if let Err(failure) = rolled_back.await {
-            // The old candidate is tied to the replaced spec, so no node runs it and the stale record is harmless.
+            // The stale record is harmless. Its candidate is a patch to the spec before the edits, so no node runs it.
             tracing::warn!(%failure, "failed to remove an ended canary from the overrides; it will expire");
         }
         Diagnostic::new("", format!("{}: {reason}", canary_ended_message(&rollout)))
@@ -159,8 +161,8 @@ impl SpecWriter {
 
     /// Validates `edited`, the result of editing `candidate_text`, as a candidate for the spec `next`.
     ///
-    /// Returns the edited text, and the files that the old and the edited candidate need. The error explains why the
-    /// edits cannot be applied. `description` names the edits in that explanation, for example "change the part".
+    /// Returns the edited text and the attachments of both the old and the edited candidate. On failure, returns a
+    /// message for the user. `description` names the edits in that message, for example "change the part".
     async fn validate_candidate(
         &self,
         candidate_text: &str,

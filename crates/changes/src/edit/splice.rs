@@ -32,7 +32,7 @@ impl Splice {
     }
 }
 
-/// Returns `text` with `splices` applied. New lines get the line endings of `text`.
+/// Returns `text` with `splices` applied. Inserted lines use the same line endings as `text`.
 pub(super) fn apply(text: &str, mut splices: Vec<Splice>) -> Result<String, Failure> {
     let line_ending = if text.contains("\r\n") { "\r\n" } else { "\n" };
     // An empty splice at the end makes the loop copy the rest of the text.
@@ -48,7 +48,7 @@ pub(super) fn apply(text: &str, mut splices: Vec<Splice>) -> Result<String, Fail
     Ok(result)
 }
 
-/// Adds `value` at the end of `collection`: with `key` to a mapping, or without a key to a list.
+/// Adds `value` at the end of `collection`. `key` is set for a mapping, and `None` for a list.
 pub(super) fn append(
     source: Source<'_>,
     collection: &Node<'_>,
@@ -78,7 +78,7 @@ pub(super) fn append(
             (None, ..) => format!("- {}", flow_text()),
         }
     } else if last.comma_end.is_some() {
-        // Keep the trailing comma style.
+        // The last entry has a trailing comma, so the new entry gets one too.
         format!("{},", flow_text())
     } else {
         splices.push(Splice::insert(last.end(), ","));
@@ -139,7 +139,6 @@ pub(super) fn replace(
     ]
 }
 
-/// Replaces the value of an `entry` that has no `:` or `-` before its value.
 fn replace_without_indicator(
     source: Source<'_>,
     collection: &Node<'_>,
@@ -190,12 +189,12 @@ fn remove_block_entry(
     );
     let next_content = source.skip_whitespace(end);
     if !source.starts_line(entry.start) {
-        // The entry shares its line with the `-` of a list item, so the next line moves up.
+        // The entry follows the `-` of a list item, as in `- a: 1`. The next line moves up to take its place.
         return Splice::delete(entry.start..next_content);
     }
     if previous.is_some_and(|previous| previous.value.ends_with_block_scalar()) {
-        // Empty lines and indented comments after the entry would become part of the preceding block scalar
-        // (`|` or `>`). Remove the empty lines too, and indent the next line no deeper than the entry was.
+        // The previous entry ends with a block scalar (`|` or `>`), which would absorb empty lines and indented
+        // comments. Remove the following empty lines too, and indent the next line no deeper than the removed entry.
         let column = source.column(next_content).min(source.column(entry.start));
         return Splice::new(start..next_content, " ".repeat(column));
     }
@@ -218,7 +217,7 @@ fn remove_flow_entry(
     } else {
         source.skip_blanks_back(entry.start)..entry.end()
     };
-    // If the last entry had no trailing comma, remove the comma of the entry that is now last.
+    // Only the last entry can lack a comma. The previous entry then becomes the last, so remove its comma too.
     if entry.comma_end.is_none()
         && let Some(comma_end) = previous.and_then(|previous| previous.comma_end)
     {

@@ -26,7 +26,7 @@ pub(crate) struct HaproxyReport {
     pub(crate) untested: Vec<Diagnostic>,
 }
 
-/// Returns the error that no node could validate a spec with HAProxy. `reasons` has one entry per node.
+/// Builds the error for a spec that no node could check with HAProxy. `reasons` has one entry per node.
 pub(crate) fn no_haproxy_error(reasons: &[String]) -> Failure {
     Failure::NoHaproxy(match reasons.is_empty() {
         true => "the fleet has no live load balancer".to_owned(),
@@ -66,13 +66,13 @@ impl Validator {
         mut stopwatch: Stopwatch,
     ) -> Result<ValidatedSpec<'a>, Failure> {
         stopwatch.start("read the spec");
-        // The map of new file contents is empty, because this node already has every file that the spec refers to.
+        // Pass no file contents, because this node already has every file that the spec refers to.
         let files = self.files.resolve(text, HashMap::new())?.attachments;
         let mut rendered = self.renderer.read(text, origin)?;
         let current_spec = self.fleet.specs.newest();
         rendered.enforces_tests = rendered.needs_tests(current_spec.as_deref());
         rendered.check_features(self.features)?;
-        // All agents must have the capabilities that the spec needs.
+        // Reject the spec if any agent lacks a capability that the spec needs.
         self.fleet.require_for_spec(text)?;
         stopwatch.start("check with HAProxy");
         // Skip the HAProxy check if its result is already known, unless routing tests must run.
@@ -84,7 +84,7 @@ impl Validator {
                 let report = self
                     .check_all_versions(&rendered, text, origin, permit)
                     .await?;
-                // Skip the port check for a stored revision, so that a taken port cannot block a rollback.
+                // Skip this check for a spec from the fleet's history, so that a port in use cannot block a rollback.
                 if origin != SpecOrigin::Stored {
                     self.check_port_conflicts(&rendered, text).await?;
                 }
@@ -121,7 +121,7 @@ impl Validator {
         })
     }
 
-    /// Validates the spec on the first peer with HAProxy that responds.
+    /// Tries each live peer that has HAProxy, until one of them validates or rejects the spec.
     async fn check_on_peer(
         &self,
         spec_text: &str,
@@ -148,8 +148,8 @@ impl Validator {
         Err(no_haproxy_error(&reasons))
     }
 
-    /// Warns about changes in `spec` that a canary cannot evaluate reliably. New restrictions on the
-    /// `accepted_frontends` cause no warning, because the user has approved them with `--accept`.
+    /// Warns about changes in `spec` that a canary cannot evaluate reliably, such as new restrictions on a frontend.
+    /// The user has approved the restrictions on `accepted_frontends` with `--accept`, so they cause no warning.
     pub(crate) fn canary_warnings(
         &self,
         spec: &Spec,
@@ -161,8 +161,8 @@ impl Validator {
         })
     }
 
-    /// Returns a diagnostic for each new port that another process on this node is using. A port is new if `rendered`
-    /// binds it and the `newest` spec does not.
+    /// Returns a diagnostic for each port that `rendered` adds and that another process on this node is using. `newest`
+    /// is the fleet's current spec, whose ports are not checked.
     pub(crate) fn local_port_conflicts(
         &self,
         rendered: &RenderedSpec,

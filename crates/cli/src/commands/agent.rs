@@ -28,7 +28,8 @@ pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let exit = failure.exit.into();
-            // Print on another thread, because stderr blocks if nothing reads it. The agent must exit to be restarted.
+            // Writing to stderr blocks if nothing reads it. Print on another thread with a timeout, so that the agent
+            // always exits and can be restarted.
             let (sender, receiver) = mpsc::channel();
             thread::spawn(move || {
                 printer.print_failure(&failure);
@@ -47,7 +48,7 @@ fn check_as_service_user() -> Option<ExitCode> {
         return None;
     }
     let (user, group) = systemd::agent_user()?;
-    // Create the state directory, as systemd would. If the unit sets none, `state_dir` is just `/var/lib/`.
+    // Create the state directory, as systemd would. Skip that if the unit sets none, which makes the path `/var/lib/`.
     let state_dir =
         Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
     if state_dir != Path::new("/var/lib/")

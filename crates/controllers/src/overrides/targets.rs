@@ -7,7 +7,6 @@ use hafleet_kit::abridged;
 use hafleet_model::overrides::{Removal, ServerPath};
 use hafleet_model::{DocumentKind, NodeId, RevisionId};
 
-/// The maximum number of names suggested for an unknown name.
 const MAX_SUGGESTIONS: usize = 5;
 
 #[derive(Debug, Default)]
@@ -17,7 +16,8 @@ pub(crate) struct OverrideTargets {
     pub(crate) servers: KnownServers,
     /// The conflicting revisions, including dismissed ones.
     pub(crate) conflicts: Vec<(DocumentKind, RevisionId)>,
-    /// The server that the request enables, if that server was already disabled when the agent took over HAProxy.
+    /// The server that the current request sets to `ready`. This is `Some` only if that server was already disabled
+    /// when the agent took over (*adopted*) a running HAProxy.
     pub(crate) disabled_before_adoption: Option<ServerPath>,
 }
 
@@ -33,7 +33,6 @@ impl OverrideTargets {
         self.nodes.iter().find(|node| node.id == *id)
     }
 
-    /// Returns whether the fleet has a live node other than `node` that is not in `removed`.
     pub(crate) fn has_other_live_node(
         &self,
         node: &NodeId,

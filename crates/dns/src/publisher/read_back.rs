@@ -16,7 +16,7 @@ use crate::fence::Ownership;
 use crate::provider::ProviderError;
 use crate::record::RecordSet;
 
-/// The minimum interval between periodic read-backs.
+/// The minimum interval between read-backs while the fleet is degraded, or while writes are pending.
 const DEGRADED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of record sets that Route 53 returns per request.
@@ -33,7 +33,8 @@ pub(super) struct LastRead {
 }
 
 impl ZoneReconciler {
-    /// Returns the time of the next read-back, or `None` if the periodic read of the whole zone is sufficient.
+    /// Returns the time of the next read-back, or `None` if none is needed. The reconciler also reads the whole zone
+    /// periodically, on a separate schedule.
     pub(super) fn next_read_back_at(&self, input: &PublicationInput) -> Option<Instant> {
         let last_read = self.last_read.as_ref()?;
         // After a write, read back immediately. If more writes are pending, wait, because writes are more urgent.
@@ -48,7 +49,6 @@ impl ZoneReconciler {
         // When a member becomes unreachable, wait a full interval before the first read-back. An immediate read would
         // delay that member's removal from DNS.
         let interval_start = self.degraded_since?.max(last_read.at);
-        // The read-backs of all zones may use at most half of the API rate limit, hence the factor of 2 below.
         let records = input.publication.records.iter();
         let zones: BTreeSet<_> = records.map(|record| &record.zone).collect();
         let requests_per_zone = self
@@ -57,6 +57,7 @@ impl ZoneReconciler {
         let requests = requests_per_zone * zones.len();
         let requests = u32::try_from(requests).unwrap_or(u32::MAX);
         let requests_per_second = u32::from(input.publication.requests_per_second.max(1));
+        // The read-backs of all zones may use at most half of the API rate limit, hence the factor of 2.
         let rate_limited_interval = Duration::from_secs(2) * requests / requests_per_second;
         Some(interval_start + DEGRADED_INTERVAL.max(rate_limited_interval))
     }

@@ -3,8 +3,8 @@
 //! `publication_input("a", 1)` describes a fleet with the leader `a` in term 1, and the healthy nodes `n1` to `n3`.
 //! `held_back` returns the reasons why changes were deferred.
 //!
-//! `take_calls` returns and clears the log of provider calls. In it, `records` reads the zone, `change` writes records,
-//! `status` polls a write, `sync_checks` creates checks, and `prune_checks` deletes unused checks.
+//! `take_calls` returns and clears the log of provider calls. `records` reads the zone, `change` writes records,
+//! `status` polls a write, `sync_checks` creates health checks, and `prune_checks` deletes unused health checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,7 +144,7 @@ async fn failover_name_is_published_only_after_its_health_check_exists() {
         "a change that would be rejected must not be sent"
     );
 
-    // Once the check exists, the name is published. If a primary node then fails, one round removes it.
+    // Once the check exists, the name is published. If a primary node then fails, a single round removes its record.
     harness.client.set_faults(Faults::default());
     harness.run_for(&input, Duration::from_secs(30)).await;
     assert_eq!(harness.zone.values("each.test").len(), 3);

@@ -1,4 +1,4 @@
-//! Tests of finding and disabling the servers that verbatim lines define.
+//! Tests of finding and disabling *raw servers*, which are defined in user-written HAProxy configuration text.
 
 use super::*;
 
@@ -55,7 +55,7 @@ fn finds_servers_only_in_backend_and_listen_sections() {
 }
 
 #[test]
-fn servers_from_the_servers_field_are_skipped() {
+fn server_rendered_from_the_spec_is_not_a_raw_server() {
     let body = "backend app\n    server s1 192.0.2.1:80\n    server s2 192.0.2.2:80\n";
     let origins = [
         Origin::Path("backends[0]".to_owned()),

@@ -1,4 +1,5 @@
-//! Tests the storage of fleet certificates. Other certificate names resolve to `/certs`, the test node's directory.
+//! Tests the storage of *fleet certificates*, the TLS certificates that the fleet replicates. Any other certificate
+//! name resolves to a file in `/certs`, the test node's own certificate directory.
 use std::os::unix::fs::PermissionsExt as _;
 
 use hafleet_model::secrets::CertificateName;
@@ -91,6 +92,7 @@ fn certificate_files_are_private_and_removed_when_unused() {
     let data_dir = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&data_dir.path().join("certificates")).unwrap();
     let both = vec![certificate("a", "one"), certificate("b", "two")];
+    // `store` returns whether anything changed.
     assert!(certificates.store(both.clone()).unwrap());
     assert!(!certificates.store(both).unwrap());
     let dir = data_dir.path().join("certificates");

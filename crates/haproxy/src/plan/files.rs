@@ -1,7 +1,7 @@
 //! Plans Runtime API updates of the HAProxy map files and ACL lists that are attached to the spec.
 //!
-//! A file's *usage* says how the configuration uses its entries. A file without a usage, such as a Lua script, cannot be
-//! edited at runtime, and is skipped here.
+//! A file's *usage* says how the configuration matches its entries. A file that is not a map or list, such as a Lua
+//! script, has no usage. Such a file cannot be edited at runtime, and is skipped here.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,8 @@ pub(super) fn digests(rendered: &RenderedConfig) -> BTreeMap<String, Digest> {
         .collect()
 }
 
-/// Adds the steps that update the attached files from `applied_digests` to `desired`. A file is edited incrementally if
-/// its applied content is in `previous_files`, and replaced otherwise.
+/// Adds a step for each file of `desired` whose digest differs from `applied_digests`. An incremental edit is possible
+/// only if `previous_files` has the file's applied content. Without that content, the step replaces the whole file.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     applied_digests: &BTreeMap<String, Digest>,

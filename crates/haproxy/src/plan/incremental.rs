@@ -1,8 +1,10 @@
 //! Plans a change by comparing two configurations, without querying HAProxy.
 //!
-//! With 10,000 servers, a state query blocks HAProxy for tens of milliseconds. Common changes need no query: those to
-//! servers, weights, admin states, certificates, and the spec's map and list files. All other changes need a *full
-//! plan*, which queries HAProxy. Only a full plan detects *drift* (manual changes), and one follows within seconds.
+//! With 10,000 servers, a state query blocks HAProxy for tens of milliseconds. This module avoids the query for common
+//! changes: added or removed servers, weights, admin states, certificates, and the spec's map and list files.
+//!
+//! Other changes need a *full plan*, which queries HAProxy. Only a full plan detects *drift* (manual changes to
+//! HAProxy), so a full plan also runs within seconds of each incremental plan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +31,7 @@ pub(crate) fn plan_incrementally(
     if !is_compatible {
         return None;
     }
-    // With `true`, the steps would be reported as drift. Here, every step comes from a configuration change.
+    // Steps for an unchanged configuration are reported as drift. Here, every step comes from a configuration change.
     let is_unchanged = false;
     let mut builder = PlanBuilder::default();
     for (name, limit) in desired.frontend_limits() {
@@ -114,7 +116,7 @@ fn compare_backend(
         match old_servers.next_if(|old| old.name == server.name) {
             Some(existing) if existing == server => {}
             Some(existing) => compare_server(builder, existing, server)?,
-            // Whether a server with slow start can be added at runtime depends on the health of the other servers.
+            // Adding a server with slow start needs a full plan, because it depends on the health of the other servers.
             None if server.is_limited_by_slow_start() => return None,
             None => {
                 let args = server.args()?;
@@ -130,7 +132,7 @@ fn compare_backend(
     old_servers.try_for_each(|removed| remove_server(builder, previous, removed))
 }
 
-/// Adds the step that removes `server`. Returns `None` if the backend cannot remove servers at runtime.
+/// Returns `None` if the backend cannot remove servers at runtime.
 fn remove_server(
     builder: &mut PlanBuilder,
     backend: &RenderedBackend,
@@ -154,7 +156,7 @@ fn compare_server(
         && previous.check_options == desired.check_options
         && (previous.address, previous.port) == (desired.address, desired.port)
         && previous.check_port == desired.check_port;
-    // An address change needs a full plan. A server that is down may then have to be marked up, which takes a query.
+    // If a server is down, a new address may require marking it up. Only a full plan knows whether the server is down.
     if !is_same_endpoint || !desired.can_set_weight {
         return None;
     }

@@ -63,7 +63,7 @@ pub(super) fn compare(
         });
     }
 
-    // The agent never lowers the global limit at runtime, so a lowered limit is always drift.
+    // The agent never lowers the global limit at runtime, so a lowered limit is drift regardless of `is_unchanged`.
     if let Some(actual) = running.lowered_maxconn {
         builder
             .drift

@@ -11,17 +11,17 @@ use crate::process::ProcessId;
 /// The number of exits within [`CRASH_LOOP_WINDOW`] that constitutes a crash loop.
 const CRASH_LOOP_EXITS: usize = 3;
 const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(3_600);
-/// How long HAProxy must stay up, at least, to end a crash loop.
+/// The minimum uptime that ends a crash loop.
 ///
-/// A slow loop needs a longer uptime, or it would seem to end between crashes. HAProxy must therefore also stay up for
-/// as long as the last [`CRASH_LOOP_EXITS`] exits took. For three exits 10 minutes apart, that is 20 minutes.
+/// The uptime must also reach the time that the last [`CRASH_LOOP_EXITS`] exits span, so that a slow loop does not seem
+/// to end between crashes. For example, three exits 10 minutes apart require an uptime of 20 minutes.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(120);
 
 /// The recent unexpected exits of a node's HAProxy.
 #[derive(Debug, Default)]
 pub(super) struct ExitHistory {
-    /// The exits within [`CRASH_LOOP_WINDOW`] before the most recent one, oldest first. Each has a monotonic time for
-    /// measuring intervals and a wall-clock time for reporting.
+    /// The latest exit and those up to [`CRASH_LOOP_WINDOW`] before it, oldest first. Each exit has a monotonic time
+    /// for measuring intervals, and a wall-clock time for reporting.
     recent: VecDeque<(Instant, SystemTime)>,
     /// The time of the crash loop's first exit. It is kept for the whole loop, even after `recent` has dropped that
     /// exit. Outside a loop, it is the time of the oldest exit in `recent`.
@@ -95,8 +95,8 @@ mod tests {
         let (started_at, epoch) = (Instant::now(), SystemTime::UNIX_EPOCH);
         let at_minute = |minutes: u64| started_at + Duration::from_secs(60 * minutes);
         let mut history = ExitHistory::default();
-        // Records an exit at the given minute. Returns the crash loop's exit count 0, 19 and 21 minutes later, or
-        // `None` if there is no loop then. A loop of exits 10 minutes apart ends 20 minutes after the last exit.
+        // Records an exit at the given minute, and queries the crash loop 0, 19 and 21 minutes later. Each result is
+        // the loop's exit count, or `None` without a loop. Exits 10 minutes apart need 20 minutes of uptime to end it.
         let mut exit_at = |minutes| {
             history.record_at(
                 at_minute(minutes),

@@ -26,7 +26,7 @@ impl RuntimeSocket {
             return Ok(backends);
         }
         for name in &backends {
-            // Ignore the reply, which can include messages about other backends. `show backend` below is reliable.
+            // Ignore the reply, which can include messages about other backends. Check with `show backend` instead.
             let delete = reject_if_invalid(Command::new(&["del", "backend", name]))?;
             self.query(&delete).await?;
         }

@@ -44,8 +44,8 @@ impl RuntimeSocket {
         Ok(served)
     }
 
-    /// Returns the hexadecimal SHA-1 fingerprint of the certificate loaded from each of `paths` (`show ssl cert`), or
-    /// `None` for a file that is not loaded. Skips paths that cannot be used in a command.
+    /// Returns the hexadecimal SHA-1 fingerprint of the certificate at each of `paths` (`show ssl cert`). The value is
+    /// `None` if HAProxy has not loaded the file. A path that cannot be used in a command gets no entry.
     ///
     /// # Errors
     /// Fails if a query fails.
@@ -103,7 +103,7 @@ impl RuntimeSocket {
             Err(error) => Err(error),
         };
         if result.is_err() {
-            // An open transaction would block the next one. The abort fails harmlessly if there is none.
+            // An open transaction would block the next replacement. If none is open, the abort fails harmlessly.
             let abort = build_command(&["abort", "ssl", "cert", path])?;
             let _ = self.query(&abort).await;
         }
@@ -118,7 +118,8 @@ impl RuntimeSocket {
         Ok(listed_paths(&reply))
     }
 
-    /// Returns the certificate files in the crt-list at the path `list`, or `None` if a command cannot contain `list`.
+    /// Returns the certificate files in the crt-list at the path `list`. Returns `None` if that path cannot be used in
+    /// a command.
     pub(crate) async fn certificates_in(
         &self,
         list: &str,
@@ -172,7 +173,6 @@ impl RuntimeSocket {
     }
 }
 
-/// Returns the value that follows `label` in `reply`, the output of `show ssl cert FILE`.
 fn field_value(reply: &str, label: &str) -> Option<String> {
     let value = |line: &str| {
         line.strip_prefix(label)
@@ -203,7 +203,6 @@ fn loaded_files(reply: &str) -> impl Iterator<Item = &str> {
         .filter(|line| !line.is_empty() && !line.starts_with(['#', '*']))
 }
 
-/// Returns the first word of each line of `reply`, skipping comments.
 fn listed_paths(reply: &str) -> Vec<String> {
     let lines = reply.lines().filter(|line| !line.starts_with('#'));
     let words = lines.filter_map(|line| line.split_whitespace().next());

@@ -9,12 +9,12 @@ pub struct LoadedMap {
     /// The ID used in commands (`#3`), which is stable for the lifetime of the process.
     pub id: u32,
     pub path: PathBuf,
-    /// The map's version numbers and entry count as unparsed text, which is used only to detect changes. `entry_cnt` is
-    /// not the real number of entries, because HAProxy counts each entry once per lookup method.
+    /// The map's version numbers and `entry_cnt` as unparsed text, used only to detect changes. `entry_cnt` can exceed
+    /// the number of entries, because HAProxy counts each entry once per lookup method.
     pub counters: String,
 }
 
-/// A key and its value.
+/// A map entry's key and value.
 pub type MapEntry = (String, String);
 
 impl RuntimeSocket {

@@ -41,8 +41,8 @@ pub(super) fn drop_privileges() -> io::Result<()> {
     let has_read_capability = thread::capabilities(None)?
         .permitted
         .contains(read_capability);
-    // In a container, root may lack the capability, or other UIDs may be unmapped. The process then stays root without
-    // capabilities, and can still read files that root owns.
+    // In a container, root may lack the capability, or the UID of `nobody` may be unmapped. The process then stays root
+    // but drops all capabilities. It can still read files that root owns.
     let is_nobody = has_read_capability && geteuid().is_root() && become_nobody().is_ok();
     let kept_capabilities = match is_nobody {
         true => read_capability,

@@ -1,8 +1,8 @@
-//! The `drop-syn` handover drops SYN packets with firewall rules during a reload, so that clients retransmit them. It
-//! loses no connections, and an agent crash leaves no rule that blocks traffic (invariant I7).
+//! The `drop-syn` handover drops SYN packets with firewall rules during a reload, so that clients retransmit them. The
+//! handover must lose no connections, and an agent crash must leave no rule that blocks traffic (invariant I7).
 //!
-//! Installed rules drop SYNs only while they are *armed*, and the kernel disarms them after 2 s. The agent arms them,
-//! waits for the *settle time* so that TCP handshakes in progress can complete, and then stops the old HAProxy.
+//! Installed rules drop SYNs only while they are *armed*, and the kernel disarms them after 2 s. The agent arms the
+//! rules and waits for the *settle time*, which lets pending TCP handshakes complete. It then stops the old HAProxy.
 //!
 //! Each test runs in its own network namespace. The last argument of `apply` is the revision number of the spec.
 
@@ -87,7 +87,7 @@ fn drop_syn_loses_no_connections() {
         let reports_problem = applied.handover.unwrap().contains("but");
         assert!(!reports_problem);
 
-        // No request has failed: `stop` returns the clients' errors.
+        // `stop` returns the clients' errors, and there must be none.
         traffic.wait_for_responses(100).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(
@@ -95,7 +95,7 @@ fn drop_syn_loses_no_connections() {
             "",
             "the rules are removed after the reload"
         );
-        // This file tells the next agent that rules may be left over.
+        // The marker file must be gone too. It would tell the next agent that rules may be left over.
         let rules_marker = home.path().join("drop-syn");
         assert!(!rules_marker.exists());
         proxy.stop(Duration::from_secs(2)).await;
@@ -161,7 +161,6 @@ fn armed_rules_expire_after_agent_crash() {
             killed_at.elapsed()
         );
 
-        // The next agent cleans up, and can apply a spec.
         let mut proxy = home.open().await;
         assert_eq!(iptables_rules(), "", "the next agent removes the rules");
         let app_port = spawn_app("a").await.port();

@@ -9,7 +9,8 @@ use super::{KeySet, excerpt};
 use crate::https::{HttpsClient, HttpsError};
 use crate::{ExternalTlsError, ExternalTrust};
 
-/// The fields of the discovery document that hafleet uses. The endpoints are optional, because CI providers have none.
+/// The fields of the discovery document that hafleet uses. The endpoints are optional, because providers that issue
+/// tokens only to CI jobs have no login endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ProviderMetadata {
     pub issuer: String,

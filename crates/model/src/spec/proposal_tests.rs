@@ -123,7 +123,6 @@ fn viewer_cannot_introduce_raw_config() {
     let moved = SPEC_WITH_RAW.replace("option redispatch", "option httplog");
     let errors = proposal_errors(&moved, SpecPermission::Preview, Some(&current));
     assert_eq!(errors[0].path, "backends[0].raw[0]");
-    // `haproxy_cfg` counts as raw configuration too.
     let haproxy_cfg = "version: 1\nhaproxy_cfg: |\n  global\n";
     assert_eq!(
         proposal_errors(haproxy_cfg, SpecPermission::Preview, Some(&current))[0].path,
@@ -164,7 +163,7 @@ fn viewer_cannot_change_files_if_spec_loads_lua() {
         proposal_errors(&without_lua, SpecPermission::Preview, None),
         []
     );
-    // With Lua, any file may be code, even the deny list.
+    // A Lua script could execute any file as code, so a viewer may not even change the deny list.
     let current = spec(&text("lua-load b.lua", "192.0.2.1"));
     let same = text("lua-load b.lua", "192.0.2.1");
     assert_eq!(

@@ -1,8 +1,8 @@
 //! Simulates how the leader manages resources outside the fleet: one DNS name and one Elastic IP.
 //!
-//! A round reads both resources and changes those that are out of date. Before the first read of a term and before each
-//! Elastic IP move, the leader holds a *vote*, in which a quorum confirms that the term is still current (I21).
-//! A leader without a quorum may make changes too, but only after rival leaders have been inactive for [`LEASE`].
+//! A *round* reads both resources and changes those that are out of date. In a *vote*, a quorum confirms that the
+//! leader's term is still current (I21). The leader holds a vote before each Elastic IP move, and before each round
+//! until it wins a vote. A leader without a quorum may make changes once its rivals have been inactive for [`LEASE`].
 //!
 //! The `injector` can plant a deliberate bug, to test that the simulation finds the bug. Normally it changes nothing.
 
@@ -112,7 +112,7 @@ impl NodeProcess {
                     PendingCall::Vote(peer),
                 ),
                 None => {
-                    // A peer without a usable link cannot confirm the term.
+                    // This node has no connection to the peer, so the peer cannot confirm the term.
                     vote.record(&peer, false);
                 }
             }
@@ -222,7 +222,8 @@ impl NodeProcess {
         self.plan_move(association, unreachable);
     }
 
-    /// Starts moving the Elastic IP to this node, unless its holder responds to probes or is live in gossip.
+    /// Starts moving the Elastic IP to this node if it has no holder in service. A holder is in service if it responds
+    /// to probes or is live in gossip.
     fn plan_move(&mut self, mut from: Option<Association>, unreachable: &BTreeSet<usize>) {
         let has_quorum = self.view.has_quorum();
         let now = self.config.clock.now();
@@ -235,7 +236,7 @@ impl NodeProcess {
                 || live.any(|member| index_of(&member.report.id) == Some(node))
         });
         if is_holder_in_service {
-            // The fence normally learns the quorum status from the vote before a move. Without a move, use gossip.
+            // No move is needed, so no vote will tell the fence whether there is a quorum. Use the view from gossip.
             fence.set_quorum(has_quorum, now);
             return;
         }

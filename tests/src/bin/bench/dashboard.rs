@@ -45,8 +45,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         login["url"].as_str().expect("a login URL").to_owned()
     };
 
-    // The script drives a browser. In mode `time`, `number` is the number of page loads to measure. In mode `hold`,
-    // `number` is how many seconds the pages stay open.
+    // The script drives a browser. Mode `time` measures `number` page loads. Mode `hold` keeps the pages open for
+    // `number` seconds.
     let run_script = |mode: &str, number: u64, urls: Vec<String>| -> Value {
         let mut command = Command::new(python.as_ref().expect("Python was found above"));
         command

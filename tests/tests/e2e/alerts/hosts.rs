@@ -10,7 +10,7 @@ use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 const SECONDS_PER_HOUR: i64 = 3_600;
 
-/// The interval between clock comparisons, plus the default time to report a problem.
+/// The 30 s between clock comparisons, plus the default timeout for a problem to be reported.
 const CLOCK_REPORT_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
@@ -28,8 +28,8 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[3], 8080)),
 ];
 
-/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s, and whenever a server's weight changes.
-/// Unless `HAFLEET_LONG` is set, this function therefore also runs `weight_command`, to avoid the wait.
+/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s, and whenever an override changes. To
+/// skip the wait, `weight_command` changes a server's weight override. With `HAFLEET_LONG`, the test waits instead.
 fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight_command: &str) {
     clock::set_offset(fixture.fleet.node(3).settings(), seconds);
     if !is_long_run() {
@@ -57,7 +57,7 @@ pub(crate) const FULL_DISKS: &[Scenario] = &[
 ];
 
 pub(crate) const LOST_ADDRESS: &[Scenario] = &[
-    // The node is withdrawn from DNS, so clients use only the other nodes.
+    // Node 3 is withdrawn from DNS, so the client probe checks only nodes 1 and 2.
     scenario("address-lost", |fixture| {
         let address = fixture.fleet.node(3).address();
         fixture.run_on_node(3, &format!("ip address del {address}/24 dev eth0"));
@@ -70,8 +70,8 @@ pub(crate) const LOST_ADDRESS: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[1, 2], 8080)),
 ];
 
-/// These scenarios must run together, because `drain-forgotten` advances all clocks by 25 hours (1500 minutes) for all
-/// of them. An override that is over a day old and has no expiry is reported as "forgotten".
+/// An override is reported as "forgotten" if it is over a day old and has no expiry. These scenarios must run together,
+/// because they all rely on `drain-forgotten` to advance every clock by 25 hours (1500 minutes).
 pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("server-forgotten", |fixture| {
         let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
@@ -111,7 +111,7 @@ pub(crate) const OVERRIDES: &[Scenario] = &[
             undo();
         })
     }),
-    // The previous scenarios have drained every node.
+    // This scenario needs no action of its own, because the previous scenarios have drained every node.
     scenario("none-in-service", |_| Box::new(|| {})),
 ];
 
@@ -130,7 +130,7 @@ pub(crate) fn advance_clocks<'s>(fixture: &'s Fixture<'_>, seconds: i64) -> Undo
     Box::new(move || set(0))
 }
 
-/// Fills the disks of the given nodes. No write follows, so the agents must detect the full disks by themselves.
+/// Fills the disks of the given nodes. The test triggers no write, so the agents must detect the full disks themselves.
 fn fill_disks<'s>(fixture: &'s Fixture<'_>, numbers: &[usize]) -> Undo<'s> {
     let data_dir = |number: &usize| fixture.fleet.node(*number).settings().data_dir();
     let disks: Vec<_> = numbers.iter().map(data_dir).collect();

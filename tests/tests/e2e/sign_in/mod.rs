@@ -19,7 +19,7 @@ fn start_fleet(nodes: u8, providers: impl Fn(&FakeIssuer) -> Vec<Value>) -> (Fle
     (fleet, issuer)
 }
 
-/// Returns the `sign_in` entry `ci`. A CI job whose token has [`job_claims`] signs in as the operator `deployer`.
+/// Returns the provider entry `ci`. A CI job whose token has [`job_claims`] signs in as the operator `deployer`.
 fn ci_provider(issuer: &FakeIssuer) -> Value {
     let rule = json!({"claims": {"project_id": 42}, "user": "deployer", "role": "operator"});
     issuer.entry("ci", json!({"audience": AUDIENCE, "rules": [rule]}))

@@ -52,7 +52,7 @@ struct BackupResult {
 
 impl BackupSummary {
     fn new(backup: &Backup) -> Self {
-        // `backup.files` holds the spec's files, plus one extra entry that contains all parts.
+        // `backup.files` holds the spec's files. If teams have applied parts, one extra entry contains all those parts.
         let (_, parts_digest) = split_parts(&backup.spec);
         let parts_text = parts_digest.and_then(|digest| backup.files.get(&digest));
         let parts: Option<StoredParts> =

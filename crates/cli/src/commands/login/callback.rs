@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Exit, Failure};
 
-/// The delay before a denied sign-in exits, so that the browser can still receive its response.
+/// The delay before the CLI exits after a denied sign-in, so that the browser can still receive its response.
 const RESPONSE_DELAY: Duration = Duration::from_millis(200);
 
 type Parameters = HashMap<String, String>;
@@ -135,8 +135,8 @@ fn parse_loopback_url(text: &str) -> Option<(Url, IpAddr)> {
     ip.is_loopback().then_some((url, ip))
 }
 
-/// Returns a router that sends a request's query parameters to `redirects` if they include the expected `state`. Other
-/// requests, such as for a favicon or from an earlier attempt's browser tab, do not end the sign-in.
+/// Returns a router that sends a request's query parameters to `redirects` if they include the expected `state`. All
+/// other requests are rejected, and the sign-in keeps waiting. They may be for a favicon, or from an old browser tab.
 fn router(state: String, redirects: mpsc::Sender<Parameters>) -> Router {
     Router::new().fallback(async move |uri: Uri| {
         let query = uri.query().unwrap_or_default();

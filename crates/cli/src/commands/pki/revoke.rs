@@ -25,7 +25,7 @@ use crate::options::Target;
 use crate::print::{Printer, note, truncated_list};
 use crate::prompt::ConfirmArgs;
 
-/// An attempt to publish a CRL must be repeated if another admin concurrently publishes a CRL that supersedes it.
+/// Limits the retries when another admin concurrently publishes a CRL that supersedes this command's CRL.
 const MAX_PUBLISH_ATTEMPTS: usize = 5;
 
 /// The output of `pki revoke` without `--publish`.
@@ -61,7 +61,7 @@ impl CrlOutput {
     }
 }
 
-/// Creates the root CA's next CRL. With `--publish`, also merges the fleet's CRLs into it and publishes the result.
+/// Creates the root CA's next CRL. With `--publish`, the new CRL also includes the fleet's CRLs, and is published.
 pub(super) async fn revoke(
     args: &RevokeArgs,
     target: &Target,
@@ -125,7 +125,7 @@ async fn revoke_in_fleet(
     let mut client = PkiClient::connect(target).await?;
     let request = build_request(args, ca_dir, Some(&mut client)).await?;
     warn_about_node_intermediates(args, ca_dir, Some(&mut client)).await?;
-    // A revoked node may be compromised, and every node has the key of the fleet's intermediate CA.
+    // Every node has the key of the fleet's intermediate CA, and a revoked node may have leaked that key.
     let replaces_intermediate = !args.node.is_empty() && !client.status().await?.issuer.is_empty();
     let impact = match replaces_intermediate {
         true => format!(
@@ -138,8 +138,8 @@ async fn revoke_in_fleet(
     args.consent.confirm(impact, printer)?;
     let (published, summary) =
         merge_and_publish(root_ca, ca_dir, &local_crls, &request, &mut client).await?;
-    // Cancel the revoked users' unused join tokens. The report need not list unknown users, because `build_request` has
-    // already checked the names.
+    // Cancel the revoked users' unused join tokens. Omit the report's warning about unknown user names, because
+    // `build_request` has already checked the names.
     let report = client
         .cancel_tokens_and_report(&args.person)
         .await
@@ -150,8 +150,8 @@ async fn revoke_in_fleet(
     report_published(&published, &summary, &report, &mut client, printer).await
 }
 
-/// Merges the fleet's CRLs, `local_crls` and `request` into a new CRL, and publishes it. Retries if a concurrent CRL
-/// supersedes the new CRL without including its revocations. Returns the fleet's response and a summary of the CRL.
+/// Merges the fleet's CRLs, `local_crls` and `request` into a new CRL, and publishes it. Retries if the fleet keeps
+/// another admin's CRL that lacks these revocations. Returns the fleet's response and a summary of the new CRL.
 pub(super) async fn merge_and_publish(
     root_ca: &RootCa,
     ca_dir: &Path,
@@ -381,12 +381,10 @@ async fn fetch_active_crls(
     Ok(active.collect())
 }
 
-/// Returns whether one of the `active` CRLs includes all revocations of `list`.
 fn is_covered(list: &RevocationList, active: &[RevocationList]) -> bool {
     active.iter().any(|crl| crl.covers(list))
 }
 
-/// Prints the result of publishing a CRL, and warns about live nodes that have not received it.
 async fn report_published(
     published: &v1::PublishRevocationsResponse,
     crl_summary: &str,

@@ -52,7 +52,6 @@ enum OnInterrupt {
     KeepWaiting,
 }
 
-/// The reason why a roll stops before all servers are done.
 pub(super) enum StopReason {
     ServersFailed(Vec<ServerFailure>),
     /// Taking more servers out of service would be unsafe.
@@ -119,8 +118,8 @@ impl Roll<'_> {
                     .update(|record| record.out_of_service.push(server.clone()))?;
                 newly_drained.push(server.clone());
             }
-            // If an earlier run left the server in maintenance, keep that state. Switching to drain would let sticky
-            // sessions reach the server again.
+            // A resumed roll may find the server still in maintenance. Keep that state, because switching to drain
+            // would let sticky sessions reach the server again.
             let was_left_in_maintenance =
                 !is_newly_out && before.not_in_maintenance_on(server).is_empty();
             if !was_left_in_maintenance {
@@ -152,7 +151,7 @@ impl Roll<'_> {
     /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Maintenance is
     /// needed because a draining server still receives sticky sessions.
     ///
-    /// Sessions that outlast the drain timeout do not stop the roll. After an `Err`, the servers stay out of service.
+    /// Sessions that outlast the drain timeout do not stop the roll. On `Err`, the servers stay out of service.
     async fn quiesce(&mut self, batch: &[String]) -> Result<QuiesceOutcome, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
@@ -186,7 +185,7 @@ impl Roll<'_> {
             return Ok(QuiesceOutcome::RestoreAndStop(StopReason::Interrupted));
         }
 
-        // The wait may have timed out because a load balancer did not respond or did not apply the override.
+        // After a timeout, sessions may remain open. But the servers must be in maintenance on every load balancer.
         let snapshot = match self.fleet.snapshot().await {
             Ok(snapshot) => snapshot,
             Err(failure) => {
@@ -215,8 +214,8 @@ impl Roll<'_> {
         Ok(QuiesceOutcome::ReadyForCommands)
     }
 
-    /// Puts the servers in `batch` back in service without running their command. Callers must exclude servers that an
-    /// earlier run left out of service.
+    /// Puts the servers in `batch` back in service without running their command. Callers must exclude servers that
+    /// were already out of service when the roll resumed.
     async fn restore(&mut self, batch: &[String]) -> Result<(), Failure> {
         for server in batch {
             self.set_state(server, ServerState::Ready).await?;
@@ -379,8 +378,8 @@ impl Roll<'_> {
         })
     }
 
-    /// Marks the replaced `servers` as done, and returns them. A server counts as replaced if no load balancer lists it
-    /// any more. This happens if the user's command replaces servers instead of updating them.
+    /// Finds the `servers` that the user's command has replaced instead of updated, marks them as done, and returns
+    /// them. A server counts as replaced if no load balancer lists it any more.
     pub(super) async fn complete_replaced(
         &mut self,
         servers: &[String],
@@ -403,7 +402,8 @@ impl Roll<'_> {
         Ok(replaced)
     }
 
-    /// Waits until one new server is up for each `replaced` server, so that the next safety check counts the new ones.
+    /// Waits until one new server is up for each `replaced` server. The new servers then count when the roll checks
+    /// that enough servers would stay in service during the next batch.
     async fn wait_for_replacements(
         &mut self,
         replaced: &[String],
@@ -434,7 +434,6 @@ impl Roll<'_> {
         }
     }
 
-    /// Sets the state of `server`, and ignores a failure if the server no longer exists.
     async fn set_state_if_present(
         &mut self,
         server: &str,
@@ -449,8 +448,8 @@ impl Roll<'_> {
         }
     }
 
-    /// Polls the backend until `pending_reason` returns `None` for all `servers`. While a server is not ready,
-    /// `pending_reason` returns the reason. `label` is shown in the progress line.
+    /// Polls the backend until `pending_reason` returns `None` for all `servers`. Until then, `pending_reason`
+    /// describes what a server is still waiting for. `label` is shown in the progress line.
     async fn wait_for(
         &mut self,
         label: &str,
@@ -527,8 +526,8 @@ fn reason_not_healthy(snapshot: &BackendSnapshot, server: &str) -> Option<String
             in_maintenance.join(", ")
         ));
     }
-    // `failing_on` lists a load balancer until HAProxy's health counter reaches its maximum. After maintenance, that
-    // takes several checks even if none fails, so the message avoids the word "failing".
+    // `failing_on` lists each load balancer on which the server's health counter is below its maximum. After
+    // maintenance, the counter needs several successful checks to get there. The message therefore avoids "failing".
     let pending = snapshot.failing_on(server).join(", ");
     (!pending.is_empty()).then(|| format!("has not passed enough health checks on {pending}"))
 }

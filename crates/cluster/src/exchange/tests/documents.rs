@@ -1,6 +1,7 @@
 //! Tests of which pushed revisions and terms a node accepts.
 //!
-//! The `heads` RPC returns the latest revision of each document, and makes the node promise to reject earlier terms.
+//! The `heads` RPC returns the latest revision (*head*) of each document. The node also promises to reject terms before
+//! the term in the request. A test node runs the real election, so it may claim a later term for itself at any time.
 
 use std::time::Duration;
 
@@ -71,8 +72,8 @@ async fn invalid_pushes_and_out_of_range_terms_are_rejected() {
         let status = peer.store_document(request).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{case}: {status:?}");
     }
-    // A revision that lists itself as an ancestor is rejected. On a busy machine, the node may already have claimed a
-    // later term, and then rejects the term instead. Retry with higher terms until it checks the ancestry.
+    // A revision that lists itself as an ancestor is rejected. If the node has already claimed a later term, it rejects
+    // the push's term before it checks the ancestors. In that case, retry with a higher term.
     let mut term = 5;
     let status = loop {
         let revision = document(term, 2, VALID_BODY);
@@ -86,7 +87,7 @@ async fn invalid_pushes_and_out_of_range_terms_are_rejected() {
         term += 100;
     };
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
-    // A request for a promise is rejected too if its term is out of range.
+    // A `heads` request is also rejected if its term is out of range.
     let status = peer.heads(heads_request(u64::MAX)).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     server.assert_healthy().await;
@@ -96,7 +97,7 @@ async fn invalid_pushes_and_out_of_range_terms_are_rejected() {
 async fn node_accepts_the_promised_term_and_rejects_earlier_terms() {
     let server = TestNode::new().await;
     let mut peer = server.peer().await;
-    // After a promise for term 9, the node rejects both a push and a promise for term 8.
+    // After a promise for term 9, the node rejects both a push and a `heads` request in term 8.
     peer.heads(heads_request(9)).await.unwrap();
     let status = peer
         .store_document(push_request(8, document(8, 1, VALID_BODY)))
@@ -105,8 +106,8 @@ async fn node_accepts_the_promised_term_and_rejects_earlier_terms() {
     assert_eq!(status.code(), Code::FailedPrecondition);
     let status = peer.heads(heads_request(8)).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    // A push in the promised term is accepted. On a busy machine, the node may already have elected itself in a later
-    // term. In that case, retry with a term above the one in the error.
+    // A push in the promised term is accepted. If the node has already claimed a later term, the error names that term.
+    // In that case, retry with a higher term.
     let mut term = 9;
     let heads = loop {
         let stored = peer.store_document(push_request(term, document(term, 1, VALID_BODY)));
@@ -133,7 +134,8 @@ async fn node_accepts_the_promised_term_and_rejects_earlier_terms() {
         .await;
 }
 
-/// An older leader cannot parse a response with an unknown document kind, and would then be unable to write.
+/// A leader with an older agent version cannot parse a response that lists a document kind it does not know. That
+/// leader would then be unable to write.
 #[tokio::test]
 async fn heads_lists_only_kinds_known_to_the_caller() {
     let server = TestNode::new().await;
@@ -150,7 +152,7 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
     let mut peer = server.peer().await;
     // The terms are far apart, because the node claims a new term for itself soon after each promise.
     for (term, caller_kinds, expected) in [
-        // An older agent lists no kinds, and does not know the blocklist.
+        // An older agent sends an empty list of kinds. It does not know the blocklist, so the response omits that kind.
         (1_000, vec![], vec!["spec"]),
         (2_000, vec!["blocks", "unknown"], vec!["blocks"]),
         (3_000, vec!["spec", "blocks"], vec!["spec", "blocks"]),
@@ -165,9 +167,9 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
     }
 }
 
-/// A starting node rejects these calls until it has fetched the certificate revocation lists.
+/// The *revocation check* is the startup phase in which a node fetches the certificate revocation lists.
 #[tokio::test]
-async fn promises_and_pushes_require_the_revocation_check() {
+async fn heads_and_pushes_are_rejected_during_the_revocation_check() {
     let server = TestNode::new().await;
     server.cluster.revocation_check().begin();
     let mut peer = server.peer().await;
@@ -185,7 +187,7 @@ async fn promises_and_pushes_require_the_revocation_check() {
     // The rejected requests did not raise the node's term.
     assert!(server.store.highest_term().unwrap().0 < 900);
 
-    // The caller must retry. The node does not queue early requests, because their caller may turn out to be revoked.
+    // After the check, a retry succeeds. The node does not queue earlier requests, because their caller may be revoked.
     server.cluster.revocation_check().finish();
     let stored = peer
         .store_document(push_request(900, document(900, 1, VALID_BODY)))
@@ -235,11 +237,11 @@ async fn write_waits_if_the_quorum_needs_a_starting_node() {
         .wait_for_view(|view| view.leadership.is_leader())
         .await;
     let follower = leader.join("follower").await;
-    // On a busy machine the leader may have stalled, and resumes only after refreshing its view.
+    // On a busy machine, a stall can suspend the node's leadership until it has refreshed its view. Wait for that too.
     leader
         .wait_for_view(|view| view.live_count() == 2 && view.leadership.is_leader())
         .await;
-    // Make the follower behave like a starting node for 300 ms: it rejects promises and pushes.
+    // For 300 ms, the follower behaves like a starting node: it rejects `heads` requests and pushes.
     follower.cluster.revocation_check().begin();
     let request = WriteRequest {
         force: false,

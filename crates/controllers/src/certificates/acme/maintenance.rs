@@ -1,8 +1,8 @@
 //! Certificate revocation and account key rollover. Pending jobs are recorded in the secrets, so a new leader resumes
 //! them.
 //!
-//! A *rollover* switches the fleet's account at one ACME CA to a new key. The rollover is pending while that CA's
-//! registration has a `former_key`. A revocation is pending while `AcmeAccount::to_revoke` lists the certificate.
+//! A *rollover* switches the fleet's account at one ACME CA to a new key. The rollover is pending while the account's
+//! registration at that CA has a `former_key`. A revocation is pending while its certificate is in `to_revoke`.
 
 use std::collections::BTreeMap;
 
@@ -101,7 +101,6 @@ impl MaintenanceQueue {
         self.0.values().any(|state| state.is_done) && !self.0.values().any(|state| state.is_running)
     }
 
-    /// Returns the completed jobs, which can be removed from the secrets.
     pub(super) fn completed(&self) -> Vec<MaintenanceJob> {
         let done = self.0.iter().filter(|(_, state)| state.is_done);
         done.map(|(job, _)| job.clone()).collect()
@@ -126,7 +125,7 @@ impl MaintenanceJob {
         }
     }
 
-    /// Runs the job. A key rollover needs no work here, because `client` already rolled the key over when it connected.
+    /// Runs the job. A rollover needs no further work, because `client` performs any pending rollover when it connects.
     pub(super) async fn run(
         &self,
         client: &CaClient,

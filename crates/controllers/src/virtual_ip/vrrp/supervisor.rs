@@ -29,8 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ABSENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// An HAProxy that is unresponsive for less than this is assumed to be busy.
 const UNRESPONSIVE_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// If keepalived exits after running this long, it is restarted without backoff. The restart is urgent, because the
-/// exited process leaves its VIPs on the interface.
+/// If keepalived exits after running at least this long, it is restarted without backoff. The restart is urgent,
+/// because the exited process leaves its VIPs on the interface.
 const MIN_UPTIME_FOR_IMMEDIATE_RESTART: Duration = Duration::from_secs(3);
 /// How long keepalived may take to release its VIPs before it is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -85,12 +85,12 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     result
 }
 
-/// Resets the node's rank for each VIP, unless the node is drained. The rank is the node's position in the failover
-/// order. A rank left over from an earlier run may be stale, and could take the VIP away from its current holder.
+/// Resets the node's *rank*, its position in the failover order, for each VIP. A rank from an earlier run may be stale,
+/// and could make this node take the VIP from its current holder. The files of a drained node are left unchanged.
 fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     for address in files.ranked_addresses() {
         let path = files.rank_file(address);
-        // The file holds an adjustment to the node's VRRP priority, which is negative only if the node is drained.
+        // The rank is stored as an adjustment to the VRRP priority. Only a drained node has a negative adjustment.
         if !fs::read(&path)?.starts_with(b"-") {
             write_if_changed(&path, UNRANKED_ADJUSTMENT)?;
         }
@@ -135,7 +135,7 @@ struct Keepalived {
     held: BTreeMap<IpAddr, i64>,
     /// The index that each interface had when the running process first used it.
     interface_indexes: BTreeMap<String, u32>,
-    /// The configured unicast source addresses that the machine did not have at the last poll.
+    /// The *source addresses* (keepalived's `unicast_src_ip`) that the machine did not have at the last poll.
     missing_sources: BTreeSet<IpAddr>,
     /// Listeners that detect unrelated routers which use the same VRRP ID as one of the VIPs.
     id_conflict_detectors: Vec<IdConflictDetector>,
@@ -216,7 +216,8 @@ impl Keepalived {
         Ok(())
     }
 
-    /// Starts watching the interfaces in `configuration` for recreation and for conflicting advertisements.
+    /// Records the index of each interface in `configuration`, for comparison in [`Self::recreated_interface`].
+    /// Also starts listening for VRRP ID conflicts on those interfaces.
     fn watch_interfaces(&mut self, configuration: &str) {
         let routers = virtual_routers_in(configuration);
         self.id_conflict_detectors = IdConflictDetector::for_routers(&routers);
@@ -229,7 +230,7 @@ impl Keepalived {
         }
     }
 
-    /// Updates `missing_sources`, and returns whether the set changed, in which case keepalived must be reloaded.
+    /// Updates `missing_sources`, and returns whether the set changed. After a change, keepalived must be reloaded.
     ///
     /// Without its source address, keepalived receives no advertisements and claims the VIP. The `track_src_ip`
     /// option should prevent that. However, if the interface has a second address, keepalived 2.2 notices the missing
@@ -241,7 +242,8 @@ impl Keepalived {
     }
 
     /// Returns an interface in `configuration` that was deleted and created again, as network managers do with VLANs
-    /// and bonds. keepalived 2.2 cannot send IPv6 advertisements on such an interface, so two nodes would hold a VIP.
+    /// and bonds. Until it is restarted, keepalived 2.2 cannot send IPv6 advertisements on such an interface. Another
+    /// node would then claim the VIP too.
     fn recreated_interface(&self, configuration: &str) -> Option<String> {
         let routers = virtual_routers_in(configuration).into_iter();
         routers.map(|router| router.interface).find(|interface| {
@@ -268,7 +270,7 @@ impl Keepalived {
         command
     }
 
-    /// Returns the PID files of keepalived's parent and VRRP processes.
+    /// Returns the PID files of keepalived's parent process and its VRRP process.
     fn pid_files(&self) -> [PathBuf; 2] {
         ["keepalived.pid", "vrrp.pid"].map(|name| self.files.directory().join(name))
     }
@@ -324,7 +326,6 @@ impl Keepalived {
         }
     }
 
-    /// Writes the VIPs that this machine has now, and since when, to a file.
     fn record_held_vips(&mut self) {
         let now = jiff::Timestamp::now().as_millisecond();
         let addresses = self.files.ranked_addresses().into_iter();

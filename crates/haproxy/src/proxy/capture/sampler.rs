@@ -12,7 +12,8 @@ use super::RequestRecord;
 pub const MAX_RECORDS_PER_SECOND: u64 = 1_000;
 
 const WINDOW: Duration = Duration::from_secs(1);
-/// The shortest window. In a shorter one, reading a backlog of records would look like a very high request rate.
+/// The minimum length of a window that ends early. Records can arrive in a batch, and over a shorter time that would
+/// look like a very high request rate.
 const MIN_WINDOW: Duration = Duration::from_millis(100);
 
 pub(super) struct Sampler {
@@ -33,14 +34,16 @@ impl Sampler {
         }
     }
 
-    /// Adds records to the current window. The sampling rate of the `lost` records is unknown, so `one_in` is assumed.
+    /// Adds `records` to the current window, plus `lost` records that could not be read. Each lost record is assumed to
+    /// stand for `one_in` requests.
     pub(super) fn count(&mut self, records: &[RequestRecord], lost: u64, one_in: u32) {
         let weights = records.iter().map(|record| u64::from(record.one_in));
         self.records += records.len() as u64 + lost;
         self.requests += weights.sum::<u64>() + lost * u64::from(one_in);
     }
 
-    /// Returns the sampling rate, which is recomputed at the end of each window. A burst ends the window early.
+    /// Returns the sampling rate, which is recomputed at the end of each window. A window ends early in a *burst*, when
+    /// it already has more than [`MAX_RECORDS_PER_SECOND`] records.
     pub(super) fn one_in(&mut self, now: Instant) -> u32 {
         let elapsed = now.saturating_duration_since(self.window_start);
         let is_burst = self.records > MAX_RECORDS_PER_SECOND && elapsed >= MIN_WINDOW;
@@ -65,7 +68,7 @@ mod tests {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let mut sampler = Sampler::new(start);
-        // For brevity, the test passes only counts of lost records. They count like any other record.
+        // The test passes all records as `lost`, because that needs only a number. Lost records count like any others.
         // 1,000 requests per second need no sampling.
         sampler.count(&[], 1_000, 1);
         assert_eq!(sampler.one_in(at(1_000)), 1);

@@ -20,7 +20,7 @@ pub(super) struct FleetSize {
     pub(super) servers: usize,
 }
 
-/// Returns a spec with `servers` health-checked servers that all point to `server`.
+/// Returns a spec with one health-checked backend. It has `servers` entries, which all use the address of `server`.
 pub(crate) fn spec(server: &BackendServer, servers: usize) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n  - name: web\n    binds:\n      - { address: node, port: 8080 }\n    default_backend: app\n\
@@ -37,7 +37,7 @@ pub(crate) fn spec(server: &BackendServer, servers: usize) -> String {
     text
 }
 
-/// Runs the check `rounds` times. `limit_ms` is the limit for the p99.
+/// Runs the command `rounds` times. `limit_ms` is the limit for the p99 of its duration.
 pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measurement> {
     let FleetSize { nodes, servers } = size;
     eprintln!("checking {nodes} nodes with {servers} servers each");

@@ -15,7 +15,7 @@ use crate::reloads::{sleep_for, to_f64};
 const ENTRIES: u32 = 100_000;
 const LIST_FILE: &str = "blocklist.txt";
 const REQUESTS_PER_SECOND: u32 = 300;
-/// The duration of each latency measurement, with and without replacements.
+/// The duration of each load run. One run replaces the deny list repeatedly, and the other leaves it unchanged.
 const LOAD_DURATION: Duration = Duration::from_secs(20);
 const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(4);
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,6 @@ fn deny_list(first: u32) -> String {
     text
 }
 
-/// Starts a fleet whose frontend rejects the addresses in the deny list.
 fn start_fleet(nodes: u8) -> Fleet {
     let fleet = Fleet::builder().nodes(nodes).start();
     let with_deny_list = format!("default_backend: app\n    access: [{{deny_file: {LIST_FILE}}}]");
@@ -59,7 +58,6 @@ fn put_list(fleet: &Fleet, first: u32) {
     fleet.client().run(&arguments).expect_code(0);
 }
 
-/// Measures the time from the block command until all ten nodes return 403.
 fn block_latency(rounds: u32) -> Measurement {
     let fleet = start_fleet(10);
     let attacker = fleet.add_external_host(1);
@@ -101,10 +99,10 @@ fn block_latency(rounds: u32) -> Measurement {
     Measurement::must_be_below(name, percentile_ms(&times, 99), "ms", 1_000.0).with_note(median)
 }
 
-/// Measures how much the p99.9 request latency rises while the list is being replaced.
 fn added_latency() -> Measurement {
     let fleet = start_fleet(1);
-    // Calls `change` with the round number once per `REPLACEMENT_INTERVAL`. Returns the p99.9 latency in milliseconds.
+    // Sends load, and meanwhile calls `change` with the round number once per `REPLACEMENT_INTERVAL`. Returns the p99.9
+    // request latency in milliseconds.
     let tail_latency = |change: &dyn Fn(u32)| {
         let targets = vec![fleet.node(1).traffic_address()];
         let load = Load::start(
