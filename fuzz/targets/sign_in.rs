@@ -1,5 +1,5 @@
-//! Fuzzes OIDC ID tokens, key sets, and the sign-in rules that evaluate claims. No input may be accepted as a valid
-//! token. If the identity provider signs the input as claims, the rules must yield a valid user name or an error.
+//! Fuzzes OIDC ID tokens, key sets, and the sign-in rules that evaluate claims. Raw input must never be accepted as a
+//! token. Input that is signed as a token's claims may be accepted, but must then yield a valid user name or an error.
 
 #![no_main]
 
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 fuzz_target!(|bytes: &[u8]| {
     static ISSUER: LazyLock<TestIssuer> = LazyLock::new(TestIssuer::new);
-    // The input as a token.
+    // Treat the input as a token.
     if let Ok(token) = std::str::from_utf8(bytes) {
         let claims = ISSUER.verify(token, &ISSUER.keys);
         assert_eq!(
@@ -26,7 +26,7 @@ fuzz_target!(|bytes: &[u8]| {
             "accepted a token that the issuer did not sign"
         );
     }
-    // The input as a key set. It cannot contain the issuer's key, so it must not verify the issuer's token.
+    // Treat the input as a key set. That set cannot contain the issuer's key, so it must not verify the issuer's token.
     if let Ok(keys) = KeySet::parse(bytes) {
         let token = ISSUER.sign(&json!({
             "iss": ISSUER.provider.issuer, "sub": "ada", "aud": "hafleet", "iat": 0, "exp": 60,
@@ -37,7 +37,7 @@ fuzz_target!(|bytes: &[u8]| {
         );
         assert_eq!(ISSUER.verify(&token, &keys), None);
     }
-    // The input as claims that the issuer signs.
+    // Treat the input as claims that the issuer signs.
     if let Ok(payload) = serde_json::from_slice(bytes) {
         ISSUER.check_signed_claims(&payload);
     }

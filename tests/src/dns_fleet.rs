@@ -22,14 +22,13 @@ pub const LEASE_TTL: Duration = Duration::from_secs(20);
 /// The timeout for DNS changes, which is long enough for [`LEASE_TTL`] to expire.
 pub const DNS_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// A mock Route 53 and its recorder. Both run in the host's network namespace.
+/// A mock Route 53 in the host's network namespace, and the recorder that forwards requests to it.
 pub struct Route53Fixture {
     pub route53: MockRoute53,
     pub recorder: Route53Recorder,
     pub zone_id: String,
 }
 
-/// A fleet whose leader publishes records to a [`Route53Fixture`].
 pub struct DnsFleet {
     pub fleet: Fleet,
     pub service: Arc<Route53Fixture>,
@@ -78,7 +77,7 @@ impl DnsFleet {
         adjust: impl Fn(usize, &mut AgentSettings),
     ) -> Self {
         let mut fleet = Fleet::builder().named(name).nodes(nodes).prepare();
-        // `outside` is the clients' network namespace, which the nodes can reach, so the recorder listens there.
+        // The recorder listens in the clients' network namespace (`outside`), so that the nodes can reach it.
         let address = fleet.outside_address().into();
         let listener = fleet.outside().run(|| Route53Recorder::bind(address));
         let endpoint = service.recorder.serve(listener);
@@ -181,7 +180,7 @@ impl DnsFleet {
         );
     }
 
-    /// Returns the term and leader of the last write to [`DNS_NAME`]. A TXT record, the *ownership record*, holds both.
+    /// Returns the term and leader of the last write to [`DNS_NAME`], from its *ownership record* (a TXT record).
     pub fn owner(&self) -> (u64, String) {
         let ownership = self
             .service
@@ -273,7 +272,7 @@ impl DnsFleet {
         )
     }
 
-    /// Waits until the recorder holds a batch from node `number`.
+    /// Waits until the recorder is delaying a batch from node `number`.
     #[track_caller]
     pub fn wait_batch_held(&self, number: usize) {
         let address = self.fleet.node(number).address();
@@ -285,7 +284,6 @@ impl DnsFleet {
         });
     }
 
-    /// Waits until Route 53 has rejected a batch from node `number`.
     #[track_caller]
     pub fn wait_batch_rejected(&self, number: usize) {
         let address = self.fleet.node(number).address();

@@ -15,7 +15,7 @@ use crate::error::{AcmeError, AcmeErrorKind};
 use crate::jws::{Signer, build_jws};
 use crate::transport::{CaResponse, Transport};
 
-/// CAs behind load balancers can reject many nonces in a row.
+/// This limit is high, because a CA behind a load balancer can reject many nonces in a row.
 const MAX_NONCE_RETRIES: u32 = 20;
 /// Some CAs limit the requests per second. A throttled request is retried, so that the whole order does not fail.
 const MAX_THROTTLE_RETRIES: u32 = 3;
@@ -99,7 +99,8 @@ impl Session {
         response.error_for_status()
     }
 
-    /// Returns the nonce from the latest response, or requests a new nonce. Some CAs omit the nonce from errors.
+    /// Returns the nonce from the latest response. Requests a new nonce if there is none, for example because the CA
+    /// omitted it from an error response.
     async fn take_nonce(&self) -> Result<String, AcmeError> {
         if let Some(nonce) = self.nonce.lock().take() {
             return Ok(nonce);
@@ -118,7 +119,7 @@ fn replay_nonce(response: &CaResponse) -> Option<String> {
     response.header("replay-nonce").map(str::to_owned)
 }
 
-/// Returns how long to wait before repeating a throttled request, or `None` if `error` is not a brief throttle.
+/// Returns the delay before retrying a throttled request. Returns `None` for other errors and for long rate limits.
 fn throttle_delay(error: &AcmeError) -> Option<Duration> {
     if error.kind != AcmeErrorKind::AccountRateLimited {
         return None;

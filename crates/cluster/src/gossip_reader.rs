@@ -92,7 +92,8 @@ impl GossipReader {
                 facts,
             });
         }
-        // Remove departed nodes from the cache. The cache omits this node, so it should be smaller than chitchat's map.
+        // Remove departed nodes from the cache. chitchat's map includes this node, but the cache does not. A cache that
+        // is as large as the map must therefore contain a departed node.
         if self.parsed.len() >= chitchat.node_states().len() {
             let states = chitchat.node_states();
             self.parsed.retain(|id, _| states.contains_key(id));
@@ -114,7 +115,7 @@ impl GossipReader {
             id.gossip_advertise_addr,
             state.key_values(),
         );
-        // A failure is normal for a new node whose heartbeat has arrived before its key-value pairs.
+        // Parsing is expected to fail for a new node whose heartbeat has arrived before its key-value pairs.
         let facts = facts.inspect_err(
             |error| tracing::trace!(node = ?id, %error, "gossip state is not a valid report"),
         );
@@ -134,7 +135,7 @@ fn fingerprint(chitchat: &Chitchat) -> u64 {
     for (id, state) in chitchat.node_states() {
         (id.generation_id, &id.node_id, state.max_version()).hash(&mut hasher);
     }
-    // The live and expiring nodes come in no fixed order. Summing their hashes makes the order irrelevant.
+    // chitchat lists these nodes in no fixed order. Summing their hashes makes the order irrelevant.
     let hash_id = |id: &ChitchatId| {
         let mut id_hasher = DefaultHasher::new();
         (id.generation_id, &id.node_id).hash(&mut id_hasher);

@@ -5,7 +5,8 @@
 //! That happens when a leader *admits* the node, or when the node *founds* a fleet together with most of its seeds. A
 //! new node counts the seeds that it has never reached as dead members.
 //!
-//! A *head* is the newest revision of a document. An *unfit* node is ineligible to lead.
+//! A *head* is the newest revision of a document. An *unfit* node is ineligible to lead. The overrides list the nodes
+//! that were *removed* from the fleet. Removed nodes do not count towards the quorum.
 //!
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
@@ -94,11 +95,11 @@ pub struct Membership {
     /// The leader that was reachable at the last refresh, which may be this node.
     reachable_leader: Option<NodeId>,
     leader_evidence: LeaderEvidence,
-    /// How long a condition must persist before this node acts on it, such as switching fleets or admitting a node.
+    /// How long this node waits for an observation to be confirmed, for example before it admits a new node.
     confirmation_delay: Duration,
     /// When this node founded a fleet. [`Membership::confirm_founding`] resets this to `None`.
     founded_at: Option<Instant>,
-    /// When each live peer that is still new was first seen.
+    /// For each peer that is still new, the time since which that peer has been live.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The Unix time at which this node started.
     started_at_ms: i64,
@@ -269,7 +270,7 @@ impl Membership {
             SuccessionOutcome::LeaderReachable(leader)
                 if self.leadership.is_leader_loss_persistent(now) =>
             {
-                // The peers would have noticed a real failure by now, so only this node's connection is at fault.
+                // If the leader had failed, the peers would have noticed by now. Only this node's link is broken.
                 let trusted_until = now + self.confirmation_delay;
                 self.leader_evidence = LeaderEvidence::Reachable(leader, trusted_until);
                 None
@@ -299,8 +300,8 @@ impl Membership {
 
     /// Returns the new nodes to admit. Only an established leader with a quorum admits nodes.
     ///
-    /// A new node must first be live for `confirmation_delay`. If the leader has just been partitioned from the fleet,
-    /// it notices the loss of its quorum within that time.
+    /// A new node must first be live for `confirmation_delay`. That delay lets a leader that has just been partitioned
+    /// from the fleet notice the loss of its quorum before it admits the node.
     fn admit_new_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         self.track_joining_nodes(view, now);
@@ -414,10 +415,10 @@ impl Membership {
         unreached_seed_count: usize,
     ) -> FleetIdDecision {
         let removed = self.removed.nodes();
-        // Removed nodes normally do not count. However, the two sides of a partition may have removed each other's
-        // nodes. After the partition heals, this node's documents may then list its new leader as removed, and only a
-        // leader can readmit nodes. In that case, live removed nodes count too. Otherwise this node would never see a
-        // majority for the leader's fleet, and would never switch to that fleet's documents.
+        // Removed nodes do not count, with one exception: if the leader itself is listed as removed, live removed nodes
+        // count. This happens after a partition in which each side removed the other side's nodes. This node cannot
+        // undo those removals, because it is not the leader. It must count the other side's nodes to see that their
+        // fleet has the majority, and to switch to that fleet's documents.
         let leader = self
             .reachable_leader
             .as_ref()
@@ -460,7 +461,7 @@ impl Membership {
     /// the majority.
     ///
     /// Terms never decrease, so a forged or corrupt term must not spread (invariant I12).
-    /// A term that most live nodes know is always accepted, so that a new node can join any fleet.
+    /// A term that most live nodes have reached is always accepted, so that a new node can join any fleet.
     fn filter_implausible_terms(
         &mut self,
         observations: &mut BTreeMap<NodeId, PeerObservation>,
@@ -522,10 +523,10 @@ impl Membership {
         }
     }
 
-    /// Establishes this node if it was admitted or can found a fleet.
+    /// Marks this node as established if a leader has admitted it, or if it can found a fleet.
     ///
-    /// Returns the missing seeds, which make it harder for a new node to reach a quorum. The result is empty once this
-    /// node has been admitted, or once [`Membership::confirm_founding`] no longer requires the seeds.
+    /// Returns the missing seeds, which count against this node's quorum. The result is empty once this node has been
+    /// admitted, or once [`Membership::confirm_founding`] no longer requires the seeds.
     fn evaluate_seeds_and_establish(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -539,7 +540,8 @@ impl Membership {
             return self.establish(seed_status);
         }
 
-        // If a fleet is running, wait for admission: the live seeds could be on the minority side of a partition.
+        // If a fleet is already running, wait for its leader to admit this node. A majority of live seeds is not
+        // enough, because those seeds could be on the minority side of a partition.
         let belongs_to_running_fleet = |peer: &PeerObservation| {
             let report = &peer.report;
             peer.liveness().is_live()
@@ -565,13 +567,14 @@ impl Membership {
         self.establish(seed_status)
     }
 
-    /// Keeps requiring a majority of live seeds for a while after the founding. If the network is partitioned while a
-    /// fleet forms, both sides may briefly count the same seed as live, and so each may found a fleet.
+    /// Returns the seed status of an established node. A node that has just founded a fleet has a quorum only while a
+    /// majority of its seeds is live. This guards against a partition during the founding: both sides may briefly count
+    /// the same seed as live, and each side may then found a fleet.
     ///
-    /// The requirement ends in either of these cases:
+    /// The seeds stop affecting the quorum in either of these cases:
     ///
     /// - `confirmation_delay` has passed, and a majority of the seeds is live.
-    /// - This node stores a document other than the endpoints, which discovery writes without a user.
+    /// - This node stores a document that a user wrote. The endpoints do not count, because discovery writes them.
     fn confirm_founding(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -598,7 +601,7 @@ impl Membership {
         }
     }
 
-    /// Marks this node as established. From then on, the quorum depends on the stored member list and not on the seeds.
+    /// Marks this node as established, so that its quorum is computed from the stored member list.
     ///
     /// Returns an empty status, or the unchanged `seed_status` if the write fails.
     fn establish(&mut self, seed_status: SeedStatus) -> SeedStatus {
@@ -698,7 +701,7 @@ impl Membership {
             .or_else(|| self.local_report.snapshot().report.unfit_reason.clone())
     }
 
-    /// Returns whether each known member is connected or has left, and each seed is this node or a connected member.
+    /// Returns whether all members and seeds have responded. A member that has left counts as having responded.
     fn have_all_responded(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,

@@ -32,8 +32,9 @@ pub enum SpecOrigin {
     Proposed(SpecPermission),
     /// A new spec from a caller who may apply it and has chosen to skip its routing tests.
     Untested,
-    /// A change to a part. Team members are not admins, so the change always gets [`SpecPermission::Preview`], even
-    /// when it is applied. `skip_team_tests` skips only the team's routing tests, never those of the fleet's spec.
+    /// A change to a part. Team members are not admins, so even a change that they apply is checked with the
+    /// restrictions of [`SpecPermission::Preview`]. `skip_team_tests` skips the team's routing tests. The tests in the
+    /// fleet's spec cannot be skipped.
     Part { skip_team_tests: bool },
 }
 
@@ -65,7 +66,6 @@ impl SpecOrigin {
     }
 }
 
-/// The results of the checks that apply only to a proposed spec.
 #[derive(Default)]
 struct CheckedProposal {
     warnings: Vec<Diagnostic>,
@@ -170,8 +170,8 @@ impl Renderer {
         self.current().into_iter().chain(candidate)
     }
 
-    /// Renders `loaded`, with the discovered endpoints if possible. The caller must set `enforces_tests` and
-    /// `tested_parts` in the result.
+    /// Renders `loaded`, with the discovered endpoints if possible. The result's `enforces_tests` and `tested_parts`
+    /// are placeholders, which [`Self::read`] fills in.
     fn render_loaded(
         &self,
         loaded: Arc<LoadedSpec>,
@@ -315,8 +315,8 @@ impl RenderedSpec {
         features.check(&self.loaded).map_err(Failure::InvalidSpec)
     }
 
-    /// Validates the configuration with HAProxy and returns all warnings. If the configuration is invalid only because
-    /// of the discovered endpoints, the errors are returned as a warning.
+    /// Validates the configuration with HAProxy and returns all warnings. If HAProxy rejects the configuration but
+    /// accepts it without the discovered endpoints, the rejection is only a warning.
     pub async fn check(&self, inspector: &Inspector) -> Result<Vec<Diagnostic>, Failure> {
         let mut warnings = self.warnings.clone();
         let permission = self.permission;

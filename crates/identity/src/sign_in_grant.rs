@@ -49,7 +49,6 @@ mod tests {
     use crate::handshake_tests::{ada, root_ca};
     use crate::{Caller, CertificateDetails, IssueRequest, certificate};
 
-    /// Issues a certificate to `ada`.
     fn issue(sign_in: Option<SignInGrant>) -> (CertificateDetails, Caller) {
         let request = IssueRequest {
             sign_in,

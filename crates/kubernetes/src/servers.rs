@@ -66,7 +66,7 @@ pub(crate) fn response(
         .values()
         .any(|pod| pod.readiness == Readiness::InService);
     let warning = if has_ready_pod {
-        // A Service with a ready pod can lack servers only with `via: nodes`.
+        // With `via: pods`, the ready pod is a server. An empty list therefore means that no Node is eligible.
         servers.is_empty().then(|| {
             "no Node is eligible: a Node must be ready, have an InternalIP, and not be excluded from load balancers".to_owned()
         })
@@ -117,8 +117,8 @@ fn port_mismatch_reason(service: &Service, selector: Option<&ServicePort>) -> St
     }
 }
 
-/// Returns the pods of all slices of the Service, by address. If an address is repeated, the best readiness wins.
-/// An address can be in several slices, and a new pod can reuse the address of a terminating pod.
+/// Returns the pods of all slices of the Service, by address. An address can occur twice: a pod can be in several
+/// slices, and a new pod can reuse the address of a terminating pod. The entry with the best readiness is kept.
 fn pods<'a>(
     query: &KubernetesQuery,
     service: &Service,

@@ -30,7 +30,7 @@ pub struct NodeView {
     pub version: String,
     /// The error that prevents the node from applying the latest spec, or an empty string.
     pub problem: String,
-    /// The PID of the current HAProxy process. `uptime_seconds` and all backend and server counters belong to it.
+    /// The PID of the current HAProxy process. The uptime and all backend and server counters refer to this process.
     #[serde(skip)]
     pub process_id: Option<u64>,
     #[serde(skip)]
@@ -70,7 +70,7 @@ pub struct ServerView {
     pub check: String,
     /// The full result of that check, such as `Layer4 connection problem: Connection refused`.
     pub detail: String,
-    /// The time since the last state change.
+    /// The number of seconds since the server's state last changed.
     pub seconds: u64,
     /// The effective weight.
     pub weight: u64,
@@ -135,7 +135,8 @@ fn parse_counters(kind: RowKind, cells: &[String]) -> Option<Counters> {
     let number = column_lookup(cells)?;
     let value = |column| number(column).unwrap_or_default();
     // Only HTTP rows have a value for `hrsp_5xx`, so `responses` is `None` in TCP mode.
-    // For an HTTP server, `req_tot` counts responses. `stot` is only the fallback, because it also counts each retry.
+    // In HTTP mode, the requests are the responses (`req_tot`) plus the failures. Without `responses`, fall back to the
+    // session count (`stot`), which is less accurate because it also counts each retry.
     let responses = number("hrsp_5xx").and(number("req_tot"));
     let failures = value("econ").saturating_add(value("eresp"));
     Some(Counters {
@@ -161,8 +162,8 @@ fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
 }
 
 impl Overview {
-    /// Returns a query that agents of all versions accept. It omits each node's traffic totals, which older agents
-    /// lack. [`Overview::from_evaluation`] instead computes the totals from the rows of the current HAProxy process.
+    /// Returns a query that agents of all versions accept. The query omits each node's traffic totals, because older
+    /// agents do not report them. [`Overview::from_evaluation`] then sums the rows of the current HAProxy process.
     ///
     /// # Errors
     /// Fails only if a column has been renamed, which would be a bug.
@@ -171,8 +172,8 @@ impl Overview {
         Self::query_with(absent_node_totals)
     }
 
-    /// Like [`Self::query`], but includes the requests and errors of old processes that are draining or have exited.
-    /// Older agents reject this query.
+    /// Like [`Self::query`], but requests each node's traffic totals. The totals also cover old HAProxy processes that
+    /// are draining or have exited. Older agents reject this query.
     ///
     /// # Errors
     /// See [`Self::query`].
@@ -183,7 +184,7 @@ impl Overview {
     }
 
     /// Builds a query that yields rows of strings for each node. The first cell is the row's kind, such as `server`. An
-    /// empty cell means absent or false. `counters` is CEL source for the node's connections, request rate and errors.
+    /// empty cell means absent or false. `counters` has the CEL expressions for the node's three traffic totals.
     fn query_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str, columns: &[&str]| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
@@ -368,9 +369,8 @@ mod tests {
         })
     }
 
-    /// Returns a query result for one load balancer.
-    fn lb_result(counters: [&str; 3]) -> Value {
-        let [connections, rate, errors] = counters;
+    fn lb_result(node_totals: [&str; 3]) -> Value {
+        let [connections, rate, errors] = node_totals;
         // `query_with` defines the order of the cells.
         json!([[
             [

@@ -5,6 +5,7 @@
 //!   by then.
 //! - A node's *lineage* is its newest revision and the ancestors of that revision.
 //! - An *implausible* term is so high that nodes must treat it as forged.
+//! - The *foreign node* ran its own fleet before it joined this fleet. It wrote the *foreign revisions* there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,7 @@ struct AcknowledgedWrite {
     is_committed: bool,
 }
 
-/// The earlier states of a simulation, against which each new state is checked. A `usize` key is a node index.
+/// Remembers earlier states of a simulation, and checks each new state against them. A `usize` key is a node index.
 #[derive(Debug, Default)]
 pub(crate) struct InvariantChecker {
     /// Whether the plan has forced writes. A forced write may turn committed revisions into conflicts.
@@ -52,13 +53,13 @@ pub(crate) struct InvariantChecker {
     generations: BTreeMap<usize, u64>,
     stored_revisions: BTreeMap<(usize, DocumentKind), BTreeSet<RevisionId>>,
     acknowledged: Vec<AcknowledgedWrite>,
-    /// The node that came from another fleet, and the revisions that it wrote there.
+    /// The foreign node's index, and the foreign revisions.
     foreign_revisions: Option<(usize, BTreeSet<RevisionId>)>,
     /// Each node's spec lineage at its last check.
     lineages: BTreeMap<usize, BTreeSet<RevisionId>>,
     has_rollouts: bool,
     pub(crate) rollouts: RolloutChecker,
-    /// When each node last had no reachable leader.
+    /// For each node, the most recent time at which it could not reach any leader.
     leaderless_at: BTreeMap<usize, Millis>,
     /// For each pending write ID, the number of writes that had been acknowledged when it started.
     acknowledged_at_start: BTreeMap<u64, usize>,
@@ -173,7 +174,7 @@ impl InvariantChecker {
         fleet_size: usize,
         now: Millis,
     ) -> CheckResult {
-        // A node that was leaderless at any time during the election may have supported it.
+        // Count every node that was leaderless at any time during the election, because it may have voted for `node`.
         let leaderless = self
             .leaderless_at
             .values()
@@ -234,7 +235,7 @@ impl InvariantChecker {
         let mut committed_ids = committed.map(|write| write.revision_id);
         let lost = committed_ids
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
-        // Ignore foreign revisions that were already in the lineage. A fleet may adopt them until it has a `FleetId`.
+        // Ignore foreign revisions that were already in the lineage. A fleet without a `FleetId` may adopt them.
         let mut foreign_in_lineage = lineage.intersection(foreign_revisions);
         let newly_adopted = foreign_in_lineage.find(|foreign| !previous.contains(foreign));
         // The foreign node itself is exempt, because these revisions are its own.
@@ -254,8 +255,8 @@ impl InvariantChecker {
             .insert(write_id, self.acknowledged.len());
     }
 
-    /// Records an acknowledged write. A committed write must descend from every write that was committed before it
-    /// started (I4). This is not checked for endpoints (`is_observed`), nor if the plan has forced writes.
+    /// Records an acknowledged write. If it is committed, checks that it descends from all writes that were committed
+    /// before it started (I4). The check is skipped for endpoints (`is_observed`), and if the plan has forced writes.
     pub(crate) fn check_write(
         &mut self,
         write_id: u64,
@@ -311,8 +312,8 @@ impl InvariantChecker {
         self.check_durability(processes)
     }
 
-    /// Checks that the leader has a quorum, and that it has admitted every node as a member (I13). An admitted node no
-    /// longer depends on its configured seeds.
+    /// Checks that no node still depends on its configured seeds (I13): the leader must have a quorum, and must have
+    /// admitted every node as a member.
     fn check_quorum(&self, processes: &[&NodeProcess]) -> CheckResult {
         let mut leaders = processes.iter().filter(|process| process.is_leader());
         if let Some(leader) = leaders.find(|process| !process.view.has_quorum()) {

@@ -10,7 +10,6 @@ use super::http::Message;
 /// The metadata values, keyed by client address and path.
 type MetadataValues = BTreeMap<(IpAddr, String), String>;
 
-/// The token issued for every session.
 const TOKEN: &str = "test-session-token";
 
 /// A metadata service that has separate values for each client address. A *category* is a path below

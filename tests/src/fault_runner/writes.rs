@@ -9,7 +9,7 @@ use hafleet_api::v1;
 use crate::client::CommandOutput;
 use crate::fleet::{ADMIN_USER, Fleet};
 
-/// Only this many recent writes are checked, because the spec history is bounded. Agents retain more than this.
+/// The number of recent writes to check. Agents discard old spec revisions, but keep more than this many.
 const MAX_CHECKED_WRITES: usize = 500;
 
 #[derive(Debug, Clone)]

@@ -87,7 +87,7 @@ fn assert_client_certificate_is_required(fleet: &Fleet) {
         let _ = stream.read_to_end(&mut response);
         response
     });
-    // The response is at most a TLS alert (RFC 8446 section 6), never an HTTP/2 frame.
+    // A plaintext client gets a TLS alert (RFC 8446 section 6) or no response, but never an HTTP/2 frame.
     assert!(
         plaintext_response.is_empty() || plaintext_response[0] == TLS_ALERT_RECORD,
         "{plaintext_response:?}"
@@ -171,8 +171,8 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     let opening_frame = bytes_field(1, &bytes_field(1, address.as_bytes()));
     let gossip = |body: &[u8]| bytes_field(2, body);
     let frame_with_excessive_length = vec![0x12, 0xff, 0xff, 0xff, 0x0f];
-    // Each entry is a gossip stream. A valid stream opens with the sender's address. The first three streams lack that
-    // opening frame, and the rest send garbage after it.
+    // Each entry is a gossip stream. A valid stream starts with `opening_frame`. The first three streams lack that
+    // frame, and the other streams send garbage after it.
     let streams: Vec<Vec<Vec<u8>>> = vec![
         vec![random_bytes(100)],
         vec![vec![]],

@@ -121,7 +121,7 @@ impl Elb for ElbAdapter {
         resolver.known()
     }
 
-    /// Returns `false`, and writes nothing, if the spec has changed since revision `base`.
+    /// Applies `edits` to the spec. Returns `false`, and writes nothing, if the spec has changed since revision `base`.
     async fn edit(
         &self,
         edits: Vec<v1::SpecEdit>,
@@ -142,7 +142,7 @@ impl Elb for ElbAdapter {
                 (revision.revision.parse().ok(), true)
             }
             Err(status) => match hafleet_api::failure::current_revision(&status) {
-                // The spec changed since `base`. The caller can retry once this node has the newer revision.
+                // The spec has changed since `base`. Wait below for the newer revision, so that a retry can use it.
                 Some(newest_revision) => (Some(newest_revision), false),
                 None => return Err(Failure::Remote(Box::new(status))),
             },
@@ -223,7 +223,6 @@ impl Elb for ElbAdapter {
     }
 }
 
-/// Returns whether the load balancer named `balancer` has `instance` in its `instances` or `except_instances`.
 fn lists_instance(spec: &Spec, balancer: &str, instance: &str) -> bool {
     spec.load_balancers.iter().any(|load_balancer| {
         let mut instances = load_balancer

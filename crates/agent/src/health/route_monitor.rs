@@ -3,7 +3,7 @@
 //! A spec that fails its tests is normally rejected, but the tests of the current spec can still fail:
 //!
 //! - The spec was applied by a rollback, with `--without-tests`, or by a client that ignores tests.
-//! - An upgrade has changed the result for HTTP/2 requests.
+//! - An upgrade has changed a test's result for HTTP/2 requests.
 //! - An admin's change has broken a team's tests.
 //!
 //! For each HAProxy version, one load balancer runs the tests. That node is the version's *runner*.
@@ -23,11 +23,11 @@ use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Each spec is tested once. The timer only retries runs that could not complete.
+/// Each spec is tested only once, so this periodic schedule matters only if the tests could not run.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 300_000);
 /// The minimum interval between test runs, because API clients may change the spec very often.
 const MIN_RUN_INTERVAL: Duration = Duration::from_secs(3);
-/// The interval between runs is this multiple of the last run's duration. This bounds CPU use if many parts have tests.
+/// The interval between runs is the last run's duration times this factor. This bounds CPU use if runs are slow.
 const INTERVAL_PER_RUN_TIME: u32 = 10;
 const MAX_RUN_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_LISTED_PARTS: usize = 3;
@@ -37,7 +37,7 @@ pub(crate) struct RouteMonitor {
     renderer: Renderer,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
-    /// The result of [`runner_version`] in the last round.
+    /// The result of [`runner_version`] at the last call to `reconcile`.
     last_runner_version: Option<String>,
     /// The spec and the HAProxy version of the last run.
     tested_spec: Option<(RevisionId, String)>,
@@ -88,8 +88,8 @@ impl RouteMonitor {
     }
 }
 
-/// Describes the first failure as `URL: reason`. The description starts with the names of the parts whose tests fail,
-/// so that one team's failure does not hide another team's failure.
+/// Describes the first failure as `URL: reason`, after a list of the parts whose tests fail. The list keeps one team's
+/// failure from hiding another team's failure.
 fn describe_failures(failures: &[TestFailure]) -> Option<String> {
     let first = &failures.first()?.diagnostic;
     let parts = failures

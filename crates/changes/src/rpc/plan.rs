@@ -41,7 +41,7 @@ pub async fn plan(
         with_parts,
     } = request.into_inner();
 
-    // Resolve the spec: find the contents of its files and parts, and add their digests to its text.
+    // Look up the contents of the spec's files and parts, and add their digests to the spec's text.
     let replacement = parts::replacement(parts, with_parts)?;
     let files = parts::add_to_files(&changes.fleet.specs, files, replacement, &author)?;
     let replaces_parts = files.contains_key(parts::PARTS_KEY);
@@ -54,11 +54,11 @@ pub async fn plan(
     let planned = PlannedSpec {
         text: spec,
         replaces_parts,
-        // Only the coordinator searches for undone changes. `None` disables that search.
+        // With an author, the plan warns if it would undo other users' changes. Only the coordinator checks that.
         author: (!this_node_only).then_some(&author),
     };
 
-    // Resolving the files moves lines, so map line numbers in errors back to the submitted text.
+    // Adding the digests moves lines, so map line numbers in errors back to the submitted text.
     let shift_lines = |failure| resolved.shift.failure(failure);
 
     // Rendering fails if the spec has content that only an admin may submit, and the caller is not an admin. With
@@ -189,7 +189,7 @@ impl Changes {
         descriptions
     }
 
-    /// Warns if `name` does not resolve, or if one of its addresses belongs to no node. A timeout gives no warning.
+    /// Warns if the domain `name` does not resolve, or resolves to an address that no node has. A timeout is ignored.
     async fn dns_warning(&self, name: &str) -> Option<String> {
         let lookup = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 80)));
         let resolved: Vec<_> = match lookup.await.ok()? {

@@ -185,8 +185,8 @@ async fn remove(
     finish(client, response.get_ref(), write, watcher, printer).await
 }
 
-/// Undoes the change that the revision `failed` made to the part. If that revision created the part, the part is
-/// removed. Fails if a later revision has changed the part again.
+/// Undoes the change that `failed`, a spec revision, made to the part. If that revision created the part, the part is
+/// removed. Returns an error if a later revision has changed the part again.
 pub(super) async fn revert(
     client: &mut Client,
     id: &PartId,
@@ -205,7 +205,8 @@ pub(super) async fn revert(
 
 /// Returns the digest that the part had at the `--expect` revision. Also rejects `--force-without-majority`.
 ///
-/// A write to a part compares digests instead of revisions, because every change by another team creates a revision.
+/// The write is conditional on that digest, and not on the revision. A condition on the revision would also fail after
+/// an unrelated change by another team.
 pub(super) async fn expected_digest(
     client: &mut Client,
     id: &PartId,
@@ -292,7 +293,8 @@ pub(super) async fn backends_changed_after(
     revision: Revision,
 ) -> Result<BTreeSet<String>, Failure> {
     let mut parts = list(client, LATEST_REVISION).await?;
-    // `previous_revision` is the parent of the revision that last changed the part, so equality counts as "after".
+    // A part's last change came directly after `previous_revision`. If `previous_revision` equals `revision`, the part
+    // has therefore changed after `revision`.
     parts.retain(|part| {
         (part.previous_revision.parse()).is_ok_and(|previous: Revision| previous >= revision)
     });

@@ -58,7 +58,6 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     })
 }
 
-/// Formats a table with the ID and the first sentence of each problem.
 fn format_index(problems: &[Entry]) -> String {
     let rows = problems.iter().map(|entry| {
         let summary = parse_blocks(&entry.text)
@@ -145,8 +144,8 @@ struct Heading {
 
 fn parse_headings(page: &str) -> Vec<Heading> {
     let mut headings: Vec<Heading> = Vec::new();
-    // An HTML anchor defines an alias for an adjacent heading. The anchor belongs to the previous heading if no text
-    // separates them. Otherwise it is kept in `pending_aliases` for the next heading, unless more text comes first.
+    // An HTML anchor defines an alias for the heading directly before it, or else for the heading directly after it.
+    // `pending_aliases` collects the aliases for the next heading. An anchor with text on both sides is ignored.
     let mut pending_aliases: Vec<String> = Vec::new();
     let (mut in_heading, mut directly_after_heading) = (false, false);
     for (event, range) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {
@@ -300,7 +299,7 @@ The end.
     }
 
     #[test]
-    fn unknown_id_error_suggests_similar_ids_or_listing_all() {
+    fn unknown_id_error_suggests_similar_ids_or_the_full_list() {
         let all = entries(SAMPLE_PAGE);
         let error = find_entry(&all, "twin").unwrap_err().to_string();
         assert!(error.contains("did you mean twins"), "{error}");

@@ -5,7 +5,8 @@
 //! user approves it. Some protobuf fields have unclear names, which are kept for compatibility:
 //!
 //! - `held`: a backend's pending removal
-//! - `going` and `gone`: the servers whose removal is pending, and those whose removal was approved
+//! - `going`: the servers whose removal is pending
+//! - `gone`: the servers whose removal was approved
 //! - `seen` and `needed`: the number of polls that have confirmed the removal, and the number required
 //! - `waiting`: the reason why a backend's servers differ from its sources' results
 

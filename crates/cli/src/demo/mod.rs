@@ -186,7 +186,6 @@ fn check_deadline(deadline: Instant, problem: &str, layout: &Layout) -> Result<(
     ))
 }
 
-/// Formats the node table, the demo's URLs, and commands to try.
 fn ready_text(
     layout: &Layout,
     status: &v1::FleetStatus,
@@ -258,7 +257,6 @@ fn prerequisite_error(problem: &str, remedy: &str) -> Failure {
     )
 }
 
-/// Adds `path` to the error of a file operation.
 fn with_path<T>(path: &Path, result: std::io::Result<T>) -> anyhow::Result<T> {
     result.with_context(|| path.display().to_string())
 }

@@ -2,8 +2,8 @@
 //!
 //! One *noisy* client floods the login page, and the *ordinary* clients browse the site.
 //!
-//! Users cannot block a loopback address, so each client needs an address of its own. All requests come from
-//! `PROXY_ADDRESS`, which the default spec trusts as a proxy. Their `X-Forwarded-For` header sets the client's address.
+//! Users cannot block a loopback address, so each client pretends to have a public address in `X-Forwarded-For`.
+//! HAProxy accepts that header because the requests come from `PROXY_ADDRESS`, a trusted proxy in the default spec.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,7 +21,7 @@ const PROXY_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const NOISY_CLIENT: &str = "203.0.113.66";
 const ORDINARY_CLIENTS: usize = 23;
 const PATHS: [&str; 5] = ["/", "/api/products", "/cart", "/api/orders", "/search"];
-/// Every Nth request goes to `BROKEN_PATH`.
+/// One in this many requests goes to `BROKEN_PATH`.
 const FAILURE_PERIOD: usize = 100;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(super) fn start(nodes: &[DemoNode]) -> JoinSet<()> {
         for (number, frontend) in targets.enumerate() {
             ticks.tick().await;
             in_flight.spawn(timeout(REQUEST_TIMEOUT, send(frontend, request(number))));
-            // Discard the results of finished requests. Failures are expected, because users stop nodes and change the spec.
+            // Discard the results. Requests are expected to fail when users stop nodes or change the spec.
             while in_flight.try_join_next().is_some() {}
         }
     });

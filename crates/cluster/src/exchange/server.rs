@@ -40,7 +40,6 @@ enum StoreResult {
     NeedsAttachments(Vec<Digest>),
 }
 
-/// The gRPC service that other nodes call.
 #[derive(Debug)]
 pub struct PeerService {
     pub(crate) documents: Arc<Documents>,
@@ -87,8 +86,8 @@ impl Peer for PeerService {
         Ok(Response::new(stream))
     }
 
-    /// Promises the term to the calling leader. Returns the *head* (newest revision ID) of each document, except for
-    /// document kinds that the caller does not know.
+    /// Promises to reject leaders whose term is earlier than the caller's. Returns the *head* (newest revision ID) of
+    /// each document, except for document kinds that the caller does not know.
     async fn heads(
         &self,
         request: Request<proto::HeadsRequest>,
@@ -120,7 +119,7 @@ impl Peer for PeerService {
         require_node_caller(&request)?;
         let membership = Arc::clone(&self.membership);
         let lookup = self.run_handler(move |_| {
-            // A membership refresh holds this lock. If a hung disk blocks that refresh, report this node as stalled.
+            // A membership refresh holds this lock. A timeout means that the refresh is stuck, such as on a hung disk.
             let membership = membership
                 .try_lock_for(MEMBERSHIP_LOCK_TIMEOUT)
                 .ok_or(HandlerError::Stalled)?;
@@ -219,8 +218,8 @@ impl Peer for PeerService {
         }))
     }
 
-    /// Returns a key that encrypts the secrets document. The request's `key` field is the key's ID. The returned key is
-    /// *sealed* (encrypted) for the public key `recipient`.
+    /// Sends the caller an encryption key of the secrets document. In the request, `key` is the ID of that key, and
+    /// `recipient` is a public key. The response is *sealed*: encrypted so that only `recipient`'s owner can read it.
     async fn share_key(
         &self,
         request: Request<proto::ShareKeyRequest>,
@@ -274,7 +273,7 @@ impl PeerService {
             for text in attachments {
                 received.add(text);
             }
-            // Attach the received files, and then those that this node already stores.
+            // Use the received attachments, and look up the remaining attachments in this node's store.
             let document = documents.add_attachments(document.with_attachments(&received))?;
             let missing = document.missing_attachments();
             if !missing.is_empty() {

@@ -24,7 +24,7 @@ use crate::view::{ConnectionSide, LinkState};
 
 const CLOSED_BY_PEER: &str = "the peer closed the gossip stream";
 
-/// A link is *flapping* if two consecutive connections are shorter than this. It then reconnects with backoff.
+/// A link is *flapping* if two consecutive connections close within this time. A flapping link reconnects with backoff.
 const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
 pub(super) struct LinkRunner {
@@ -70,7 +70,7 @@ impl LinkRunner {
                     }
                 }
                 Err(error) => {
-                    // The peer has exited, so its last short connection was not a sign of flapping.
+                    // A refusal means that the peer has exited, so its last short connection was not flapping.
                     if error.is_refused() {
                         previous_was_short = false;
                     }
@@ -87,7 +87,6 @@ impl LinkRunner {
         let _ = tokio::time::timeout(delay, self.retry_now.notified()).await;
     }
 
-    /// Exchanges gossip until the connection closes.
     async fn run_connection(&mut self, connection: Connection) {
         let Connection {
             channel,

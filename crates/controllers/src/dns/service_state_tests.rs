@@ -61,8 +61,8 @@ fn leader_state(others: Vec<Member>) -> ServiceState {
     ServiceState::from_view(&view, &[NodeId::new("drained").unwrap()].into())
 }
 
-/// Returns the state of node `id` after the leader's `probe` of its HAProxy. `None` means that there is no port to
-/// probe.
+/// Returns the publication state of node `id`. `probe` is the result of the leader's probe of that node's HAProxy, or
+/// `None` if HAProxy has no port to probe.
 fn publication_state(
     state: &ServiceState,
     id: &str,

@@ -1,5 +1,5 @@
-//! RPC handlers for live traffic. `WatchTraffic` streams the whole fleet's requests to a user. To get them, it calls
-//! `WatchNodeTraffic` on each node.
+//! RPC handlers for live traffic. `WatchTraffic` streams the whole fleet's HTTP requests to a user. It collects them by
+//! calling `WatchNodeTraffic` on each node. A *watch* is one such stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use super::node_watch::NodeWatch;
 
 /// The maximum number of concurrent watches of one node's traffic.
 const MAX_WATCHES: usize = 8;
-/// The part of [`MAX_WATCHES`] that team members may use. The rest is reserved for operators.
+/// Team members cannot start a watch while this many are running. The remaining slots are reserved for operators.
 const MAX_TEAM_WATCHES: usize = 5;
 /// If the caller reads nothing for this long, the stream is closed. This also stops the capture.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,7 +61,7 @@ pub fn watch<A: Admin>(
     request: &Request<v1::WatchTrafficRequest>,
 ) -> RpcResult<UpdateStream<v1::TrafficUpdate>> {
     let options = request.get_ref();
-    // The filter is only validated here. Each node applies the filter itself.
+    // Discard the parsed filter, because each node applies the filter itself.
     let (_, access) = validate_and_authorize(fleet, credentials, request, options)?;
     for node_id in &options.node_ids {
         let node = required("node_ids", node_id)?;
@@ -144,7 +144,7 @@ fn end_when_stalled<T: Send + 'static>(mut updates: UpdateStream<T>) -> UpdateSt
         }
     }));
     let received = stream::poll_fn(move |context| {
-        // The stream owns the task, so a disconnect stops the capture immediately.
+        // Move the task into the stream. A disconnect drops the stream, which aborts the task and stops the capture.
         let _task = &task;
         receiver.poll_recv(context)
     });

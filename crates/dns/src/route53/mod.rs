@@ -3,8 +3,8 @@
 //! [`Route53::zone`] looks up a hosted zone and returns its [`Provider`](crate::Provider). Every request spends a token
 //! from a rate limiter, the [`Budget`].
 //!
-//! The SDK retries only the loading of credentials. After any other failure, the publisher backs off, rereads the zone
-//! and plans again.
+//! The AWS SDK retries only the loading of credentials. Any other failure is returned to the caller, which backs off,
+//! rereads the zone and plans its changes again.
 
 mod api;
 mod checks;
@@ -31,7 +31,7 @@ use zone::Route53Zone;
 const CHECK_CREATION_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_CREATION_BURST: u32 = 25;
 
-/// The rate limit for health check requests, which is separate from the budget for record requests.
+/// The rate limit for API calls that manage health checks. Calls that manage DNS records have a separate [`Budget`].
 const CHECK_REQUESTS_PER_SECOND: u16 = 2;
 
 /// Settings of the Route 53 client. For each `None` field, the AWS SDK uses its standard configuration sources.

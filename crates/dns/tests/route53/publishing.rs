@@ -155,13 +155,13 @@ async fn records_and_aliases_are_maintained_for_each_routing_policy() {
     let changes: Vec<_> = plan.iter().flat_map(|name| name.changes.clone()).collect();
     assert_eq!(changes, []);
 
-    // Changing a name's routing also takes a single round.
+    // A single round is also enough to change a name's routing policy.
     input.publication.records[0].routing = Routing::Multivalue;
     input.publication.records[1].routing = Routing::Simple;
     let round = publisher.run_round(&input).await;
     assert_eq!(held_back(&round), "");
     assert_eq!(values(&harness, "each.example.com").await.len(), 2);
-    // Releasing deletes a name's records. The empty list selects all names.
+    // `release` deletes the records of the given names. The empty list selects all names.
     publisher.release(&input, &[]).await.unwrap();
     assert_eq!(values(&harness, "www.example.com").await, [""; 0]);
 }

@@ -1,5 +1,6 @@
-//! Scripted tests of the publisher's rounds, and the harness that the other simulation tests share.
+//! Scripted tests of the DNS publisher, and the harness that the other simulation tests share.
 //!
+//! - A *round* is one reconciliation of the DNS records by the publisher.
 //! - `publication_input(leader, term)` describes the nodes n1 to n3 (192.0.2.1 to .3) and three DNS names: `www.test`,
 //!   its alias `shop.test`, and `each.test`.
 //! - In the log from `take_calls`, `records` reads the zone, `change` writes it, and `status` polls for propagation.
@@ -33,7 +34,7 @@ impl Harness {
         Self::with_zone(&Arc::new(Zone::default()), 1)
     }
 
-    /// Creates a harness for `zone`. Harnesses that share a zone need different seeds.
+    /// Creates a harness for `zone`. Harnesses that share a zone need different random seeds.
     pub(crate) fn with_zone(zone: &Arc<Zone>, seed: u64) -> Self {
         let client = FaultyClient::new(zone, seed);
         let zones = Arc::new(SingleZone(client.clone()));
@@ -127,7 +128,7 @@ async fn publishing_and_failover_take_one_write_each() {
     assert_eq!(harness.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
     advance(Duration::from_secs(2)).await;
     let round = harness.round(&with_dead_node(input, "n3")).await;
-    // Both changes are polled. The first change is still tracked, because the second did not modify `shop.test`.
+    // Both writes are polled for propagation. The first write is still polled as the latest write to `shop.test`.
     assert_eq!(harness.client.take_calls(), ["status", "status"]);
     let change = status_of(&round, "www.test").last_change.unwrap();
     assert!(change.in_sync_at.is_some());
@@ -187,8 +188,8 @@ async fn rejected_record_does_not_block_other_names() {
         .map(|number| published_name(&format!("w{number}.test")))
         .collect();
     harness.round(&input).await;
-    // Only `w4.test` publishes private addresses, and the provider rejects the private address of n2. The other names
-    // get a new public address.
+    // Switch `w4.test` to the nodes' private addresses. The provider rejects the private address of n2. Also change the
+    // public addresses, so that the other names need an update in the same round.
     input.publication.records[4].addresses = vec![NodeAddress::Private];
     for (id, node) in &mut input.nodes {
         let address = if id.as_str() == "n2" {
@@ -248,7 +249,7 @@ async fn throttling_backs_off_and_coalesces_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn superseded_leader_cannot_write_and_reports_its_rival() {
+async fn superseded_leader_cannot_write_and_reports_the_new_leader() {
     let zone = Arc::new(Zone::default());
     let (mut old_leader, mut new_leader) =
         (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
@@ -259,13 +260,13 @@ async fn superseded_leader_cannot_write_and_reports_its_rival() {
     let round = old_leader
         .round(&with_dead_node(publication_input("a", 1), "n2"))
         .await;
-    // Skip the three calls of the first round. The second round's change is rejected, and a read then finds the rival.
+    // Skip the three calls of the old leader's first round. Its next write fails, and a read then finds the new leader.
     assert_eq!(old_leader.client.take_calls()[3..], ["change", "records"]);
     let rival = round.rival.clone().unwrap();
     assert_eq!((rival.term, rival.leader), (Term(2), id("b")));
     assert!(held_back(&round).contains("b publishes in term 2"));
     assert_eq!(zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
-    // Another leader of the same term is blocked too.
+    // A third leader, `c`, has the same term as the new leader and cannot write either.
     let round = old_leader.round(&publication_input("c", 2)).await;
     assert!(held_back(&round).contains("same term"));
     assert_eq!(round.rival.unwrap().term, Term(2));
@@ -302,7 +303,7 @@ async fn leader_without_quorum_waits_for_lease_expiry() {
     let mut minority = publication_input("b", 2);
     minority.claimant.has_quorum = false;
     old_leader.round(&publication_input("a", 1)).await;
-    // Each renewal by the old leader restarts the wait.
+    // The new leader has no quorum, so it cannot write while the old leader keeps renewing its lease.
     for _ in 0..12 {
         old_leader.round(&publication_input("a", 1)).await;
         let round = new_leader.round(&minority).await;
@@ -315,7 +316,7 @@ async fn leader_without_quorum_waits_for_lease_expiry() {
         advance(round.next_round_in).await;
     }
     let waited = stopped_at.elapsed().as_secs();
-    // The lease lasts 60 s. The 20 s tolerance allows for the age of the last renewal, and for the delay between reads.
+    // The lease lasts 60 s. Allow ±20 s for the age of the last renewal, and for the delay between reads.
     assert!((40..=80).contains(&waited), "{waited}");
 }
 
@@ -324,7 +325,7 @@ async fn names_removed_from_the_spec_are_released() {
     let mut harness = Harness::new();
     let mut input = publication_input("a", 1);
     harness.round(&input).await;
-    // Remove `www.test` and its alias from the spec. The plan deletes one record set for each of the two names.
+    // Remove `www.test` and its alias from the spec. A dry run (`plan`) lists one deletion for each of the two names.
     input.publication.records.remove(0);
     let plan = harness.publisher.plan(&input).await.unwrap();
     assert_eq!(plan.iter().map(|name| name.changes.len()).sum::<usize>(), 2);
@@ -355,7 +356,7 @@ async fn zone_name_and_id_refer_to_the_same_zone() {
     harness.run_for(&input, Duration::from_secs(200)).await;
     assert_eq!(harness.zone.values("a.test").len(), 3);
     assert_eq!(harness.zone.values("b.test").len(), 3);
-    // The zone is reconciled only once, so the two names share their reads and lease renewals.
+    // The publisher treats "Z1" and the zone's name as one zone, so the two DNS names share reads and lease renewals.
     assert!(harness.client.take_calls().len() < 16);
 }
 
@@ -375,7 +376,7 @@ async fn external_edit_is_repaired_or_reported_within_a_minute() {
             held_back(&round).contains("modified externally"),
             !is_repaired
         );
-        // A node failure changes the desired records, so they are written under either policy.
+        // A node failure changes the desired records, so the publisher overwrites the edit even with `Drift::Report`.
         harness.round(&with_dead_node(input.clone(), "n1")).await;
         assert_eq!(harness.zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
     }
@@ -432,7 +433,7 @@ async fn released_names_stay_deleted_until_adopted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn name_is_never_emptied() {
+async fn name_keeps_its_records_when_no_node_is_in_service() {
     let mut harness = Harness::new();
     let mut input = publication_input("a", 1);
     harness.round(&input).await;
@@ -440,7 +441,6 @@ async fn name_is_never_emptied() {
     input.nodes = nodes(&[false, false, false]);
     let round = harness.round(&input).await;
     assert!(held_back(&round).contains("min_published is 1"));
-    // No node is known at all.
     input.nodes.clear();
     let round = harness.round(&input).await;
     assert!(held_back(&round).contains("keeping the current records"));
@@ -449,7 +449,7 @@ async fn name_is_never_emptied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancelled_round_forces_a_read() {
+async fn zone_is_reread_after_a_cancelled_round() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.round(&input).await;
@@ -482,12 +482,12 @@ async fn many_names_use_as_few_batches_as_possible() {
         ..publication()
     };
     harness.round(&input).await;
-    // Each of the 20 names has 50 addresses and one ownership record. The total exceeds the batch limit of 1,000.
+    // Each of the 20 names has 50 addresses and one ownership record. A write holds 1,000 records, so two are needed.
     assert_eq!(
         harness.client.take_calls(),
         ["records", "change", "change", "records"]
     );
-    // A plan needs only one read, regardless of the number of names.
+    // A dry run needs only one read, regardless of the number of names.
     let started = std::time::Instant::now();
     harness.publisher.plan(&input).await.unwrap();
     println!("a plan of 20 names and 50 nodes: {:?}", started.elapsed());

@@ -1,8 +1,8 @@
 //! Authenticates callers of the lb-agent API by bearer token, client certificate or loopback connection. Of the
 //! loopback callers, only root and the Unix users in `lb_agent.users` may make changes.
 //!
-//! Each token is tied to a user certificate, and grants that certificate's role while the certificate is valid. The
-//! fleet's CA is therefore the only source of roles. A request with a token is forwarded to the leader as that user.
+//! Each token is tied to the certificate of a fleet user, and grants that certificate's role while the certificate is
+//! valid. The fleet's CA is therefore the only source of roles. A request with a token reaches the leader as that user.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -44,7 +44,7 @@ pub enum LoopbackIdentity {
     Rejected,
     /// Loopback callers act as this node.
     Node,
-    /// Loopback callers act as the user in this certificate file, which is reread on each use.
+    /// Loopback callers act as the fleet user whose certificate is in this file. The file is reread on each use.
     User(PathBuf),
 }
 
@@ -182,7 +182,7 @@ impl Authenticator {
         }
     }
 
-    /// Returns a caller that acts as the user in the file `certificate`. Fails unless that certificate is valid.
+    /// Returns a caller that acts as the fleet user in the file `certificate`. Fails unless that certificate is valid.
     fn caller_from_certificate_file(
         &self,
         peer: &HttpPeer,

@@ -63,7 +63,7 @@ impl HttpCheck {
             ["option", "httpchk", request @ ..] => {
                 self.is_enabled = true;
 
-                // If `http-check send` already defined the request, this line must not define another one.
+                // If `http-check send` has already defined the request, only a bare `option httpchk` is supported.
                 if self.has_send_rule {
                     return request.is_empty().then_some(());
                 }
@@ -100,7 +100,7 @@ impl HttpCheck {
         Some(())
     }
 
-    /// Parses the HTTP version, and the legacy syntax that appends a `Host` header to it after `\r\n`.
+    /// Parses the HTTP version of `option httpchk`. Accepts `HTTP/1.0`, and the legacy form `HTTP/1.1\r\nHost: NAME`.
     fn parse_version(&mut self, words: &[&str]) -> Option<()> {
         let text = words.join(" ");
         if ["", "HTTP/1.0"].contains(&text.as_str()) {

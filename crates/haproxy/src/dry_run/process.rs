@@ -123,7 +123,7 @@ impl<'a> DryRunProcess<'a> {
         })
     }
 
-    /// Feeds HAProxy's output to `log` until `requests` completes, and then stops HAProxy. Fails if HAProxy exits first.
+    /// Feeds HAProxy's output to `log` until `requests` completes, then stops HAProxy. Fails if HAProxy exits first.
     pub(super) async fn run<T>(
         mut self,
         log: &RequestLog,
@@ -163,7 +163,7 @@ impl<'a> DryRunProcess<'a> {
     }
 }
 
-/// Translates each `config:LINE` in `stderr` from a line of the rewritten file `config` to a line of the original
+/// Replaces the line numbers in `stderr`, which refer to the rewritten file `config`, with those of the original
 /// configuration. `original_lines` has the original line number for each rewritten line.
 fn restore_line_numbers(stderr: &str, config: &Path, original_lines: &[usize]) -> String {
     let marker = format!("{}:", config.display());

@@ -9,7 +9,6 @@ use hafleet_statistics::TrafficTotals;
 #[error("invalid Runtime API argument {0:?}: expected printable ASCII without spaces, ';' or '\\'")]
 pub struct CommandError(String);
 
-/// A validated Runtime API command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command(String);
 
@@ -71,8 +70,8 @@ impl Command {
         Self(text.to_owned())
     }
 
-    /// Creates a `show stat PROXY TYPE_MASK SERVER` command for all servers (-1). `text` is the part before the mask,
-    /// such as `show stat -1` for all proxies.
+    /// Completes a `show stat PROXY TYPE_MASK SERVER` command that starts with `text`, such as `show stat -1`. As a
+    /// proxy or server ID, -1 means all.
     pub(crate) fn with_type_mask(text: &'static str, mask: u8) -> Self {
         Self(format!("{text} {mask} -1"))
     }

@@ -46,8 +46,8 @@ impl ReadAccess {
 }
 
 /// Adds `path` to `paths`, excluding the `hidden` paths below it. Landlock has no deny rules, so a directory that
-/// contains a hidden path is replaced by its entries, recursively. Symbolic links among those entries are skipped.
-/// A link's target is either allowed through its own path, or must stay unreadable.
+/// contains a hidden path is replaced by its entries, recursively. Symbolic links among those entries are skipped,
+/// because a rule for a link would allow its target, which may be hidden or outside the readable roots.
 fn add_excluding(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
     if hidden.contains(&path) {
         return;
@@ -62,7 +62,7 @@ fn add_excluding(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// Allows this process to read only `read_access`, and denies TCP. Returns `false` if the kernel enforces nothing.
+/// Allows this process to read only `read_access`, and denies TCP. Returns `false` if the kernel lacks Landlock.
 ///
 /// Any readable file may be executed, so that an HAProxy wrapper script works. This is acceptable because the seccomp
 /// filter prevents additional processes.

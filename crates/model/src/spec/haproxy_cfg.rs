@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use super::{Publication, Spec, load};
 
 impl Spec {
-    /// Returns the sections that are kept when a complete `haproxy.cfg` replaces the spec, because `haproxy.cfg` cannot
-    /// express them. Of `files`, only the entries that these sections use are kept. Teams are not kept, so sign-in
-    /// rules lose their `teams`.
+    /// Returns a copy with only the sections that `haproxy.cfg` cannot express. These sections are preserved when a
+    /// complete `haproxy.cfg` replaces the spec. Entries in `files` are preserved only if these sections use them.
+    /// Teams are not preserved, so sign-in rules lose their `teams`.
     #[must_use]
     pub fn preserved_sections(&self) -> Self {
         let mut files = self.acme_ca_files();

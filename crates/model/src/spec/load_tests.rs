@@ -76,7 +76,7 @@ fn type_error_shows_actual_value_and_expected_type() {
         error.message.contains("\"http\"") && error.message.contains("0 to 65535"),
         "{error}"
     );
-    // The message either suggests a corrected value or states the expected type.
+    // For other type errors, the message either suggests a corrected value or states the expected type.
     for (value, expected) in [
         ("access: [{allow: 10.0.0.0/8}]", "allow: [10.0.0.0/8]"),
         ("routes: [{headers: {X-A: 2}, backend: a}]", "X-A: \"2\""),
@@ -86,7 +86,7 @@ fn type_error_shows_actual_value_and_expected_type() {
         let error = single_error(&text);
         assert!(error.message.contains(expected), "{error}");
     }
-    // The message also includes the actual value if that value is out of range.
+    // A number that is out of range also appears in the message.
     let error = single_error(&SMALL.replace("port: 9002", "port: 70000"));
     assert!(error.message.contains("70000"), "{error}");
 }
@@ -200,7 +200,7 @@ fn position_tracking_does_not_change_values() {
 }
 
 #[test]
-fn too_many_certificate_names_give_one_error() {
+fn certificate_with_too_many_names_gets_a_single_error() {
     let names = vec!["a.example.com"; 20_000].join(", ");
     let error = single_error(&format!(
         "version: 1\ncertificates: [{{names: [{names}]}}]\n"
@@ -225,7 +225,7 @@ fn anchor_can_be_used_any_number_of_times() {
 }
 
 #[test]
-fn error_names_the_exceeded_yaml_limit() {
+fn error_reports_which_yaml_limit_was_exceeded() {
     let nested = |depth: usize| format!("a: {}{}\n", "[".repeat(depth), "]".repeat(depth));
     let doubling = (1..20).map(|level| format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1));
     let bomb = format!("a0: &a0 x\n{}", doubling.collect::<String>());
@@ -276,7 +276,7 @@ fn error_explains_a_cyclic_alias() {
 
 #[test]
 fn line_within_a_block_scalar_maps_to_a_line_of_the_file() {
-    // The field starts on line 2 of the file, and the diagnostic refers to line 3 of the field.
+    // The key `haproxy_cfg` is on line 2 of the file. The diagnostic refers to line 3 of that key's value.
     for (field, expected_line) in [
         ("|\n  a\n  b\n  c\n", 5),
         ("|+ # comment\n\n\n  c\n", 5),

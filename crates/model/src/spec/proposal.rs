@@ -1,7 +1,7 @@
 //! Checks that apply to a proposed spec, but not to a stored one.
 //!
-//! During validation, HAProxy and the template engine evaluate the files, variables and code that a spec refers to. A
-//! caller who may only preview specs must therefore not add such content. Other checks catch likely mistakes.
+//! During validation, HAProxy and the template engine evaluate the files, variables and code that a spec refers to.
+//! Only admins may therefore add such content. The other checks catch likely mistakes.
 //!
 //! Every check exempts what the fleet's `current` spec already contains, so that a rule added in a later release
 //! never blocks changes to an existing fleet.
@@ -54,7 +54,8 @@ pub fn check_proposal(
 
 /// Warns about backends that use hash-based balancing without choosing a `hash_type`.
 ///
-/// A backend is exempt if it has the same `balance` in `current`. Changing its `hash_type` would remap all clients.
+/// A backend that already has the same `balance` in `current` gets no warning, because changing the `hash_type` of a
+/// running backend would remap all its clients.
 pub fn hash_type_warnings(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = current.into_iter().flat_map(|current| &current.backends);
     let existing: BTreeSet<_> = existing
@@ -148,7 +149,7 @@ fn is_valid_host(host: &str) -> bool {
 /// if it moves to another kind of section.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
-/// Returns all verbatim texts of `spec` with their field paths.
+/// Returns the verbatim texts of `spec` with their field paths, except those that `hash_expressions` returns.
 pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let frontends = frontends.flat_map(|(index, frontend)| {
@@ -220,11 +221,11 @@ fn access_list_files(
 const REMEDY: &str = "keep it as in the current spec (`hafleet spec get`), ask a user with the admin role, or \
      validate the file locally (`hafleet spec validate` without --endpoint)";
 
-/// Returns the errors of `rejection`, with the `REMEDY` suffix removed. That suffix marks errors about content that
-/// only an admin may add. Returns `None` if any error lacks the suffix.
+/// Returns the errors of `rejection` if all of them are about content that only an admin may add. Such errors end with
+/// `REMEDY`, which is removed from the returned messages.
 pub fn admin_only_content(rejection: &Diagnostics) -> Option<Vec<Diagnostic>> {
-    // Skip the "N more errors" entry that `Diagnostics::truncated` may append. Truncation cannot hide the presence of
-    // errors without the suffix, because `check_proposal` lists such errors first.
+    // Skip the "N more errors" entry that `Diagnostics::truncated` may append. The omitted errors need no check,
+    // because `check_proposal` lists the errors about admin-only content last.
     let errors = rejection.0.iter().take(Diagnostics::MAX);
     let content = errors.map(|error| {
         let reason = error.message.strip_suffix(REMEDY)?;
@@ -271,7 +272,7 @@ fn new_verbatim_texts<'a>(spec: &'a Spec, current: Option<&'a Spec>) -> Vec<Diag
         .collect()
 }
 
-/// Reports every changed file if the spec loads Lua. Any file could be a script, or a script could load it.
+/// Reports every changed file if the spec loads Lua, because any file could be a Lua script or be loaded by one.
 fn changed_lua_files(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     if !verbatim_texts(spec).any(|(_, (_, text))| text.contains("lua-load")) {
         return Vec::new();
@@ -309,8 +310,8 @@ pub fn check_evaluated_files(
     }
 }
 
-/// Finds private keys that are indented or quoted inside new or changed files. `load` cannot reject such keys, because
-/// specs that are already stored may contain them and must still load.
+/// Finds private keys that are indented or quoted inside new or changed files. This check is not part of `load`,
+/// because a stored spec may already contain such a key and must still load.
 fn embedded_keys(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     changed_files(spec, current)
         .filter_map(|(name, file)| {
@@ -333,18 +334,18 @@ fn changed_files<'a>(
 /// A diagnostic quotes at most this many characters of a verbatim text.
 const MAX_EXCERPT_CHARS: usize = 60;
 
-/// Reports the first template variable that differs from `current`. The template could turn the variable's new value
-/// into HAProxy directives.
+/// Reports the first section that the template can read and that differs from `current`. The template could turn the
+/// section's new value into HAProxy directives.
 fn changed_template_input(spec: &Spec, current: Option<&Spec>) -> Option<Diagnostic> {
     let current = current?;
-    let unchanged_by_variable = [
+    let unchanged_by_section = [
         ("global", spec.global == current.global),
         ("defaults", spec.defaults == current.defaults),
         ("frontends", spec.frontends == current.frontends),
         ("backends", spec.backends == current.backends),
         ("vars", spec.vars == current.vars),
     ];
-    let (path, _) = unchanged_by_variable
+    let (path, _) = unchanged_by_section
         .into_iter()
         .find(|(_, is_unchanged)| !is_unchanged)?;
     let message = format!(

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::{KubernetesSource, ServerLimit, ServerTls, TimeSpan};
 use crate::ParseValueError;
 
-/// A service discovery source for a backend's servers. The leader queries it and replicates the result to every node.
+/// A service discovery source for a backend's servers. The leader queries the source and replicates the result to every
+/// node. Docker sources are the exception.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
@@ -21,7 +22,7 @@ pub enum Source {
     Dns(DnsSource),
     /// Keys in etcd.
     Etcd(EtcdSource),
-    /// Docker containers. Each node queries its own Docker engine, whereas only the leader queries the other sources.
+    /// Docker containers. Each node queries its own Docker engine.
     Docker(DockerSource),
     /// A JSON file on the leader's machine.
     File(FileSource),

@@ -1,4 +1,4 @@
-//! Tests of the built-in checks. A *part* is one node's data for a check, and `standing` is the check's status. A
+//! Tests of the built-in checks. A *part* is one node's data for a check. `standing()` returns the check's status. A
 //! *tally* counts a backend's servers by state. These tests write tallies as (state, count) pairs.
 
 use std::collections::HashMap;
@@ -92,7 +92,7 @@ fn rolling_restart_counts_only_servers_confirmed_up() {
             Critical,
         ),
         (&[(S::Unchecked, 10)], &[], 2, "80%", Unknown),
-        // Unchecked servers do not matter if enough others are up.
+        // Servers without health checks (`Unchecked`) do not matter if enough other servers are up.
         (&[(S::Up, 10), (S::Unchecked, 1)], &[], 1, "80%", Ok),
         // Backups do not count, because they receive traffic only when no active server does.
         (&[(S::Up, 2)], &[(S::Up, 10)], 2, "50%", Critical),
@@ -221,7 +221,7 @@ fn missing_node_makes_result_unknown_unless_critical() {
 }
 
 #[test]
-fn absent_backend_is_critical_unless_all_nodes_lack_it() {
+fn absent_backend_is_critical_on_one_node_but_unknown_on_all() {
     let all_up = || vec![tally(&[(S::Up, 10)], &[])];
     let absent_on_one = check_rolling_restart(
         vec![part("lb1", all_up()), part("lb2", vec![])],
@@ -289,7 +289,7 @@ fn connections_are_summed_and_compared_with_thresholds() {
         run_check(Some(10), Some(100), vec![]).standing(),
         CheckStatus::Critical
     );
-    // With a node missing, the result is CRITICAL if the other nodes exceed the critical threshold, and else UNKNOWN.
+    // A missing node makes the result UNKNOWN, unless the other nodes already exceed the critical threshold.
     assert_eq!(
         run_check(Some(10), Some(100), vec![missing("lb3")]).standing(),
         CheckStatus::Critical
@@ -363,7 +363,8 @@ fn certificates_check_warns_before_expiry() {
         run_unscaled(&[Some("2025-12-31T00:00:00Z")]).standing(),
         CheckStatus::Critical
     );
-    // The thresholds shrink to 1/4 (WARNING) and 1/12 (CRITICAL) of the certificate's lifetime, here ten days.
+    // With `by_life`, the thresholds shrink to 1/4 (WARNING) and 1/12 (CRITICAL) of a short lifetime. For a lifetime of
+    // ten days, they are 2.5 days and 20 hours.
     for (not_after, standing) in [
         ("2026-01-04T00:00:00Z", CheckStatus::Ok),
         ("2026-01-03T00:00:00Z", CheckStatus::Warning),
@@ -374,7 +375,7 @@ fn certificates_check_warns_before_expiry() {
         let short_lived = run_check(true, Some(&not_before), &[Some(&not_after)]);
         assert_eq!(short_lived.standing(), standing, "{short_lived:?}");
     }
-    // The summary does not report c0, because its remaining time is above the thresholds for its short lifetime.
+    // c0 has 9 of its 16 days left, so the summary omits it. c1 has only 1 of its 8 days left.
     let issued = Some("2025-12-25T00:00:00Z");
     let expiries = [Some("2026-01-10T00:00:00Z"), Some("2026-01-02T00:00:00Z")];
     let summary = run_check(true, issued, &expiries[..1]).summary;
@@ -448,7 +449,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
 }
 
 #[test]
-fn percentages_parse_as_percent_or_fraction() {
+fn percentage_parses_with_percent_sign_or_as_fraction() {
     for (text, expected_out_of_ten) in [
         ("80%", 8),
         ("0.8", 8),

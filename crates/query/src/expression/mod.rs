@@ -1,8 +1,10 @@
 //! Common Expression Language (CEL) queries over the statistics of all load balancers.
 //!
 //! An expression is parsed and type-checked before any node is queried. The type checker also records which data the
-//! expression uses ([`dependencies`]). Each node returns only that data, in a response called a *part*. The querying
-//! node then evaluates the expression over all parts ([`evaluate`]), within resource limits ([`budget`]).
+//! expression uses ([`dependencies`]). Each node responds with only that data. The querying node then evaluates the
+//! expression over all responses ([`evaluate`]), within resource limits ([`budget`]).
+//!
+//! In this crate, a *part* is one node's response, and is unrelated to a team's part of the spec.
 
 mod budget;
 mod dependencies;
@@ -121,8 +123,8 @@ impl Expression {
         self.dependencies.part_request()
     }
 
-    /// Evaluates the expression over the nodes' parts (the reduce step). There is no value if more than `allow_missing`
-    /// nodes are missing, or if the result depends on an unknown value.
+    /// Evaluates the expression over the nodes' parts (the reduce step). The outcome is an error if more than
+    /// `allow_missing` nodes are missing, or if the evaluation fails.
     pub fn answer(&self, gathered: &GatheredParts, allow_missing: u32) -> Evaluation {
         let missing = gathered.missing.clone();
         let outcome = match gathered.missing_nodes_error(allow_missing) {
@@ -147,7 +149,7 @@ impl Expression {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Evaluation {
-    /// The value, or the reason why it is unknown.
+    /// The expression's value, or the reason why it could not be computed.
     pub outcome: Result<Value, String>,
     /// The number of load balancers that were queried, including the missing ones.
     pub queried: u32,
@@ -196,7 +198,7 @@ fn syntax_error(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
     }
 }
 
-/// Returns the 0-based byte offset of a syntax node.
+/// Returns the 0-based byte offset at which the subexpression `id` starts.
 fn offset(positions: &SourceInfo, id: u64) -> usize {
     let span = positions.offset_for(id);
     span.map_or(0, |(start, _)| usize::try_from(start).unwrap_or_default())

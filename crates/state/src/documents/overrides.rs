@@ -97,8 +97,8 @@ impl OverridesCache {
             };
 
             if author.force {
-                // A forced write has no quorum, so the other side of a partition may have rolled the rollout back. Drop
-                // the rollout, or this write would revive it when the partition heals.
+                // A forced write may happen on the minority side of a partition, after the majority has aborted the
+                // rollout. Drop the rollout, so that this write cannot revive it when the partition heals.
                 update.overrides.drop_rollout();
             }
             update.overrides.check_count().map_err(UpdateError::from)?;
@@ -118,7 +118,7 @@ impl OverridesCache {
     }
 
     /// Tries to commit the newest revision, and returns whether it is committed. A revision is *committed* once no
-    /// fork can replace it. Committing may write the same content again, with `author` as its author.
+    /// fork can replace it. To achieve that, this method may write the same content as a new revision by `author`.
     ///
     /// A membership change requires the previous revision to be committed.
     pub async fn ensure_committed(&self, author: &str) -> bool {
@@ -134,7 +134,7 @@ impl OverridesCache {
     /// Converts the timestamps from the writer's clock to this node's, preserving each entry's remaining time.
     fn to_local_clock(&self, stored: Overrides) -> Overrides {
         let now_ms = now_ms();
-        // This node is the leader, so its own clock is the reference.
+        // `clock` estimates the writer's time, and is synchronized once with the leader. This node is now the leader.
         self.sync_clock(now_ms);
         let ahead_of_writer_ms = now_ms.saturating_sub(self.newest().clock.now_ms());
         if ahead_of_writer_ms.saturating_abs() <= SKEW_TOLERANCE_MS {

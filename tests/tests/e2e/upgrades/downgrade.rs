@@ -80,7 +80,8 @@ fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) 
     let job = fleet.client_as("job", &[1]);
     let login = fleet.login_with_token(&job, "ci", &token, &[]);
     login.expect_code(0);
-    // Also revoke `eve`. Her certificate is not from a sign-in, so 0.3.0 rejects it only if the revocation survives.
+    // Issue ordinary certificates to `eve` and `bob`, and revoke `eve`. Only that revocation can make 0.3.0 reject her,
+    // so she shows whether revocations survive the downgrade.
     for user in ["eve", "bob"] {
         let out = fleet.ca().directory().with_file_name(user);
         run_ok(&format!(
@@ -197,7 +198,7 @@ fn documented_procedure_loses_no_requests_or_data() {
     ];
     let mut stored = read_stored(&previous, fleet, &queries);
 
-    // Follow the procedure under load. Applying the converted spec adds a revision, so read the history afterwards.
+    // Follow the procedure under load. Applying the converted spec adds a revision, so record the history after that.
     let load = start_load(fleet, &[VIP]);
     apply_converted_spec(&acme, &previous);
     let history = ("spec history", "/revisions");
@@ -216,7 +217,7 @@ fn documented_procedure_loses_no_requests_or_data() {
         assert_eq!(wait_vip_holder(fleet), holder);
     });
 
-    // The revoked users stay locked out, `bob` keeps his access, and no certificate was reissued.
+    // The revoked users stay locked out, `bob` keeps his access, and no ACME certificate was reissued.
     for user in ["eve", "job"] {
         assert_rejected(&previous, fleet, user);
     }

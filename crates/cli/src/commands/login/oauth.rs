@@ -58,7 +58,7 @@ type Client<HasTokenUrl> = oauth2::Client<
     HasTokenUrl,
 >;
 
-/// A provider that users (not CI jobs) sign in with, and the endpoints from its OpenID Connect discovery document.
+/// A provider for interactive sign-in, with the endpoints from its OpenID Connect discovery document.
 pub(super) struct OAuthProvider<'a> {
     provider: &'a Provider,
     metadata: ProviderMetadata,
@@ -155,7 +155,6 @@ impl<'a> OAuthProvider<'a> {
             return Err(self.protocol_error("the polling interval is too long"));
         }
 
-        // Show the code to the user, and poll the provider until the user has entered it.
         print_device_instructions(&authorization);
         let _progress = Progress::start(WAITING_MESSAGE);
         let sleep = |interval: Duration| tokio::time::sleep(interval.max(MIN_POLL_INTERVAL));
@@ -191,8 +190,8 @@ impl<'a> OAuthProvider<'a> {
         self.provider.scopes.iter().cloned().map(Scope::new)
     }
 
-    /// Sends an HTTP request for the `oauth2` crate. Returns a 5xx or 429 response as a transport error, because the
-    /// crate's device flow keeps polling after a transport error.
+    /// Sends an HTTP request for the `oauth2` crate. Returns a 5xx or 429 response as a transport error, so that the
+    /// crate's device flow keeps polling instead of failing.
     async fn send(&self, request: HttpRequest) -> std::io::Result<HttpResponse> {
         let response = self.https.send(request.map(Into::into)).await;
         let response = response.map_err(std::io::Error::other)?;

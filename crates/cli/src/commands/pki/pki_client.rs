@@ -73,8 +73,8 @@ impl PkiClient {
         record.unwrap_or_default().admissions
     }
 
-    /// Cancels the unused join tokens that `users` created. The report also lists the certificates that `users`
-    /// authorized. Call this after revoking `users`.
+    /// Cancels the unused join tokens that `users` created. Returns a report of those tokens, and of the users and
+    /// nodes that `users` admitted to the fleet. Call this after revoking `users`.
     pub(super) async fn cancel_tokens_and_report(
         &mut self,
         users: &[UserName],

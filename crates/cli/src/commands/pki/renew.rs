@@ -60,8 +60,8 @@ pub(super) async fn renew(
                 identity: Some(dir.clone()),
                 timeout: target.timeout,
             };
-            // `connect` automatically renews a certificate that is due, but does not fail if that renewal fails. If the
-            // serial number is unchanged, try again, so that a renewal error is returned.
+            // `connect` automatically renews a certificate that is due, but ignores renewal errors. If the certificate
+            // is unchanged afterwards, renew it explicitly, so that the user sees any error.
             let mut client = Client::connect(&holder_target).await?;
             if read_certificate_details(&files)?.serial == old.serial {
                 identity::renew(&mut client, &files).await?;

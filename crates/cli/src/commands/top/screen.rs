@@ -1,4 +1,4 @@
-//! Draws the model of `top` with ratatui.
+//! Draws the screen of `hafleet top` with ratatui.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};

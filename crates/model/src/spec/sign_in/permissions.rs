@@ -80,7 +80,7 @@ pub enum SignInDenial {
 }
 
 impl SignInProvider {
-    /// Evaluates the provider's rules. The caller must have verified the token that `claims` come from.
+    /// Evaluates the provider's rules. `claims` must come from a verified token.
     ///
     /// # Errors
     /// Fails if no rule matches, or the token lacks the claim for the user name.
@@ -119,7 +119,7 @@ impl SignInProvider {
     }
 
     fn mismatch_hint(&self, claims: &Claims) -> &'static str {
-        // If a user has too many groups, Entra ID replaces `groups` with a reference that only its own API can resolve.
+        // If a user has too many groups, Microsoft Entra ID omits `groups` and lists that claim under `_claim_names`.
         if claims.get("/_claim_names/groups").is_some() {
             "the provider omitted `groups`, because the user has too many groups: configure it to send only the groups \
              that are assigned to this application"
@@ -150,7 +150,7 @@ pub(in crate::spec) fn to_user_name(text: &str) -> String {
     let replaced = text.replace(is_forbidden, "_");
     let name = replaced.trim_start_matches(['.', '_', '-']);
 
-    // The length is unchanged unless a multi-byte character was replaced or leading punctuation was trimmed.
+    // Equal byte lengths mean that `text` is ASCII and that no leading punctuation was trimmed.
     if name.len() == text.len() && (1..=MAX_NAME_LEN).contains(&name.len()) {
         return name.to_owned();
     }

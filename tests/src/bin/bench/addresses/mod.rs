@@ -30,7 +30,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The duration of the CPU stress test, which counts spurious VIP moves.
 const STRESS_SECS: u32 = 600;
 
-/// The state of the agents during a failover. keepalived must move the VIP in either case.
+/// The state of the agents during a failover. keepalived must move the VIP even if the agents are dead.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Agents {
     Running,
@@ -53,16 +53,16 @@ impl Transport {
     }
 }
 
-/// Runs the sections whose names contain `part`. The sections are `keepalived multicast`, `keepalived unicast` and
-/// `elastic`. `scale` converts the number of rounds of a full run to the number for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+/// Runs the sections whose names contain `section_filter`. The sections are `keepalived multicast`,
+/// `keepalived unicast` and `elastic`. `scale` maps the number of rounds in a full run to the number for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, section_filter: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
     for transport in [Transport::Multicast, Transport::Unicast] {
-        if format!("keepalived {}", transport.name()).contains(part) {
+        if format!("keepalived {}", transport.name()).contains(section_filter) {
             results.extend(measure_vips(&scale, transport));
         }
     }
-    if "elastic".contains(part) {
+    if "elastic".contains(section_filter) {
         results.extend(log_results(elastic::measure(scale(20))));
     }
     results
@@ -197,8 +197,8 @@ impl Fixture {
         ]
     }
 
-    /// Blocks VRRP for 2 s, so that several nodes take the VIP. Then measures the time until only one node holds the
-    /// VIP and the VIP responds.
+    /// Blocks VRRP for 2 s, so that several nodes take the VIP. Measures the time from unblocking VRRP until the VIP
+    /// has a single holder and responds.
     fn vrrp_outage(&self, rounds: u32) -> Vec<Measurement> {
         let label = "VRRP restored after 2 s until the VIP responds, max";
         let mut times = Vec::new();
@@ -264,8 +264,8 @@ impl Fixture {
         ]
     }
 
-    /// Measures how long two connected nodes hold the same VIP. Each round kills the holder's keepalived, then restarts
-    /// the holder's `hafleet vrrp`, and finally partitions the holder from the other nodes.
+    /// Measures the longest *overlap*, during which two connected nodes hold the same VIP. Each round kills the
+    /// holder's keepalived, restarts the holder's `hafleet vrrp`, and partitions the holder from the other nodes.
     fn duplicate_holders(self: &Arc<Self>, rounds: u32) -> Vec<Measurement> {
         let monitor = HolderMonitor::start(Arc::clone(self));
         for round in 1..=rounds {

@@ -1,7 +1,7 @@
 //! Measures the leader's memory and its CPU time per poll while it discovers 5,000 EC2 instances.
 //!
-//! Both are measured on the whole agent process. A poll therefore includes signing five requests, transferring and
-//! parsing their XML pages of 1,000 instances, mapping the instances to servers, and deciding that no write is needed.
+//! Both are measured on the whole agent process. The CPU time therefore covers all steps of a poll: signing five
+//! requests, receiving and parsing five XML pages, mapping the instances to servers, and finding that nothing changed.
 
 use std::time::Duration;
 
@@ -12,9 +12,8 @@ use crate::measurement::{Measurement, percentile_ms};
 use crate::reloads::{sleep_for, to_f64};
 
 const INSTANCES: usize = 5000;
-/// The number of API calls per poll.
+/// The number of API calls per poll. Each call returns a page of 1,000 instances.
 const PAGES: usize = INSTANCES / 1000;
-/// How long the nodes may take to apply all instances.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// How long idle CPU usage is measured before discovery starts.

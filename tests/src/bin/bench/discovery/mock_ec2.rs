@@ -90,7 +90,7 @@ pub(super) fn spec() -> String {
     spec_with_source(source, &[])
 }
 
-/// Returns the completed poll requests that passed through `proxy`, each with its response time.
+/// Returns the completed `POLL_ACTION` calls that passed through `proxy`, one per page, each with its response time.
 pub(super) fn polls(proxy: &FaultProxy) -> Vec<(RecordedCall, Duration)> {
     let calls = proxy.calls().into_iter();
     calls

@@ -1,8 +1,8 @@
 //! The helper process, which manages one HAProxy for a benchmark. It reads one JSON request per line from standard
 //! input, and writes each response to standard output.
 //!
-//! The helper runs in HAProxy's network namespace. It must be a separate process, because `/proc` shows the network
-//! namespace of the process, not that of the calling thread.
+//! The helper runs in HAProxy's network namespace. A thread in that namespace would not suffice: `/proc` shows the
+//! network namespace of the process, not that of the calling thread.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
@@ -38,7 +38,6 @@ struct HelperState {
     last_sequence: u64,
 }
 
-/// Handles requests until standard input closes.
 pub(crate) fn run() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -248,7 +247,6 @@ fn parse_spec(spec: &str) -> Result<Spec> {
         .spec)
 }
 
-/// Formats an error and its sources on one line.
 fn error_chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.fold(error.to_string(), |message, cause| {
