@@ -67,7 +67,8 @@ impl CaClient {
     }
 }
 
-/// Returns the ARI ID (section 4.1) of the first certificate in `pem`, or `None` without an authority key identifier.
+/// Returns the ARI ID (section 4.1) of the first certificate in `pem`. Returns `None` if that certificate has no
+/// authority key identifier.
 pub(crate) fn certificate_id(pem: &str) -> Option<String> {
     let der = leaf_der(pem).ok()?;
     let (_, certificate) = X509Certificate::from_der(&der).ok()?;

@@ -1,7 +1,7 @@
 //! Pure functions that compute renewal times and retry delays.
 //!
 //! The renewal time depends only on the certificate, the CA's renewal window and the account key, so every leader
-//! computes the same time.
+//! computes the same time. Renewal times are rounded to regular intervals, so that certificates renew in *batches*.
 
 use hafleet_model::Digest;
 use jiff::{SignedDuration, Timestamp};
@@ -11,14 +11,13 @@ use crate::renewal_info::RenewalWindow;
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// A certificate whose lifetime is shorter than this is renewed after half of its lifetime, instead of two thirds.
 const SHORT_LIFETIME: SignedDuration = SignedDuration::from_hours(10 * 24);
-/// The lifetime that [`retry_delay`] is given if no certificate exists yet.
+/// The lifetime to pass to [`retry_delay`] if no certificate exists yet.
 pub const DEFAULT_LIFETIME: SignedDuration = SignedDuration::from_hours(64 * 24);
 /// The maximum interval between renewal batches. Batching lets one write of the secrets store many certificates.
 const MAX_BATCH_INTERVAL: SignedDuration = SignedDuration::from_mins(20);
 /// After this many consecutive failures, [`retry_delay`] reaches its maximum.
 pub(crate) const FAILURES_AT_MAX_DELAY: u32 = 4;
 
-/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Validity {
     pub(crate) not_before: Timestamp,
@@ -72,8 +71,8 @@ pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
     pick_time(RenewalWindow { start, end }, validity, jitter)
 }
 
-/// Replaces [`default_time`] for a certificate that was ordered before version 0.4.0. Returns [`nominal_time`] rounded
-/// up to ten minutes. Those versions reported this time to users, and an upgrade must not change it.
+/// Returns [`nominal_time`] rounded up to a multiple of ten minutes. Versions before 0.4.0 reported this time to users,
+/// and an upgrade must not change it. Certificates that those versions ordered use it instead of [`default_time`].
 pub(crate) fn legacy_time(validity: Validity) -> Timestamp {
     const ROUNDING_SECS: i64 = 600;
     let at = nominal_time(validity);
@@ -92,7 +91,7 @@ pub(crate) fn suggested_time(
     if window.start >= end {
         return default_time(validity, jitter);
     }
-    // Any window in the past means "renew now", so it is safe to clamp the window to the start of the validity period.
+    // Clamp the window to the start of the validity period. This is safe, because any past time means "renew now".
     let clamp = |at: Timestamp| at.max(validity.not_before);
     pick_time(
         RenewalWindow {
@@ -111,11 +110,12 @@ fn pick_time(window: RenewalWindow, validity: Validity, jitter: Jitter) -> Times
     if length <= batch_interval || batch_interval.as_secs() == 0 {
         return window.start + length.mul_f64(jitter.certificate);
     }
-    // Pick a time and round it up to the next batch. Batches start `phase` seconds after each multiple of the interval.
-    // The last interval of the window is excluded from the pick, so that the rounded time is still in the window.
+    // Pick a time and round it up to the next batch. Rounding adds up to one `batch_interval`, so leave that much room
+    // at the end of the window.
     let picked = window.start + (length - batch_interval).mul_f64(jitter.certificate);
     // `as_second` rounds down, so add a second to stay after `picked`.
     let earliest = picked.as_second() + 1;
+    // This fleet's batches start `phase` seconds after each multiple of `batch_interval`.
     let phase = batch_interval.mul_f64(jitter.fleet).as_secs();
     let seconds_to_next_batch = (phase - earliest).rem_euclid(batch_interval.as_secs());
     let rounded = earliest + seconds_to_next_batch;
@@ -156,7 +156,6 @@ mod tests {
     #[test]
     fn default_time_is_just_before_the_nominal_time() {
         let minutes = SignedDuration::from_mins;
-        // Each pair is a lifetime and the latest renewal time.
         for (lifetime, latest) in [
             (DAY * 90, DAY * 60),
             (DAY * 6, DAY * 3),
@@ -203,7 +202,7 @@ mod tests {
 
     #[test]
     fn fleets_renew_at_different_seconds() {
-        // Without jitter per fleet, every batch would start at a multiple of 600 s, and all remainders would be equal.
+        // The batch interval is a multiple of 600 s, so the remainders differ only because of each fleet's jitter.
         let seconds = (0..100).map(|fleet: u32| {
             let jitter = Jitter::new("certificate", &fleet.to_string());
             default_time(validity(DAY * 90), jitter).as_second() % 600

@@ -12,16 +12,16 @@ pub enum AccessRule {
     Anyone,
     /// Users with at least this role, either directly or through a node that forwards the call.
     Role(Role),
-    /// Users with at least this role, and members of the team that owns the call's target. `Gate` cannot check
-    /// membership, because only the leader is sure to have the newest spec. `Gate` therefore admits every user, and the
-    /// handler must complete the check. Handlers of writes use [`authorize_for_team`].
+    /// Users with at least this role, and members of the team that owns the call's target (such as a part or a server).
+    /// `Gate` cannot check membership, because only the leader is sure to have the newest spec. `Gate` therefore admits
+    /// every user, and the handler must complete the check. Handlers of writes use [`authorize_for_team`].
     RoleOrTeam(Role),
     /// Only nodes acting on their own behalf.
     Node,
     /// Nodes acting on their own behalf, and users with at least this role.
     NodeOrRole(Role),
-    /// Only nodes acting on behalf of a user with at least this role. The call is about the calling node, for example a
-    /// node that is leaving the fleet. No other node may relay the call.
+    /// Only nodes acting on behalf of a user with at least this role. The call is about the calling node itself, for
+    /// example to announce that it leaves the fleet. That node must therefore call directly, not through another node.
     NodeOnBehalfOf(Role),
 }
 
@@ -70,13 +70,12 @@ const ADMIN: AccessRule = AccessRule::Role(Role::Admin);
 const OPERATOR_OR_TEAM: AccessRule = AccessRule::RoleOrTeam(Role::Operator);
 const ADMIN_OR_TEAM: AccessRule = AccessRule::RoleOrTeam(Role::Admin);
 
-/// The node that handles a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandledBy {
     /// The node that received the call.
     ThisNode,
     Leader {
-        /// A command such as `hafleet spec history`. If the response is lost, it shows whether the call took effect.
+        /// A command, such as `hafleet spec history`, that shows whether the call took effect if its response is lost.
         verify_command: &'static str,
     },
     /// The node that the request names, or the receiving node if that field is empty.
@@ -94,7 +93,7 @@ const fn leader(verify_command: &'static str) -> HandledBy {
     HandledBy::Leader { verify_command }
 }
 
-// Each of these means "handled by the leader". They differ only in the command that verifies the outcome.
+// Each `LEADER_*` constant means "handled by the leader". They differ only in their `verify_command`.
 const LEADER_SPECS: HandledBy = leader("hafleet spec history");
 const LEADER_PARTS: HandledBy = leader("hafleet part list");
 const LEADER_CERTIFICATES: HandledBy = leader("hafleet certificate list");
@@ -173,7 +172,7 @@ const ADMIN_METHODS: Methods = &[
     ("BlockNetworks", OPERATOR, LEADER_BLOCKS),
     ("UnblockNetworks", OPERATOR, LEADER_BLOCKS),
     ("ListBlocks", VIEWER, LOCAL),
-    // Nodes are allowed, because a node that is shutting down polls this until it has been removed from DNS.
+    // A node that is shutting down polls `ListDns` until its address has been removed from DNS.
     ("ListDns", AccessRule::NodeOrRole(Role::Viewer), LEADER_DNS),
     ("PlanDns", VIEWER, LEADER_DNS),
     ("AdoptDns", ADMIN, LEADER_DNS),
@@ -194,7 +193,7 @@ const ADMIN_METHODS: Methods = &[
     // With these two methods, a node sends the leader its discovered Docker servers and its rate-limit counters.
     ("PublishFound", AccessRule::Node, LOCAL),
     ("ShareCounts", AccessRule::Node, LOCAL),
-    // Each node checks team grants against its own copy of the spec, so that traffic is visible without a leader.
+    // For the next two methods, a node checks team grants against its own copy of the spec, so they need no leader.
     ("WatchTraffic", OPERATOR_OR_TEAM, LOCAL),
     ("WatchNodeTraffic", OPERATOR_OR_TEAM, NODE_IN_FIELD_1),
     ("GetTrace", VIEWER, LOCAL),
@@ -303,8 +302,8 @@ const SPEC_EVALUATING_METHODS: [&str; 3] = ["CheckSpec", "PlanSpec", "PlanPart"]
 const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether the handler decides if an allowed call is audited. The handler requests an audit record by
-    /// setting the record's `subject`, and does so only if the caller sent a spec.
+    /// Returns whether a call is audited only if the caller sent a spec. In that case, the handler requests the audit
+    /// record by setting the record's `subject`.
     pub fn is_audited_if_subject_set(self) -> bool {
         OPTIONAL_SPEC_METHODS.contains(&self.name)
     }

@@ -5,7 +5,6 @@ use aws_sdk_sts::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_sts::error::BoxError;
 use aws_smithy_runtime::client::orchestrator::InvalidateResolvedIdentity;
 
-/// A truncated response, with its length in bytes.
 #[derive(Debug, thiserror::Error)]
 #[error("the response is truncated after {0} bytes")]
 struct TruncatedResponseError(usize);

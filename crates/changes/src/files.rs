@@ -33,7 +33,7 @@ pub(crate) struct ResolvedSpec {
     pub(crate) text: String,
     /// The contents of the files that are not inline. The spec cache keeps them only while this value exists.
     pub(crate) attachments: Attachments,
-    /// Translates line numbers in `text` to those of the text before it was resolved.
+    /// Maps line numbers in `text` back to the unresolved text, which lacked the digests.
     pub(crate) shift: LineShift,
 }
 
@@ -74,7 +74,7 @@ impl SpecFiles {
         let (files, text) = (self.clone(), text.to_owned());
         let resolve = move || {
             let newest = files.specs.document();
-            // Keeps the caller's parts in the spec cache until `resolve` has read them.
+            // The spec cache holds only weak references, so this value keeps the caller's parts alive until the end.
             let mut attached_parts = Attachments::default();
             let parts = match contents.remove(PARTS_KEY) {
                 Some(encoded) => parts::attach(&files.specs, encoded, &mut attached_parts),
@@ -103,7 +103,8 @@ impl SpecFiles {
         let mut text = text.to_owned();
 
         for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
-            // Replace an inline list with an attachment that has the converted form, which every agent version can use.
+            // `list` is a list of client networks, converted to plain CIDRs. If the original is inline, turn it into an
+            // attachment for the converted content. Every agent version can use that form.
             if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
                 *entry = SpecFile::Attached(AttachedFile::default());
                 text = with_entry(&text, &name)?;
@@ -180,13 +181,13 @@ impl SpecFiles {
         }
         Ok(block_in_place(|| {
             let digest = Digest::of(sent.as_bytes());
-            // The cache holds only a weak reference to each content. Reuse the cached `Arc` to keep that entry alive.
+            // Reuse the cached `Arc`, if any. The cache entry is a weak reference, and only that `Arc` keeps it alive.
             let cached = self.specs.file_content(digest);
             (digest, cached.unwrap_or_else(|| sent.into()))
         }))
     }
 
-    /// Applies `edits` to `text` on another thread. The outer error is a timeout. The inner error means invalid edits.
+    /// Applies `edits` to `text` on another thread. The outer error is a timeout, and the inner error an invalid edit.
     pub(crate) async fn edit(
         &self,
         text: &str,
@@ -297,7 +298,7 @@ impl SpecFiles {
         difference
     }
 
-    /// Returns the diff of two spec texts, which covers their inline files, followed by a diff of each changed attachment.
+    /// Returns the diff of two spec texts, including their inline files, followed by a diff of each changed attachment.
     fn diff_without_parts(
         &self,
         (old_name, old): (&str, &str),

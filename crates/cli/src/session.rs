@@ -133,7 +133,7 @@ mod tests {
         // The root CA alone is not an identity.
         write("ca.pem", "");
         ensure_replaceable(directory).unwrap();
-        // A key alone may belong to another identity. A settings file shows that an interrupted sign-in wrote the key.
+        // A key without a certificate is protected, unless a settings file shows that an interrupted sign-in wrote it.
         write("key.pem", "");
         ensure_replaceable(directory).unwrap_err();
         write(SETTINGS_FILE, "{}");
@@ -142,8 +142,8 @@ mod tests {
         write("cert.pem", "damaged");
         ensure_replaceable(directory).unwrap_err();
 
-        // `save` must check the directory again: while a sign-in waits for the browser, `pki issue` can replace the old
-        // session with an ordinary certificate.
+        // While a sign-in waits for the browser, `pki issue` may write an ordinary certificate to the directory.
+        // `save` must therefore check the directory again, and leave that certificate intact.
         let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
         let request = IssueRequest::new(Principal::User {
             name: UserName::new("ada").unwrap(),

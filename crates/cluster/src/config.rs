@@ -21,8 +21,7 @@ pub type RemovedNodesParser = fn(&Document) -> Option<BTreeSet<NodeId>>;
 
 /// This node's document encryption keys. The cluster transfers them between nodes as opaque strings.
 pub trait KeyProvider: Debug + Send + Sync {
-    /// Returns the key `id` encrypted for `recipient`, or `None` if this node lacks the key or the recipient is
-    /// invalid.
+    /// Returns the key `id`, encrypted for `recipient`. Returns `None` if the key is unknown or `recipient` is invalid.
     fn share(&self, id: &str, recipient: &str) -> Option<String>;
 }
 
@@ -55,11 +54,10 @@ pub struct ClusterConfig {
     /// The `host:port` addresses used to discover the fleet. They are re-resolved periodically.
     pub seeds: Vec<String>,
     pub timing: Timing,
-    /// How long a removed node is remembered. This is also the maximum age of the stored member list: a starting node
-    /// treats that list as outdated if it has not seen any other member for this long.
+    /// How long a removed node is remembered. The same limit applies to the stored member list: at startup, a node
+    /// treats that list as outdated if the node has not seen any other member for this long.
     pub member_retention: Duration,
-    /// The parser that reads the set of removed nodes from the overrides. It returns `None` for an unreadable document,
-    /// and the previous set then remains in effect.
+    /// Reads the set of removed nodes from the overrides. If it returns `None`, the previous set remains in effect.
     pub parse_removed: RemovedNodesParser,
     /// The number of revisions retained per document, at least 1.
     pub history_limit: usize,
@@ -110,14 +108,14 @@ pub struct Timing {
     /// How long the fleet must be leaderless before a node claims leadership. Applies after startup and after the
     /// leader's heartbeats stop. Must be at least the failure detection time.
     pub election_delay: Duration,
-    /// A shorter election delay for a leader that is both disconnected and missing heartbeats. Applies only while this
-    /// node is connected to a majority. Starts at the disconnection. Must be at least the failure detection time.
+    /// A shorter election delay, measured from when the connection to the leader broke. It applies if the leader's
+    /// heartbeats have stopped and this node is connected to a majority. Must be at least the failure detection time.
     pub unreachable_election_delay: Duration,
     /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
     /// shutdown.
     pub fast_election_delay: Duration,
-    /// The gap between the nodes' attempts to replace an unreachable leader. A node waits this long for each node that
-    /// precedes it in election order.
+    /// The gap between the nodes' attempts to replace an unreachable leader. A node waits this long for each eligible
+    /// peer with a lower ID.
     pub succession_stagger: Duration,
     /// The longest tolerated pause of this node's main loop. After a longer pause, its observations of peers are stale.
     pub stall_threshold: Duration,

@@ -1,18 +1,19 @@
 //! The leader election state machine.
 //!
-//! Among live and eligible nodes, the claim with the highest term wins, and ties go to the lowest node ID. If no live
-//! node has a claim, the eligible node with the lowest ID claims a new term. It first waits for the *election delay*,
-//! in case the leader is only slow. Leadership is sticky: a joining node with a lower ID does not preempt the leader.
+//! A node is *eligible* unless it is *unfit*, which means that it reports a reason why it must not lead. Among live and
+//! eligible nodes, the claim with the highest term wins, and ties go to the lowest node ID. If no live node has a
+//! claim, the eligible node with the lowest ID claims a new term. It first waits for the *election delay*, in case the
+//! leader is only slow. Leadership is sticky: a joining node with a lower ID does not preempt the leader.
 //!
 //! Two leaders can coexist briefly, or for the duration of a partition. Documents and DNS fencing tolerate that, and no
 //! code may assume a single leader. The guarantee is that terms only increase (invariant I1): a term is durable before
 //! it is claimed, and each claim exceeds every term seen so far, including those of dead nodes.
 //!
 //! A node skips the election delay if a stopping leader names it as successor. It also skips the delay after a
-//! successful *succession attempt*, in which a quorum confirms that no leader is reachable.
+//! successful *succession attempt*, in which a quorum confirms that no leader is reachable and promises it a new term.
 //!
 //! A node has *stalled* if it did not run for a while, such as in a paused VM. It is *settling* for a short time after
-//! a start or a stall. A node is *unfit*, or ineligible, if it reports a reason why it must not lead.
+//! a start or a stall, because its observations of its peers may be incomplete or stale.
 //!
 //! This module performs no I/O. The caller supplies the time and carries out the returned decisions.
 
@@ -60,8 +61,8 @@ pub struct Observation {
     pub unfit_reason: Option<String>,
     /// The highest term seen anywhere, including the persisted term.
     pub highest_term: Term,
-    /// Whether every seed and known member is connected and has reported whether it claims leadership. If so, no
-    /// unknown leader can exist among them. Also true if there are no seeds and members.
+    /// Whether every seed and known member is connected and has reported its claim, if any. In that case, this node
+    /// cannot have overlooked a leader. Also true if this node has no seeds and knows no members.
     pub have_all_responded: bool,
     /// Whether more than half of the known nodes, including this one, are connected and have reported whether they
     /// claim leadership. Those nodes relay the leader's heartbeats to this node.
@@ -146,8 +147,8 @@ impl Leadership {
 
     /// Runs one election step.
     ///
-    /// The caller must call this after every change, and several times per gossip interval. A longer gap counts as a
-    /// stall of this node.
+    /// The caller must call this whenever the observation changes, and several times per gossip interval. A long gap
+    /// between calls counts as a stall of this node.
     pub fn observe(&mut self, now: Instant, observation: &Observation) -> Decision {
         self.record_activity(now);
         let winning_peer_claim = winning_claim(&observation.peers);
@@ -170,8 +171,8 @@ impl Leadership {
         }
     }
 
-    /// Returns the term to claim if this node may skip the election delay. It may skip the delay if the leader named it
-    /// as successor, or if a quorum promised it the highest term (`promised_term`).
+    /// Returns the term to claim without waiting for the election delay, if any. This node may skip the delay if the
+    /// leader named it as successor, or if a quorum promised it `promised_term` and no higher term has appeared since.
     fn immediate_claim(
         &self,
         promised_term: Option<Term>,
@@ -190,8 +191,8 @@ impl Leadership {
             return Some(observation.highest_term.next());
         }
 
-        // If a leader appeared during the succession attempt, keep that leader. It will claim a higher term when it
-        // learns of `promised_term`.
+        // If a leader appeared during the succession attempt, do not replace it. When that leader learns of
+        // `promised_term`, it claims a higher term and continues to lead.
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
@@ -201,7 +202,7 @@ impl Leadership {
         (term == observation.highest_term && exceeds_peer_claims).then_some(term)
     }
 
-    /// Returns whether to start a succession attempt. That requires that this node can lead and has lost its leader.
+    /// Returns whether to start a succession attempt. Only a node that can lead and has lost its leader starts one.
     ///
     /// The caller must call this after each [`Leadership::observe`], and pass the attempt's result to
     /// [`Leadership::on_succession_finished`].
@@ -243,7 +244,7 @@ impl Leadership {
         }
     }
 
-    /// Returns whether the leader has been unreachable for so long that, if it had failed, the peers would know too.
+    /// Returns whether the leader has been unreachable long enough for the peers to have detected a real failure too.
     pub(crate) fn is_leader_loss_persistent(&self, now: Instant) -> bool {
         self.succession_timer.is_persistent(now, &self.timing)
     }
@@ -280,12 +281,12 @@ impl Leadership {
             return;
         }
 
-        // A leader continues after a stall of under two gossip intervals, which is too short to elect a replacement.
+        // A leader ignores a stall of under two gossip intervals, because no replacement can be elected that quickly.
         if self.claim.is_some() && gap < self.timing.gossip_interval * 2 {
             return;
         }
-        // After a stall of under three gossip intervals, no failure detector can have declared this node dead. A short
-        // wait is then enough to learn of any leader that was elected during the stall.
+        // Distrust the observations for `recovery_delay`, to learn of any leader that was elected during the stall. If
+        // the stall lasted under three gossip intervals, no peer has declared this node dead, so a short wait suffices.
         let is_short = gap < self.timing.gossip_interval * 3;
         let recovery_delay = if is_short {
             self.timing.fast_election_delay
@@ -366,7 +367,7 @@ impl Leadership {
             return Decision::NoChange;
         }
 
-        // Nodes claim in ID order: each waits one extra delay for every peer that is ahead of it.
+        // Nodes claim in ID order. This node waits one more `fast_election_delay` for each peer that claims before it.
         let nodes_ahead = self.count_nodes_ahead(now, vacant_since, observation);
         if now < due + self.timing.fast_election_delay.saturating_mul(nodes_ahead) {
             self.role = Role::Undecided {
@@ -382,7 +383,7 @@ impl Leadership {
 
     /// Returns the number of live, eligible peers with a lower ID, which get to claim before this node.
     ///
-    /// Settling peers are normally not counted, because they would claim much later than this node. The exceptions are:
+    /// A settling peer would claim much later than this node, so it is counted only in these two cases:
     ///
     /// - All nodes have responded, which lets even a settling peer claim early.
     /// - This node was also settling during the vacancy, as in a newly started fleet.
@@ -403,8 +404,8 @@ impl Leadership {
         u32::try_from(ahead.count()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the time at which the election delay ends, and the reason for that delay. Before it claims, this node
-    /// also waits for the peers that are ahead of it (see [`Self::count_nodes_ahead`]).
+    /// Returns the time at which the election delay ends, and the reason for that delay. The extra wait for peers with
+    /// a lower ID is not included (see [`Self::count_nodes_ahead`]).
     fn election_delay_end(
         &self,
         now: Instant,
@@ -416,8 +417,9 @@ impl Leadership {
         let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
-        // Claim earlier if a majority cannot reach the leader. This node's own connection may have failed long before
-        // the leader did, so the vacancy must also last for half of `unreachable_delay`.
+        // A majority cannot reach the leader, so the shorter `unreachable_delay` applies. It starts when this node's
+        // connection broke, which may be long before the leader failed. Therefore also wait until the vacancy has
+        // lasted for half of that delay.
         let unreachable_delay = self.timing.unreachable_election_delay;
         let early_due =
             (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);

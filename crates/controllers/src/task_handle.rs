@@ -49,7 +49,7 @@ impl<R, S> TaskHandle<R, S> {
         std::mem::take(&mut *self.requests.lock())
     }
 
-    /// Waits until a request has been queued since the previous call. Cancel-safe.
+    /// Waits until a request is queued. Returns immediately if a request was queued since the last wait. Cancel-safe.
     pub(crate) async fn notified(&self) {
         self.notify.notified().await;
     }

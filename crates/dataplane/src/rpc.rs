@@ -18,9 +18,9 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
 /// Forces a reload of HAProxy.
 ///
-/// The request also approves suspicious updates of this node's deny list files. Without approval, the agent ignores an
-/// update that removes most of a list's networks. With `force_lists`, the request also approves entries that would lock
-/// out all clients, a node or a trusted proxy.
+/// The request also approves pending updates of this node's deny list files. An update needs approval if it removes
+/// most of a list's networks. Entries that would lock out all clients, a node or a trusted proxy are approved only if
+/// the request sets `force_lists`.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
@@ -94,7 +94,7 @@ pub async fn own_configuration(
     }))
 }
 
-/// Reads the files that the spec's `haproxy_cfg` references. Skips the kinds of file that a spec cannot embed.
+/// Reads the files that `haproxy_cfg` in `spec` references. Skips the kinds of file that a spec cannot embed.
 fn referenced_files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
     let text = spec::load(spec)
         .ok()

@@ -61,9 +61,9 @@ pub enum AddressKind {
 pub enum Readiness {
     #[default]
     InService,
-    /// The server is shutting down, but still serves requests. It has weight 0 unless its backend has no other server.
+    /// The server is shutting down, but accepts new requests. It has weight 0 unless its backend has no other server.
     Terminating,
-    /// The server is shutting down and only completes its requests. It has weight 0.
+    /// The server is shutting down and only completes its current requests. It always has weight 0.
     Draining,
     /// The server must not get traffic, for example an EC2 instance that is on standby or is being terminated.
     OutOfService,

@@ -54,7 +54,7 @@ fn published_name(routing: Routing) -> PublishedName {
 }
 
 /// Returns the record sets for three nodes: `a` (weight 1) and `b` (weight 2) are published, and `c` is draining. Each
-/// node has an IPv4 and an IPv6 address. `hc-a` is the health check of `a`, and `hc-p` covers all primary nodes.
+/// node has an IPv4 and an IPv6 address. There are two health checks: `hc-a` for `a`, and `hc-p` for the primary nodes.
 fn desired_sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
     let nodes = [(id("a"), node(1)), (id("b"), node(2)), (id("c"), node(3))].into();
     let selection = NodeSelection {
@@ -141,7 +141,7 @@ fn simple_routing_has_one_set_per_address_family_plus_aliases() {
 }
 
 #[test]
-fn weighted_routing_uses_node_weights_and_zero_when_drained() {
+fn weighted_routing_uses_node_weights_except_for_draining_nodes() {
     let sets = desired_sets(Routing::Weighted);
     let lines = format_sets(&sets["www.example.com"]);
     assert_eq!(
@@ -156,7 +156,7 @@ fn weighted_routing_uses_node_weights_and_zero_when_drained() {
 }
 
 #[test]
-fn multivalue_has_a_set_for_each_node_in_service() {
+fn multivalue_routing_has_sets_for_each_published_node() {
     // The nodes `a` and `b` each have an A set and an AAAA set.
     assert_eq!(
         desired_sets(Routing::Multivalue)["www.example.com"].len(),

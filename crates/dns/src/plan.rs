@@ -1,7 +1,7 @@
 //! Computes batches of changes from a zone's current and desired records. Performs no I/O.
 //!
 //! Each DNS name that the fleet publishes has a TXT *ownership record* at `_hafleet.<name>`, which identifies the last
-//! writer. A `*` in the name is written as `wildcard`. Every write includes the *fence*: two changes that delete the
+//! writer. That record's name spells `*` as `wildcard`. Every write includes the *fence*: two changes that delete the
 //! old ownership record and create a new one. The fence makes the write a compare-and-swap (see [`crate::fence`]).
 
 use std::borrow::Borrow;
@@ -23,7 +23,7 @@ pub struct CurrentRecords {
     pub ownership: Option<Ownership>,
     /// The A, AAAA and CNAME sets, regardless of who created them.
     pub sets: Vec<RecordSet>,
-    /// The name's other records, except DNSSEC records. They cannot coexist with a CNAME (RFC 1034 section 3.6.2).
+    /// The name's other records, which conflict with a CNAME (RFC 1034 section 3.6.2). Excludes DNSSEC records.
     pub others: Vec<RecordKey>,
 }
 
@@ -45,7 +45,7 @@ pub enum PlanError {
     Unowned { name: String, found: String },
     #[error("{name} has a TXT record that is not a valid ownership record ({found}); delete it")]
     InvalidOwnership { name: String, found: String },
-    /// The name has a record set whose set identifier is not the fleet's, or whose routing policy is unsupported.
+    /// One of the name's record sets has an unsupported routing policy, or a set identifier without the fleet's prefix.
     #[error(
         "{name} has record sets that hafleet does not own ({found}) and will not modify; delete \
          them, or use another name"
@@ -113,7 +113,7 @@ pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
         })
         .collect();
     ancestors.sort_by_key(|ns_name| ns_name.len());
-    // The shortest name with NS records is the zone's apex, so the second shortest is the delegated subzone.
+    // The shortest ancestor with NS records is the zone's apex. The second shortest, if any, is the delegated subzone.
     ancestors.get(1).copied()
 }
 
@@ -228,8 +228,8 @@ fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
         && set.policy != RoutingPolicy::Other
 }
 
-/// Returns changes that remove every address that is not `allowed`, and that do nothing else. The caller can still
-/// apply these removals if the provider rejects the name's other changes.
+/// Returns only the changes that remove addresses that are not `allowed`. The caller can still apply these removals if
+/// the provider rejects the name's other changes.
 ///
 /// A name without an ownership record is left unchanged. The A or AAAA records are also left unchanged if none of their
 /// addresses would remain in service (invariant I8).
@@ -368,8 +368,8 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
     (batches, too_large)
 }
 
-/// Truncates `changes` so that they and the fence fit in one batch. At least one change is always kept. The changes
-/// must be independent of each other.
+/// Truncates `changes` so that they fit in one batch together with the fence. At least one change is always kept. The
+/// caller must ensure that each change is valid without the others.
 pub fn truncate_to_batch(changes: &mut Vec<Change>, max_records: usize, max_characters: usize) {
     // The records and characters reserved for replacing the ownership record.
     const FENCE_RECORDS: usize = 2;

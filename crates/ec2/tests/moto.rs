@@ -108,7 +108,7 @@ async fn instances_match_every_kind_of_filter() {
     assert_eq!(tags["port"], "81");
     assert_eq!(instances[0].security_groups[0].name, "web");
     assert_eq!(instances[0].lifecycle, None);
-    // A VPC can be combined with arbitrary filters.
+    // A query can combine a VPC with arbitrary EC2 filters.
     let in_vpc = InstanceQuery {
         vpc: vpc.clone(),
         filters: [(
@@ -157,7 +157,7 @@ async fn reads_all_pages_and_fails_if_any_page_fails() {
 async fn five_thousand_instances_take_five_calls() {
     let cloud = MockAws::start();
     cloud.launch_instance(&cloud.add_security_group("web"), &[("port", "81")]);
-    // Do not launch 5,000 instances in moto. A separate server repeats moto's response for a single instance instead.
+    // Instead of launching 5,000 instances in moto, use a server that makes 5,000 copies of moto's single instance.
     let describe = [("Action", "DescribeInstances")];
     let response_template = cloud.moto().call(REGION, "ec2", &describe);
     let bulk_server = BulkInstanceServer::start(5000, &response_template);
@@ -251,7 +251,7 @@ async fn queries_span_regions_and_accounts() {
         .collect();
     assert_eq!(regions, query.regions);
 
-    // Another account is queried through a role. At first, assuming that role fails.
+    // Query another account through a role. First `AssumeRole` fails, then it is denied, and finally it succeeds.
     let (role, other_account_instance) = cloud.add_account("222222222222");
     let as_role = InstanceQuery {
         roles: [role.clone()].into(),
@@ -303,7 +303,8 @@ async fn expired_credentials_are_refreshed() {
     };
     assert_eq!(query_instance_ids(&ec2, &query).await, blue);
 
-    // The fault lasts until the next `AssumeRole`, so the second query succeeds only with new credentials.
+    // The proxy reports expired credentials until the client calls `AssumeRole` again. One query therefore fails, and
+    // the next one succeeds only if the client has refreshed its credentials.
     cloud.proxy().set_fault(AwsFault::AutoScalingExpired);
     let error = ec2.instances(&query).await.unwrap_err();
     assert!(error.to_string().contains("ExpiredToken"), "{error}");
@@ -403,7 +404,7 @@ async fn warm_pool_and_interrupted_spot_instances_are_not_in_service() {
     cloud.interrupt_spot_instance(&interrupted);
     assert_eq!(in_service_ids(&query).await, [surviving]);
 
-    // If interruptions cannot be checked, the query still succeeds, with a warning.
+    // If the client may not read Spot interruptions, the query still succeeds, with a warning.
     cloud.proxy().set_fault(AwsFault::SpotDenied);
     let unchecked = ec2.instances(&query).await.unwrap();
     assert_eq!(unchecked.len(), 2);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::render::quote_word;
 
-/// The limit on evaluation steps. This many take under a second, and are 20 times what rendering 10,000 servers needs.
+/// The limit on evaluation steps. A template reaches it in under a second. Rendering 10,000 servers uses 5% of it.
 const MAX_STEPS: u64 = 10_000_000;
 
 /// The output limit in bytes.
@@ -101,8 +101,6 @@ impl Template {
 
 /// An environment that expands templates, such as a sandboxed child process.
 pub trait TemplateEngine {
-    /// Returns the output of `template`.
-    ///
     /// # Errors
     /// Fails if the template is invalid or exceeds a limit.
     fn expand(&self, template: Template) -> Result<Expansion, TemplateError>;
@@ -162,15 +160,15 @@ impl From<Error> for TemplateError {
 /// inspects the memory address of each write:
 ///
 /// - Literal template text is a slice of `source`, so its address gives its offset, and thus its line.
-/// - A write from any other address is the value of an expression. Its line is determined at the next write of literal
-///   text, because that text starts where the expression ends.
+/// - A write from any other address is the value of an expression. The next literal text starts where the expression
+///   ends, so the expression is assigned the line on which that text starts.
 struct Output<'s> {
     source: &'s [u8],
     /// The offset of each line break in `source`.
     line_breaks: Vec<usize>,
     text: Vec<u8>,
     source_lines: Vec<usize>,
-    /// The number of lines that expressions have written since the last literal text. They are not mapped yet.
+    /// The number of lines that expressions have written since the last literal text. `source_lines` still lacks them.
     expression_lines: usize,
 }
 
@@ -188,8 +186,8 @@ impl<'s> Output<'s> {
         }
     }
 
-    /// Records the source lines for a literal text that starts at `offset` and contains `literal_lines` line breaks.
-    /// First maps all pending `expression_lines` to the line at `offset`.
+    /// Extends `source_lines` with the pending `expression_lines`, and then with the lines of a literal text. That text
+    /// starts at `offset` in `source` and contains `literal_lines` line breaks.
     fn record_lines(&mut self, offset: usize, literal_lines: usize) {
         let line = 1 + self.line_breaks.partition_point(|other| *other < offset);
         let expression_lines =

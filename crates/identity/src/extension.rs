@@ -14,8 +14,8 @@ use yasna::{
     ASN1Error, ASN1ErrorKind, ASN1Result, BERReader, DERWriter, Tag, construct_der, parse_der,
 };
 
-/// The object identifier (OID) prefix, or *arc*, of the extensions, in DER. Its last component is a UUID (ITU-T X.667):
-/// 2.25.206506563176540519821459157805097358023.
+/// An *arc* is a prefix of object identifiers (OIDs). This is hafleet's arc, encoded in DER. Its last component is a
+/// UUID (ITU-T X.667): 2.25.206506563176540519821459157805097358023.
 const ARC: [u8; 20] = [
     0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba, 0xb5,
     0x96, 0x84, 0xa5, 0x47,
@@ -32,8 +32,8 @@ const PORTABLE_ARC: [u8; 33] = [
 /// A private extension. The discriminant is the last component of its OID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extension {
-    /// In a CRL: the revoked certificate *holders* (nodes, users and CAs), each with a cutoff time. A holder's
-    /// certificates from before its cutoff are revoked (see `crate::revocation`).
+    /// In a CRL: the revoked nodes, users and CAs, each with a cutoff time. Their certificates from before the cutoff
+    /// are revoked (see `crate::revocation`).
     RevokedHolders = 1,
     /// In a renewed certificate: the time at which the original certificate became valid
     /// ([`crate::CertificateDetails::held_since`]).
@@ -90,7 +90,7 @@ pub(crate) fn add(
     key: &KeyPair,
 ) -> Result<Vec<u8>, AddExtensionError> {
     let tag = extension.extensions_tag();
-    // The structure is (body, algorithm, signature), and the extensions are the body's last field.
+    // Certificates and CRLs are both sequences of (body, algorithm, signature). The body's last field is `extensions`.
     let (mut body_fields, algorithm) = parse_der(signed_der, |reader| {
         reader.read_sequence(|parts| {
             let fields = elements(&parts.next().read_der()?)?;

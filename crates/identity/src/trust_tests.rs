@@ -50,7 +50,7 @@ fn credentials_from(
     let chain = intermediate.sign_csr(key.csr(), &request, SystemTime::now());
     let (chain, intermediate_pem) = (chain.unwrap(), intermediate.to_pem().certificate_pem);
     let leaf = chain.strip_suffix(&*intermediate_pem).unwrap();
-    // Loading verifies the client's own certificate. Without a chain, the CA file must contain the intermediate CA.
+    // `from_pem` verifies the leaf. If the leaf comes without its chain, the CA file must supply the intermediate CA.
     let (ca, presented) = match sends_chain {
         true => (shop.certificate_pem().to_owned(), &*chain),
         false => (
@@ -120,7 +120,7 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
 }
 
 #[tokio::test]
-async fn unknown_intermediate_ca_is_accepted_from_the_peers_chain() {
+async fn unknown_intermediate_ca_is_accepted_if_the_peer_sends_it() {
     let shop = root_ca("shop");
     let intermediate = fleet_wide_ca(&shop);
     let test_server = serve(&credentials_with_chain(&shop, &intermediate, node("lb1"))).await;
@@ -165,10 +165,10 @@ fn user_leaf_verifies_without_its_chain_once_its_ca_is_known() {
     );
 }
 
-/// An API token or access key acts with the certificate of the user who owns it. It keeps working after that
+/// An API token or access key uses the certificate of the user who owns it. The token keeps working after that
 /// certificate expires, because the intermediate CA then issues a short-lived substitute certificate.
 #[test]
-fn token_owner_with_expired_certificate_is_accepted_until_revoked() {
+fn token_outlives_its_owners_certificate_until_the_owner_is_revoked() {
     let shop = root_ca("shop");
     let local = issue(&shop, node("lb1"));
     let long_ago = SystemTime::now() - std::time::Duration::from_secs(900 * 86_400);
@@ -181,7 +181,6 @@ fn token_owner_with_expired_certificate_is_accepted_until_revoked() {
     local.set_intermediate_ca(fleet_wide_ca(&shop));
     let (identity, substitute) = local.verify_token_owner(&expired.certificate_pem).unwrap();
     assert_eq!(identity.principal, ada());
-    // The substitute passes normal verification, while the expired certificate does not.
     assert!(local.verify_user_certificate(&substitute).is_ok());
     assert_eq!(
         local.verify_user_certificate(&der(&expired.certificate_pem)),

@@ -34,9 +34,9 @@ struct PeerState {
 
 #[derive(Debug, Default)]
 pub(crate) struct MergeOutcome {
-    /// Whether a peer is new, has new facts, or has advanced its heartbeat for the first time and so counts as alive.
+    /// Whether a peer is new, has new facts, or now counts as alive because its heartbeat increased for the first time.
     pub(crate) has_changes: bool,
-    /// A generation of the local node that is newer than the running one.
+    /// Set if the merged entries contain a newer generation of the local node than the one that is running.
     pub(crate) newer_generation: Option<u64>,
 }
 

@@ -242,9 +242,9 @@ fn format_node_set(bits: u16) -> String {
 /// How the node with the highest index joins the fleet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastNode {
-    /// The node is an ordinary member, which starts with the others unless [`Plan::late_join_at`] is set.
+    /// The node is an ordinary member. It starts with the other nodes, or later if [`Plan::late_join_at`] is set.
     Founder,
-    /// The node replaces a decommissioned machine, and two of its three configured peer addresses no longer exist.
+    /// The node replaces a decommissioned machine. Two of its three configured peer addresses no longer exist.
     Replacement,
     /// The node previously ran as a single-node fleet. Its revisions from that time are higher than this fleet's.
     FromOtherFleet,
@@ -343,8 +343,8 @@ impl Plan {
             late_join_at,
             last_node: match last_node {
                 _ if late_join_at.is_some() => LastNode::Founder,
-                // Add a node from another fleet only if this fleet forms before the faults start. Otherwise this fleet
-                // might adopt that node's documents while it forms, and I14 does not cover that case.
+                // If faults start immediately, this fleet may still be forming when it meets the foreign node. It could
+                // then adopt that node's documents, which I14 does not rule out. Use an ordinary member instead.
                 LastNode::FromOtherFleet if faults_start_at == 0 => LastNode::Founder,
                 last_node => last_node,
             },
@@ -360,7 +360,7 @@ impl Plan {
         actions.any(|(_, action)| matches!(action, Action::Rollout { .. }))
     }
 
-    /// Returns whether any write is forced. A forced write can turn even a quorum-stored revision into a conflict.
+    /// Returns whether any write is forced. Such a write can displace even a revision that a quorum has stored.
     pub fn has_forced_write(&self) -> bool {
         let mut actions = self.actions.iter();
         actions.any(|(_, action)| {
@@ -391,7 +391,7 @@ fn maybe_isolate_leader(
     let mut rng = Rng::new(seed ^ 0x150);
     let at = faults_end_at + rng.between(1_000, 15_000);
     let direction = rng.between(0, 3);
-    // 0 and 1 block one direction each; 2 and 3 block both.
+    // Direction 0 drops incoming packets, 1 drops outgoing packets, and 2 and 3 drop both.
     let action = Action::IsolateLeader {
         drops_outgoing: direction != 0,
         drops_incoming: direction != 1,
@@ -476,8 +476,8 @@ impl ActionGenerator {
             self.actions
                 .push((at, Action::SendImplausibleTerm { node }));
         }
-        // A node that has stored an implausible term rejects all pushes. Skip two-node fleets, because they need both
-        // nodes for a quorum.
+        // A node that has stored an implausible term rejects all writes from the leader. Skip two-node fleets, which
+        // would then have no quorum.
         if self.nodes > 2 && rng.chance(5) {
             let node = rng.index(self.nodes);
             let at = rng.between(self.faults_start_at, self.faults_end_at);
@@ -486,7 +486,7 @@ impl ActionGenerator {
         }
     }
 
-    /// Schedules a random fault from `at` to `until`. The width of each match arm's range is the weight of its fault.
+    /// Schedules a random fault from `at` to `until`. Faults whose match arm covers more numbers are more likely.
     fn add_fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
         let mut schedule = |at, action| self.actions.push((at, action));

@@ -1,8 +1,8 @@
 //! A Kubernetes cluster beside a fleet, with an HTTP server for each pod and NodePort.
 //!
-//! Cluster N runs in the network namespace that `Fleet::add_external_host(N)` creates. That host owns the whole subnet
-//! `10.<100 + N>.0.0/16`, in which the pods and Nodes have their addresses. There is no kube-proxy: a NodePort responds
-//! with the name of its Node. "Node" means a Kubernetes Node, and "node" means a member of the fleet.
+//! "Node" means a Kubernetes Node, and "node" means a member of the fleet. Cluster number C runs on the *host* (a
+//! network namespace) that `Fleet::add_external_host(C)` creates. All pods and Nodes have addresses of that host, in
+//! `10.<100 + C>.0.0/16`. There is no kube-proxy: a NodePort responds with the name of its Node.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -95,7 +95,7 @@ impl Cluster {
         let host = fleet.add_external_host(number);
         let address = Fleet::external_address(number);
         let subnet = format!("10.{}.0.0/16", 100 + number);
-        // Make the whole subnet local to the host, so that the servers of pods and Nodes can listen on any of its addresses.
+        // Make the whole subnet local to the host, so that pods and Nodes can listen on any of its addresses.
         ip(&[
             "-n",
             host.name(),
@@ -238,7 +238,6 @@ impl Cluster {
         }
     }
 
-    /// Like [`Self::create_pod_on`], on `node-1`.
     pub fn create_pod(&self) -> Pod {
         self.create_pod_on(FIRST_NODE)
     }

@@ -1,6 +1,6 @@
 //! HAProxy outlives its agent, reloads are hitless, and a rejected spec leaves the running configuration intact.
 //!
-//! A *handover* moves the listening sockets to the new process during a reload, by the method `pass-fds` or `drop-syn`.
+//! A *handover* switches new connections to the new process during a reload. Its methods are `pass-fds` and `drop-syn`.
 //! `fleet.spec(marker)` returns a spec that puts `marker` in a response header, so each new marker causes a reload.
 
 use std::fs;
@@ -267,8 +267,7 @@ fn apply_rejects_a_port_in_use_on_any_node() {
 #[test]
 #[ignore = "needs root"]
 fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
-    // HAProxy added the `pause` action in 3.1. Node 3 runs a different HAProxy version than the other nodes, such that
-    // only one of the two versions supports `pause`.
+    // HAProxy added the `pause` action in 3.1. Either node 3 or the other two nodes run a version older than that.
     let Some(other_binary) = other_haproxy([3, 1]) else {
         return;
     };
@@ -289,8 +288,8 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    // `spec check` fails on both node 1 and node 3. The node with the older HAProxy rejects `pause` itself. The other
-    // node reports that a peer "rejects the spec".
+    // `spec check` fails on both node 1 and node 3. The node with the older HAProxy rejects `pause` itself. The node
+    // with the newer HAProxy reports that a peer "rejects the spec".
     let rejections = [1, 3].map(|number| {
         fleet
             .client_for(number)

@@ -139,7 +139,7 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     fleet.apply(1, &opt_in_spec);
     servers.push(local_server);
     fleet.wait_routes_to(&[1], &servers);
-    // Removing the opt-in simulates a fleet that added the server before hafleet required `loopback: true`. The server
+    // Remove `loopback: true` again, as if the server had been added before hafleet required that opt-in. The server
     // stays in service, with a warning.
     fleet.apply(1, &default_spec);
     for command in [&["status"][..], &["check", "security"]] {
@@ -233,7 +233,7 @@ fn failing_source_removes_no_servers() {
 #[test]
 #[ignore = "needs root"]
 fn mass_removal_is_held_until_approved() {
-    // The test ends long before 100,000 polls can confirm the removal, so the removal needs an operator's approval.
+    // Require 100,000 polls to confirm a removal, so that only an operator's approval can release it during the test.
     let (fleet, list, servers) = start_fleet(&["shrink_confirm: 100000"]);
     let follower = fleet.wait_follower();
     let revision_before = fleet.endpoints_revision(follower);
@@ -257,7 +257,7 @@ fn mass_removal_is_held_until_approved() {
         );
     }
 
-    // A viewer cannot approve a removal. Approving one for an unknown backend also fails.
+    // `sources confirm` approves a held removal. It fails for a viewer, and for an unknown backend.
     fleet.ca().issue_user("vera", "viewer");
     let viewer = fleet.client_as("vera", &[follower]);
     let confirm_args = ["sources", "confirm", "app"];
@@ -472,7 +472,7 @@ const FAST_HEALTH_CHECK: &str = "health_check: {type: tcp, interval: 200ms, rise
 
 #[test]
 #[ignore = "needs root"]
-fn traffic_fails_over_to_other_zones_before_explicit_backups() {
+fn traffic_fails_over_to_other_zones_before_backup_servers() {
     let fleet = start_in_zones(&[Some("a")]);
     let (local, remote) = (fleet.start_servers([8101]), fleet.start_servers(8102..8105));
     let (first_backup, last_backup) = (fleet.start_servers([8110]), fleet.start_servers([8111]));
@@ -516,11 +516,11 @@ fn traffic_fails_over_to_other_zones_before_explicit_backups() {
     };
     wait_reported("s8101 of app is DOWN on all load balancers (3 of 4 up)");
 
-    // The explicit backups are used only when all zones have failed, one at a time and in order.
+    // The servers with `backup: true` are used only when all zones have failed, one at a time and in order.
     drop(remote);
     fleet.wait_routes_to(&[1], &first_backup);
-    // The total of 4 counts only the discovered servers, which are all down now. The 2 servers that are up are the
-    // explicit backups, `sorry` and `last`. A backend without `prefer_own_zone` would report the same numbers.
+    // In "2 of 4 up", the 2 are the backup servers `sorry` and `last`. The total of 4 excludes backups, and counts the
+    // discovered servers, which are all down. A backend without `prefer_own_zone` reports the same numbers.
     wait_reported("DOWN on all load balancers (2 of 4 up)");
     let run = |arguments: &[&str]| fleet.client().run(arguments).expect_code(0);
     run(&["server", "drain", "app/sorry", "--yes"]);

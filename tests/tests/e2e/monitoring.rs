@@ -239,8 +239,8 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     let built_in = series_in(&String::from_utf8_lossy(&built_in_page));
     assert!(built_in.len() > 200, "{built_in:?}");
     let exported = series_in(&fetch_page(&fleet, 1, "/metrics"));
-    // The agent deliberately omits some series. `agg_server_check_status` is a legacy alias. `check_status` has only
-    // the last result instead of all possible results. `check_code` is absent if the check returned no code.
+    // The agent deliberately omits some series. `agg_server_check_status` is a legacy alias. For `check_status`, it
+    // exports only the last result, not one series per possible result. It omits `check_code` if there is no code.
     let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
             && !name.starts_with("haproxy_server_check_status ")
@@ -253,7 +253,7 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
-/// Decodes the spans in `file`, to which the OTLP receiver writes one hex-encoded request per line.
+/// Decodes the spans in `file`, to which the test's OTLP collector writes one hex-encoded request per line.
 fn read_spans(file: &Path) -> Vec<Span> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let requests = text.lines().map(|line| {
@@ -292,7 +292,7 @@ fn apply_produces_one_trace_across_all_nodes() {
     ] {
         assert!(explained.stdout.contains(expected), "{explained}");
     }
-    // The collector is not running yet, but the apply has succeeded. The agents must deliver all spans once it starts.
+    // The apply succeeded although the collector is not running. The agents must keep their spans until it starts.
     wait_for("the export failure is reported", FLEET_TIMEOUT, || {
         let status = client.run(&["status"]);
         match status.stdout.contains("cannot send its traces") {

@@ -1,4 +1,4 @@
-//! Output on narrow and dumb terminals: it fits the width, and values that a user may copy are never truncated.
+//! Output on narrow and dumb terminals. It must fit the width, without truncating values that a user may copy.
 
 use std::process::Command;
 

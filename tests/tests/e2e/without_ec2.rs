@@ -1,4 +1,4 @@
-//! The binary without the `ec2` feature, which `make demo` builds.
+//! Tests of the binary that `make demo` builds. It lacks the `ec2` feature, which the *full* binary has.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -132,7 +132,8 @@ backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{
     });
     fleet.wait_routes_to_names(&fleet.node_numbers(), &[&instance]);
 
-    // Give node 2 the full binary, so that it leads. Then apply a spec without EC2, which makes node 1 eligible too.
+    // Give node 2 the full binary, so that it leads. Then apply a spec without EC2. Node 1 can now lead too, and takes
+    // over when node 2 is killed.
     fleet.node_mut(2).settings_mut().binary = hafleet_binary();
     fleet.restart_agent(2);
     assert_eq!(fleet.wait_leader(), 2);

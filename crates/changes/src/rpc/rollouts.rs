@@ -35,7 +35,7 @@ use crate::rollout_store::node_names;
 
 const DEFAULT_CANARY_DURATION: Duration = Duration::from_secs(3_600);
 
-/// Starts a manual canary.
+/// Starts a *manual canary*: a rollout without waves, which runs the candidate on some nodes for a limited time.
 pub async fn start(
     rollouts: &Rollouts,
     request: Request<v1::StartRolloutRequest>,
@@ -87,15 +87,15 @@ pub async fn start(
     }))
 }
 
-/// Returns the rollout in progress, if any, and the last promotion and rollback. The response's `analysis` covers the
-/// requested `revision`, or by default the current wave.
+/// Returns the rollout in progress, if any, and the last promotion and rollback. The response also has a traffic
+/// `analysis` of the requested `revision`, or of the current wave if no revision is requested.
 pub async fn get(
     rollouts: &Rollouts,
     request: Request<v1::GetRolloutRequest>,
 ) -> RpcResult<v1::GetRolloutResponse> {
     let request = request.into_inner();
-    // Read the rollout before the overrides, which record its outcome. In the opposite order, a rollout that ends
-    // between the two reads would be missing from the response, and so would its outcome.
+    // Read the rollout first, and then the overrides, which record its outcome. If the rollout ends between the two
+    // reads, the response then still shows either the rollout or its outcome.
     let canary_rollout = rollouts.fleet.rollout();
     let promoted_rollout = rollouts.fleet.promoted_rollout();
     let overrides = rollouts.fleet.overrides.newest();
@@ -113,7 +113,7 @@ pub async fn get(
         ..v1::GetRolloutResponse::default()
     };
 
-    // If no canary is running, a promoted rollout may still be in its last wave.
+    // If no canary is running, report any rollout that is in its last wave. That wave starts with the promotion.
     let Some((rollout, candidate_text)) = canary_rollout else {
         let view = rollouts.fleet.view();
         response.rollout = promoted_rollout.map(|rollout| rollout_message(&view, &rollout));
@@ -125,7 +125,7 @@ pub async fn get(
     let status = status.filter(|status| status.candidate_digest == rollout.submitted);
     let mut rollout = Rollout::clone(&rollout);
     if let Some(status) = &status {
-        // While a rollout is suspended for a retry, its stored node list is empty, so use the list from the status.
+        // Prefer the status's canary list. The stored list is empty while the rollout is suspended before a retry.
         rollout.nodes.clone_from(&status.nodes);
     }
 

@@ -48,7 +48,7 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
     })
 }
 
-/// Decodes UTF-8. Invalid bytes in comments are harmless, so they are decoded as Latin-1.
+/// Decodes UTF-8. Invalid bytes are tolerated in `#` comments, which are then decoded as Latin-1.
 fn decode_utf8(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let error = match String::from_utf8(bytes) {
         Ok(text) => return Ok(text),

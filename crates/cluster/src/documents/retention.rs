@@ -1,11 +1,11 @@
 //! Size limits for stored revisions.
 //!
 //! A revision's *body* (its text) may be several megabytes, and the agent reads the whole store at startup. The history
-//! therefore has a limit in bytes. A revision beyond that limit loses its body, but keeps its *header* (its metadata).
+//! therefore has a limit in bytes. Revisions beyond that limit are *evicted*: they lose the body but keep the header.
 //!
-//! A revision is *ordinary* unless it changes a team's part or is a *feed update* (a periodic replacement of a file).
-//! `hafleet rollback` undoes the newest ordinary revision, so it needs that revision and its parent. These two are
-//! evicted last, because frequent feed updates and part changes would otherwise displace them.
+//! A *feed update* is a revision that periodically replaces a file. A *part change* changes a team's part. All other
+//! revisions are *ordinary*. `hafleet rollback` undoes the newest ordinary revision, so it needs that revision and its
+//! parent. Both are evicted last, so that frequent feed updates and part changes do not push them out of the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +59,7 @@ impl RevisionSize {
             )
         };
         let mut sizes: BTreeMap<_, _> = body_lengths.map(with_size).collect();
-        // Headers without attachments can be skipped. Feed updates and part changes always have attachments.
+        // A revision without attachments is always ordinary, so the default values above are already correct for it.
         let mut headers = headers
             .filter(|header| !header.attachments.is_empty())
             .peekable();
@@ -80,10 +80,11 @@ impl RevisionSize {
     }
 }
 
-/// Returns the revisions to evict so that the rest fit in `limit` bytes. `revision_ids` must be in eviction order, with
-/// the newest revision last. `size_of` returns `None` for a revision whose body is not stored.
+/// Returns the revisions to evict so that the rest fit in `limit` bytes. Earlier entries of `revision_ids` are evicted
+/// first, and the last entry must be the newest revision. `size_of` returns `None` if a revision has no stored body.
 ///
-/// The newest revision is never evicted, and its attachments do not count. Any other attachment counts only once.
+/// The newest revision is never evicted, and its attachments do not count towards the limit. An attachment that
+/// several other revisions share counts only once.
 fn over_limit<'s>(
     revision_ids: &[RevisionId],
     size_of: impl Fn(RevisionId) -> Option<&'s RevisionSize>,
@@ -111,8 +112,8 @@ fn over_limit<'s>(
     evicted
 }
 
-/// Returns `revision_ids` in eviction order, oldest first. As an exception, the newest ordinary revision and its parent
-/// move to just before the newest revision, because a rollback needs them.
+/// Returns the order in which to evict `revision_ids`, which is normally oldest first. A rollback needs the newest
+/// ordinary revision and its parent, so these two move to the end, just before the newest revision.
 fn eviction_order<'s>(
     revision_ids: &[RevisionId],
     size_of: impl Fn(RevisionId) -> Option<&'s RevisionSize>,

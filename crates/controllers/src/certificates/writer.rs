@@ -61,8 +61,8 @@ impl CertificateWriter {
     ) -> Result<WriteResult, Failure> {
         self.fleet.require_leader()?;
         let bundle_to_put = self.validate(change).await?;
-        // Replacing the intermediate CA suggests that its key was stolen. That key is stored in the secrets, so the
-        // attacker may be able to decrypt all secrets. Switch to a new encryption key.
+        // If the intermediate CA is replaced, its private key may have been stolen. That key is one of the secrets, so
+        // the attacker may be able to decrypt all of them. Re-encrypt the secrets under a new encryption key.
         let key_choice = match change {
             CertificateChange::PutIntermediateCa { replace: true, .. } => KeyChoice::New,
             _ => KeyChoice::Current,
@@ -84,17 +84,18 @@ impl CertificateWriter {
         Ok(written.await?.with_warnings(warnings))
     }
 
-    /// Applies `change` to the fleet's secrets and writes the result. `change` returns whether it modified the secrets,
-    /// and is called again if a concurrent write intervenes. [`KeyChoice::New`] also replaces the ACME account key.
+    /// Calls `modify` on the fleet's secrets and writes the result. `modify` returns whether it changed anything, and
+    /// is called again if a concurrent write intervenes. [`KeyChoice::New`] replaces both the encryption key and the
+    /// ACME account key.
     pub(crate) async fn edit(
         &self,
         key_choice: KeyChoice,
         intent: &WriteIntent,
-        change: impl Fn(&mut Secrets) -> Result<bool, Failure>,
+        modify: impl Fn(&mut Secrets) -> Result<bool, Failure>,
     ) -> Result<WriteResult, Failure> {
         let draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
             let mut secrets = self.fleet.secrets.vault.read(current)?;
-            if !change(&mut secrets)? {
+            if !modify(&mut secrets)? {
                 return Ok(None);
             }
             if key_choice == KeyChoice::New {
@@ -114,14 +115,14 @@ impl CertificateWriter {
         let written = written.await?;
         match (written, last_read) {
             (Some(written), _) => Ok(written.into()),
-            // The change left the secrets as they were.
+            // `modify` changed nothing.
             (None, Some(current)) => {
                 Ok(
                     WriteResult::confirm_existing(&self.fleet.cluster, &current, &intent.author)
                         .await,
                 )
             }
-            // The fleet has no secrets document and the change created none. The response needs a revision, so fail.
+            // `modify` changed nothing and no secrets document exists. Fail, because there is no revision to report.
             (None, None) => Err(UpdateError::Contended(SealedSecrets::CONTENTION_MESSAGE).into()),
         }
     }
@@ -315,8 +316,8 @@ impl CertificateWriter {
     }
 }
 
-/// Finds out where certificates are used. Holds this node's renderings of the current spec and of a rollout's
-/// candidate, including discovered services.
+/// Finds the frontends that use a certificate. It searches this node's rendered configurations for the current spec
+/// and for a rollout's candidate. These configurations include discovered services.
 pub(crate) struct CertificateUsage(Vec<RenderedSpec>);
 
 impl CertificateUsage {

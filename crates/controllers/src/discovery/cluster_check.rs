@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use crate::conditions::ConditionReporter;
 use crate::fitness::resources::{Probe, RequiredResources};
 
-/// Each round looks for new sources in the spec. The clusters are contacted only if the sources have changed, or after
-/// `CHECK_INTERVAL` (`RETRY_INTERVAL` if the last check failed).
+/// How often the loop looks for changes to the spec's Kubernetes sources. A change triggers an access check. Otherwise
+/// the check repeats after `CHECK_INTERVAL`, or after `RETRY_INTERVAL` if it failed.
 pub const SCHEDULE: Schedule = Schedule::every_ms(2_000);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -97,7 +97,7 @@ impl Reconcile for ClusterCheckLoop {
             self.current_conditions = failure.map(|text| (CONDITION, text)).into_iter().collect();
             self.checked_queries = queries;
         }
-        // Update in every round, because the reporter publishes a condition only after it has persisted for a while.
+        // Call the reporter even without a new check, because it publishes a condition only after a delay.
         self.conditions.update(&self.current_conditions);
         match self.checked_queries.is_empty() {
             true => Outcome::Idle("the spec has no Kubernetes sources"),

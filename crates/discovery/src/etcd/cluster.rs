@@ -26,7 +26,7 @@ pub(super) struct Cluster {
 
 #[derive(Debug)]
 struct ConnectionState {
-    /// Selects the member that is connected or will be tried next. The value is used modulo the cluster size.
+    /// The index in `endpoints`, modulo their number, of the member that is connected or will be tried next.
     index: usize,
     /// The open connection, if any. The sources that use it hold the strong references.
     member: Weak<Member>,
@@ -164,8 +164,8 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
         Error::InvalidUri(_) | Error::InvalidArgs(_) => {
             return SourceError::unconfigured(&what, error.to_string());
         }
-        // The client connects lazily and reports network failures as gRPC statuses. A transport error therefore means
-        // that the certificates are invalid.
+        // The client connects lazily, so network failures arrive as `GRpcStatus`. A `TransportError` occurs only while
+        // the client is set up, and means that the configured certificates are invalid.
         Error::TransportError(cause) => {
             return SourceError::unconfigured(&what, with_causes(cause));
         }

@@ -107,7 +107,7 @@ impl SourceWatcher {
     }
 }
 
-/// Returns whether `update` is a response with exactly these servers. The number `N` stands for `server-N`.
+/// Returns whether `update` is a response with exactly the servers in `numbers`. The number `N` stands for `server-N`.
 pub(crate) fn has_servers<F: Fixture>(update: &SourceUpdate, numbers: &[u8]) -> bool {
     let response = update.result.as_ref();
     response.is_ok_and(|response| F::numbers(response) == numbers)

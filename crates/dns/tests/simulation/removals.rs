@@ -1,7 +1,7 @@
 //! A dead node is removed from DNS even if other changes fail, and no name is ever left without nodes (invariant I8).
 //!
 //! A *round* is one pass of the publisher. `held_back` returns the reasons why a round deferred changes. A *foreign*
-//! record set belongs to another program.
+//! record set belongs to another program. `publication_input("a", 1)` has three healthy nodes and leader `a` in term 1.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::fixtures::{id, node, nodes, publication, publication_input, published
 use crate::rounds::{Harness, held_back, status_of, with_dead_node};
 use crate::zone::REJECTED_ADDRESS;
 
-/// Returns an input with 120 nodes and only the name `each.test`, which has one record set per node.
+/// Returns an input with 120 nodes and only the multivalue name `each.test`, which has one record set per node.
 fn large_fleet() -> PublicationInput {
     let mut input = publication_input("a", 1);
     input.nodes = nodes(&[true; 120]);
@@ -30,7 +30,7 @@ fn with_failed_node(mut input: PublicationInput, last_octet: u8) -> PublicationI
 
 struct MaxCalls(usize);
 
-/// Fails the node `n{last_octet}`, and asserts that one round removes it with at most `max_calls` provider calls.
+/// Marks the node `n{last_octet}` as failed. Asserts that one round removes it in at most `max_calls` provider calls.
 async fn assert_node_removed(
     harness: &mut Harness,
     input: PublicationInput,
@@ -89,11 +89,11 @@ async fn nodes_beyond_capacity_are_excluded_and_reported() {
     assert!(messages.contains("at most 100 nodes"), "{messages}");
     // The message names 8 of the 20 excluded nodes, and counts the rest.
     assert!(messages.contains("12 more are not published"), "{messages}");
-    // An excluded node takes the failed node's slot.
+    // When n7 fails, an excluded node replaces it, so 100 nodes are still published.
     assert_node_removed(&mut harness, input.clone(), 7, MaxCalls(1)).await;
     assert_eq!(harness.zone.values("each.test").len(), 100);
 
-    // Simple routing has a different limit, of 400 addresses. Adding three copies of each node gives 480 addresses.
+    // Simple routing is limited to 400 addresses. Add three copies of each of the 120 nodes, for a total of 480.
     input.publication.records[0].routing = Routing::Simple;
     input.publication.records[0].addresses = vec![NodeAddress::Public, NodeAddress::Private];
     let original_nodes = input.nodes.clone();
@@ -145,7 +145,7 @@ async fn removal_is_sent_separately_after_a_rejection() {
             .iter()
             .any(|reason| reason.contains("rejected the change"))
     );
-    // The rejected change is not retried in every round.
+    // The rejected change is not retried in every round. Six of the writes below only renew the leader's lease.
     harness.run_for(&two_failed, Duration::from_secs(250)).await;
     let calls = harness.client.take_calls();
     let changes = calls.iter().filter(|call| **call == "change").count();
@@ -187,7 +187,7 @@ async fn denied_name_does_not_block_other_names() {
     let input = publication_input("a", 1);
     harness.round(&input).await;
     harness.zone.deny_writes_to("shop.test");
-    // Removing the alias `shop.test` from the spec requires a write to the denied name.
+    // Remove the alias `shop.test` from the spec, so that the publisher attempts a write to the denied name.
     let mut without_alias = input.clone();
     without_alias.publication.records[0].aliases.clear();
     let round = harness.round(&with_dead_node(without_alias, "n2")).await;

@@ -42,7 +42,7 @@ struct State {
     highest_terms: BTreeMap<String, Term>,
     ownership_writes: Vec<String>,
     violations: Vec<String>,
-    /// Disables [`validate_set`] and the preconditions of deletes and creates.
+    /// Disables [`validate_set`]. Also accepts deletes that do not match, and creates of sets that already exist.
     skips_validation: bool,
     denied_names: BTreeSet<String>,
 }
@@ -52,7 +52,8 @@ impl Zone {
         self.state().denied_names.insert(name.to_owned());
     }
 
-    /// Creates a zone that ignores the preconditions of deletes and creates. A replaced leader can then still write.
+    /// Creates a zone that accepts any delete or create, whatever it contains. This disables the compare-and-swap on
+    /// ownership records, so a replaced leader can still write.
     pub(crate) fn without_preconditions() -> Self {
         let state = State {
             skips_validation: true,
@@ -78,7 +79,6 @@ impl Zone {
         values.flatten().collect()
     }
 
-    /// Returns the parsed ownership record of `name`.
     pub(crate) fn owner(&self, name: &str) -> Option<Ownership> {
         let key = RecordKey::new(&Ownership::record_name(name), RecordType::Txt);
         let state = self.state();
@@ -254,7 +254,7 @@ pub(crate) struct Faults {
     pub(crate) throttled_percent: u8,
     /// The probability that the leader stalls for up to 90 s between reading and writing.
     pub(crate) stall_percent: u8,
-    /// The maximum latency in each direction.
+    /// The maximum latency of each request and each response.
     pub(crate) delay: Duration,
     /// Whether requests to manage Route 53 health checks are denied.
     pub(crate) are_checks_denied: bool,
@@ -301,7 +301,7 @@ impl FaultyClient {
         max.mul_f64(self.rng.lock().unwrap().random_range(0.0..1.0))
     }
 
-    /// Simulates one direction of a request: waits for the latency, then fails if the provider is down.
+    /// Simulates sending a request or a response: waits for the latency, then fails if the provider is down.
     async fn simulate_network(&self) -> Result<(), ProviderError> {
         let max = self.faults().delay;
         if !max.is_zero() {

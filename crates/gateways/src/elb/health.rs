@@ -105,7 +105,7 @@ impl InstanceHealth {
     }
 }
 
-/// The server statistics of one emulated ELB, from all nodes. Each instance is an HAProxy server of the same name.
+/// The server statistics of one emulated ELB, from all nodes. Each EC2 instance is a server named after its ID.
 struct ServerStats<'a> {
     /// The state and connection count of each server, with one entry per node and backend.
     servers: BTreeMap<&'a str, Vec<(ServerState, u64)>>,
@@ -116,8 +116,8 @@ struct ServerStats<'a> {
 }
 
 impl<'a> ServerStats<'a> {
-    /// Collects the server rows from `gathered.parts`, which holds one response per node. `backend_count` is the number
-    /// of the ELB's backends; there is one per listener.
+    /// Collects the server rows from `gathered.parts`, which holds one response per node. The ELB has `backend_count`
+    /// HAProxy backends, one per listener.
     fn new(gathered: &'a GatheredParts, backend_count: usize) -> Self {
         let mut servers = BTreeMap::<_, Vec<_>>::new();
         let tables = gathered.parts.iter().filter_map(|part| part.table.as_ref());
@@ -258,8 +258,8 @@ pub(super) async fn describe(
     Ok(json!({"InstanceStates": states.collect::<Vec<_>>()}))
 }
 
-/// Queries EC2 for the `unhealthy` instances. If an instance is not running, its EC2 state replaces its entry in
-/// `states`. Changes nothing if EC2 does not respond.
+/// Queries EC2 for the `unhealthy` instances. For each instance that is not running, replaces the health in `states`
+/// with a description of the EC2 state. Changes nothing if EC2 does not respond.
 async fn refine_with_ec2_states(
     agent: &dyn Elb,
     unhealthy: &BTreeSet<String>,

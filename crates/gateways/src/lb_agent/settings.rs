@@ -116,8 +116,8 @@ impl Settings {
         }
     }
 
-    /// Checks the configured files and returns `(token errors, certificate errors)`. The agent must start despite
-    /// certificate errors: certificates expire, so an invalid certificate is a normal runtime condition.
+    /// Checks the configured files and returns `(token errors, certificate errors)`. Certificate errors are separate
+    /// because they must not prevent the agent from starting: a certificate can expire during normal operation.
     pub fn check_files(&self, credentials: &Credentials) -> (Vec<String>, Vec<String>) {
         let tokens = self.tokens.iter().map(|token| &token.file);
         let unreadable = tokens.filter_map(|file| read_token(file).err());

@@ -1,4 +1,5 @@
-//! Rewrites the rules of a proxy for a dry run, and adds rules that make HAProxy log how it evaluated the originals.
+//! Rewrites the rules of a proxy for a *dry run*, which sends test requests through a sandboxed HAProxy. Also adds two
+//! kinds of rules, markers and probes, so that HAProxy logs how it evaluated the original rules.
 //!
 //! A *marker* stores a rule's line number in a variable before the rule runs. The variable is `hafleet_chosen_by` for
 //! `use_backend`, `hafleet_refused_by` for rules that reject a connection, and `hafleet_ruled_by` for all other rules.
@@ -14,7 +15,7 @@ use super::condition::Condition;
 use super::difference::{DryRunDifference, Scope};
 use super::proxy::ProxyRewriter;
 
-/// The maximum number of words that a probe copies from its rule. With its own words, the probe must fit in 64.
+/// The maximum number of words that a probe copies from its rule. HAProxy allows 64 words per line.
 const MAX_PROBE_WORDS: usize = 52;
 
 /// One of the rule lists that HAProxy evaluates, identified by the keywords that start a rule.
@@ -59,7 +60,7 @@ impl RuleSet {
 
     /// Returns the start of a marker or probe: the keywords and a dummy action. The action never runs, because the
     /// caller appends a condition that is always false. A dummy `use_backend` must still name an existing backend, so
-    /// it takes the name from the original rule's `rule_action`.
+    /// it copies the backend name from `rule_action`, the action of the original rule.
     fn rule_prefix(self, rule_action: &[&str]) -> String {
         let action = match self {
             Self::Connection | Self::Session | Self::Content => "accept",
@@ -83,7 +84,8 @@ impl RuleSet {
             Self::Redirect => "hafleet_ruled_by",
             Self::UseBackend => "hafleet_chosen_by",
         };
-        // These rule sets have no `set-var` action. Use the `set-var` converter in a condition that is always false.
+        // `redirect` and `use_backend` cannot run a `set-var` action. Use the `set-var` converter instead, inside a
+        // condition that is always false.
         let condition =
             format!("{{ int({line}),set-var(txn.{variable}) -m found }} {{ always_false }}");
         Some(format!("{} if {condition}", self.rule_prefix(action)))
@@ -154,8 +156,8 @@ impl ProxyRewriter<'_, '_> {
     /// Extends the `condition` of a connection rule, so that the rule is skipped in two cases:
     ///
     /// - An earlier connection rule has accepted the connection.
-    /// - The bind uses the PROXY protocol in production. There the rule sees the upstream proxy's address, which the
-    ///   dry run does not know.
+    /// - The bind uses the PROXY protocol in production. On such a bind, the rule would see the address of the upstream
+    ///   load balancer, and the dry run does not know that address.
     fn guard_connection_rule(&mut self, line_index: usize, condition: &mut Condition<'_>) {
         let is_proxied = format!("so_id ge {FIRST_PROXIED_ID}");
         self.lines
@@ -171,8 +173,8 @@ impl ProxyRewriter<'_, '_> {
             DryRunDifference::ProxyProtocol,
             &["{", &is_proxied, "}"],
         );
-        // In production, connection rules run before all session rules. Here this rule has become a session rule, so an
-        // earlier `tcp-request session accept` may skip it.
+        // In production, connection rules run before all session rules. In the dry run, this rule is a session rule,
+        // so an earlier `tcp-request session accept` may skip it. Report that as a difference.
         if self.can_accept_session {
             self.record(
                 line_index,
@@ -208,7 +210,7 @@ impl ProxyRewriter<'_, '_> {
 /// Returns the action that replaces `action` in the dry run, if any.
 fn replacement_action(line_index: usize, set: RuleSet, action: &[&str]) -> Option<String> {
     match (set, action) {
-        // HAProxy does not log these rejections. Store the line number instead, and let a content rule reject later.
+        // HAProxy does not log early rejections. Only store the line number, so that a content rule rejects later.
         _ if is_early_rejection(set, action) => Some(format!(
             "set-var(sess.hafleet_refused_by) int({})",
             line_index + 1

@@ -4,8 +4,9 @@
 //! Unavailable binds are omitted so that the rest can serve. A bind is unavailable if its port is in use, its address
 //! is not assigned yet, or its certificate is missing. Omitted binds are reported, and restored once available.
 //!
-//! Here, a *generation* is the sequence number of an HAProxy process, starting at 1. The configuration file starts with
-//! a [`Prelude`] of local paths, such as the runtime socket. *The service* is an init system that starts HAProxy.
+//! Here, a *generation* is the sequence number of an HAProxy process, starting at 1. The *prelude* is the start of the
+//! configuration file, and sets local paths such as the runtime socket. The agent starts HAProxy either directly or
+//! through *the service*, a unit of the init system.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -76,7 +77,7 @@ impl RestartBackoff {
         self.elapsed(now).is_none_or(|elapsed| elapsed >= delay)
     }
 
-    /// Records an attempt at `now`. A gap longer than any backoff shows that HAProxy was stable, and resets the count.
+    /// Records an attempt at `now`. If the previous attempt was long ago, HAProxy was stable, so the backoff resets.
     fn record_attempt(&mut self, now: Instant) {
         let is_first = self
             .elapsed(now)
@@ -121,8 +122,7 @@ impl Proxy {
             return Ok(None);
         }
         let exited = self.current.borrow().clone();
-        // Another program may have rewritten the configuration and restarted the service. Clients are then being
-        // served, so do not start a second process.
+        // Do not start a second process if another program has rewritten the configuration and restarted the service.
         if exited.is_some_and(|exited| self.inspector.external_replacement(&exited).is_some()) {
             return Ok(None);
         }
@@ -276,7 +276,7 @@ impl Proxy {
         let mut allows_unresolved_servers = false;
         let mut stderr = String::new();
         for _ in 0..MAX_START_ATTEMPTS {
-            // The partial text is on disk only during the start. The complete file is written back afterwards.
+            // The file lacks the unavailable binds only while HAProxy starts. The complete text is written back below.
             let startup_text = unavailable.remove_from(text);
             self.write_startup_text(last, &startup_text)?;
             let started = try_start(StartOptions {
@@ -318,7 +318,7 @@ impl Proxy {
         Err(StartError::from_stderr(&stderr, &config, &rendered).into())
     }
 
-    /// Writes `startup_text` to the configuration file, and keeps `last.text` in the backup file.
+    /// Writes `startup_text` to the configuration file. Ensures that `last.text` survives in the backup file.
     fn write_startup_text(&self, last: &LastConfig, startup_text: &str) -> Result<(), FileError> {
         let files = self.inspector.files();
         match files.read_config()? {
@@ -331,11 +331,11 @@ impl Proxy {
         }
     }
 
-    /// Starts HAProxy through the service. The paths in the file are updated only if the socket has moved.
+    /// Starts HAProxy through the service. If the runtime socket has moved, first updates the paths in the file.
     ///
-    /// Tries the complete configuration first, because the init system may be starting HAProxy from the same file. The
-    /// second attempt omits the unavailable binds. The agent must detect these binds itself, because the service hides
-    /// HAProxy's errors.
+    /// The first attempt uses the complete configuration, because the init system may already be starting HAProxy from
+    /// the same file. The second attempt omits the unavailable binds. The service hides HAProxy's errors, so the agent
+    /// must detect these binds itself.
     async fn start_through_service(
         &mut self,
         last: &LastConfig,
@@ -352,7 +352,7 @@ impl Proxy {
             files.replace_config(&text)?;
         }
         if let Some(command) = settings.process.reset_failed_command() {
-            // systemd does not start a unit that has failed too often until it is reset. Resetting is always harmless.
+            // After too many failures, systemd refuses to start a unit until it is reset. A needless reset is harmless.
             let _ = call_service(&command, settings.start_timeout).await;
         }
         let started = match self.trigger_and_wait(ServiceAction::Start, &socket).await {
@@ -449,8 +449,8 @@ impl Proxy {
         current
     }
 
-    /// Reapplies the recorded admin states through the Runtime API. The configuration file is not sufficient: it has no
-    /// keyword for a drain, and hafleet cannot add `disabled` to a `server` line that uses quoting.
+    /// Reapplies the servers' admin states (drain, maintenance) through the Runtime API. The file alone cannot restore
+    /// them: HAProxy has no keyword for a drain, and hafleet cannot add `disabled` to a `server` line that has quotes.
     async fn reapply_admin_states(&self, current: &ActiveProcess) {
         let steps = current
             .applied

@@ -11,8 +11,8 @@ use crate::process::ProcessId;
 /// The client traffic of a node's HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeTraffic {
-    /// The totals over all processes. Requests and errors are counted since the first query. These two counts include
-    /// processes that have exited, so they never decrease.
+    /// The totals over all processes. `requests` and `errors` count from the first query. They include processes that
+    /// have exited, so they never decrease.
     pub total: TrafficTotals,
     /// The open connections of each old process, by PID. They are included in `total`.
     pub old: BTreeMap<u32, u64>,
@@ -52,7 +52,7 @@ impl NodeTraffic {
 pub(super) struct TrafficAccumulator {
     /// The most recent counters of each process.
     last: BTreeMap<ProcessId, TrafficTotals>,
-    /// The sum over processes that have exited.
+    /// The requests and errors of processes that have exited, plus those counted before any counter reset.
     exited: TrafficTotals,
     /// The totals at the first query, which are subtracted from later results.
     baseline: Option<TrafficTotals>,
@@ -66,7 +66,7 @@ impl TrafficAccumulator {
     /// Records the `current` counters of all live processes and returns the totals.
     pub(super) fn sum(&mut self, current: BTreeMap<ProcessId, TrafficTotals>) -> TrafficTotals {
         for (process, last) in std::mem::take(&mut self.last) {
-            // Keep the last counters of a process that has exited or was reset with `clear counters all`.
+            // If the process has exited or `clear counters all` has reset it, carry over its last counts.
             if current
                 .get(&process)
                 .is_none_or(|current| current.requests < last.requests)

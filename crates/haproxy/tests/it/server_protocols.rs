@@ -12,7 +12,8 @@ use crate::web::{curl, serve, spawn_app};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
-/// Waits until `server` (`backend/name`) has `status`. `process_number` starts at 1 and increases with each reload.
+/// Waits until `server` (`backend/name`) has `status`. `process_number` selects the HAProxy process to query. It is 1
+/// at first, and increases with each reload.
 async fn wait_for_status(home: &Home, process_number: u64, server: &str, status: &str) {
     let socket = home
         .path()
@@ -31,7 +32,7 @@ fn http2_servers_work_with_and_without_tls() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         home.write_certificate("site.pem", "site.example");
-        // All servers point at the frontend `origin`. It accepts only HTTP/2, and echoes the HTTP version and the ALPN.
+        // All servers point at the frontend `origin`, which accepts only HTTP/2 and echoes the HTTP version and ALPN.
         let spec = |extra_cleartext_server: &str, extra_tls_server: &str| {
             format!(
                 r#"version: 1
@@ -109,7 +110,7 @@ fn unix_sockets_error_pages_and_backup_servers_work() {
             )
         };
 
-        // A server on a UNIX socket is checked and gets requests.
+        // A server on a UNIX socket passes its health check and receives requests.
         let socket_path = socket_path.display();
         let on_socket = spec(&format!("  - {{name: a, address: {socket_path}}}\n"));
         apply(&mut proxy, &on_socket, 1).await;

@@ -1,4 +1,5 @@
-//! Tests of *sealing*: a fleet key encrypts the text, and is itself encrypted with each recipient's node key.
+//! Tests of *sealing*. A *fleet key* encrypts the text. Each recipient gets a copy of the fleet key that only its own
+//! *node key* can decrypt.
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -77,7 +78,7 @@ fn tampering_is_detected() {
         let Ok(Some(fleet_key)) = changed.key_for(&node_key, &fleet()) else {
             continue;
         };
-        // Decryption does not use the node name, so a change to each byte of "lb1" may go undetected.
+        // Decryption does not use the node name, so the three changes to "lb1" may go undetected.
         if let Ok(text) = changed.open(&fleet_key, &fleet()) {
             assert_eq!(text.as_str(), TEXT);
             undetected_changes += 1;

@@ -1,5 +1,5 @@
-//! A *session* is the lifetime of the certificate that `hafleet login` obtains. Such certificates expire, can be
-//! revoked, and are never renewed.
+//! Tests of *sessions*, the short-lived certificates that `hafleet login` obtains. A session expires, can be revoked,
+//! and is never renewed.
 //!
 //! The client `job` signs in with a CI job's ID token, which the provider `ci` maps to the user `deployer`.
 
@@ -110,7 +110,7 @@ fn dashboard_reports_an_expired_session_and_resumes_after_login() {
 
 #[test]
 #[ignore = "needs root"]
-fn wait_fails_when_the_session_expires() {
+fn apply_with_wait_fails_when_the_session_expires() {
     let admin_provider = |issuer: &FakeIssuer| {
         let rule = json!({"claims": {"project_id": 42}, "role": "admin"});
         merge(short_lived_provider(issuer), json!({"rules": [rule]}))
@@ -119,7 +119,7 @@ fn wait_fails_when_the_session_expires() {
     let job = fleet.client_as("job", &[1]);
     let login = fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[]);
     login.expect_code(0);
-    // The analysis of a canary takes much longer than the session.
+    // The session expires long before the canary analysis finishes.
     let apply = job.apply(&fleet.spec("second"), &["--canary", "--wait", "2m"]);
     assert_ne!(apply.code, Some(0), "{apply}");
     apply.expect_stderr(&["expired"]);
@@ -155,7 +155,7 @@ fn revoking_a_user_invalidates_sessions_and_earlier_tokens_on_every_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn user_with_the_same_name_is_revoked_by_name_but_not_by_session_serial() {
+fn revoking_a_session_by_serial_spares_another_user_with_the_same_name() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     let job = fleet.client_as("job", &[1]);
     let token = issuer.token(job_claims());
@@ -168,8 +168,8 @@ fn user_with_the_same_name_is_revoked_by_name_but_not_by_session_serial() {
             .client()
             .run(&[&command[..], &[option, value]].concat())
     };
-    // So far only the session uses the name `deployer`. The root CA has no record of that name, so the command
-    // requires `--force`.
+    // So far only the session uses the name `deployer`. The root CA keeps no record of sessions, so it treats the name
+    // as unknown and requires `--force`.
     revoke("--person", "deployer").expect_failure(EXIT_INVALID, &["hafleet login", "--force"]);
 
     // Create a second user called `deployer`, with a certificate from the root CA.

@@ -1,6 +1,6 @@
 //! Pushes HAProxy's main metrics to StatsD or DogStatsD receivers.
 //!
-//! The agent sends only the configured format, never both. A receiver corrupts or drops lines in the wrong format.
+//! The two formats differ, and a receiver corrupts or drops lines in the wrong one. Only the configured format is sent.
 
 mod lines;
 mod metrics;

@@ -60,7 +60,7 @@ pub(crate) async fn run(
         let outcome = update_once(args, &updater).await?;
         return print_outcome(&outcome, printer);
     };
-    // Create the listeners before the loop, so that a signal is not lost if it arrives during an update.
+    // Register the signal handlers before the loop, so that a signal is not lost if it arrives during an update.
     let mut sigint = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
     let mut sigterm = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     loop {

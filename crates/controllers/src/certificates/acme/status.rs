@@ -100,8 +100,7 @@ impl<'a> Statuses<'a> {
         }
     }
 
-    /// Returns the reason why the previous certificate of `name` is not revoked yet. Returns `None` if no revocation is
-    /// pending.
+    /// If a replaced certificate called `name` still has to be revoked, returns the reason for the delay.
     fn revocation_status(&self, name: &str, account: Option<&AcmeAccount>) -> Option<String> {
         let (sha256, _) = account?
             .to_revoke

@@ -98,7 +98,7 @@ async fn missing_file_is_an_error_until_it_is_created() {
 }
 
 #[tokio::test]
-async fn oversized_file_non_regular_file_and_relative_path_are_errors() {
+async fn file_must_be_small_and_regular_with_an_absolute_path() {
     let fixture = fixture_with_servers(1).await;
     let large = fixture.directory().join("large");
     File::create(&large).unwrap().set_len(MAX_SIZE + 1).unwrap();

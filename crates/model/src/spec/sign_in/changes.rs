@@ -66,7 +66,7 @@ fn file_changes(provider: &SignInProvider, before: &Spec, after: &Spec) -> Vec<S
 
 /// Formats a rule as `groups=shop -> viewer, teams shop`.
 fn describe(rule: &SignInRule) -> String {
-    // Without quotes, a crafted value such as `x -> viewer` would look like further claims or a role.
+    // Quote unusual text. Otherwise a crafted claim value such as `x -> viewer` could be mistaken for the rule's role.
     let quote = |text: &str| match text.chars().all(|c| c.is_ascii_graphic() && c != '"') {
         true => text.to_owned(),
         false => format!("{text:?}"),

@@ -23,13 +23,12 @@ const SLOW_GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay between convergence and the measurement of the idle fleet.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// The delay between writes is this duration multiplied by the number of nodes.
 const WRITE_DELAY_PER_NODE: Duration = Duration::from_millis(15);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rounds {
     pub(super) writes: u32,
-    /// The number of processes to kill, and also the number of machines to lose.
+    /// The number of failure rounds. Each round kills one process and disconnects one machine.
     pub(super) failures: u32,
     /// How many seconds to measure the idle fleet.
     pub(super) idle_s: u32,
@@ -165,7 +164,7 @@ async fn write_latency(
     )
 }
 
-/// Measures the time until all nodes detect a failure. Each round kills one process and then loses one machine.
+/// Measures the time until all nodes detect a failure. Each round kills one process and then disconnects one machine.
 async fn failure_detection(
     fleet: &mut MemoryFleet,
     size: usize,

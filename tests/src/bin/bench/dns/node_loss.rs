@@ -10,8 +10,8 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 /// The documented time until a node becomes leader without a quorum.
 const ELECTION_WITHOUT_QUORUM: Duration = Duration::from_secs(15);
 
-/// Disconnects a follower's machine `follower_rounds` times and the leader's machine `leader_rounds` times. Each machine is
-/// reconnected before the next round.
+/// Disconnects a follower's machine `follower_rounds` times and the leader's machine `leader_rounds` times. Each
+/// machine is reconnected before the next round.
 pub(crate) fn machine_loss(follower_rounds: u32, leader_rounds: u32) -> Vec<Measurement> {
     let fixture = DnsFixture::start();
     let label = "follower machine lost";
@@ -46,7 +46,7 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     let round = |number| {
         fleet.wait_formed();
         dns.wait_published(&fleet.node_numbers());
-        // A TXT record identifies the last writer of the DNS name. Wait until that is the current leader, in any term.
+        // The node that last wrote the DNS name is its owner. Wait until the current leader is the owner, in any term.
         let after_term = 0;
         dns.wait_owner(&[fleet.wait_leader()], after_term);
 

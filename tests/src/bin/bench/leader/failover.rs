@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use crate::measurement::{Measurement, percentile_ms, progress};
 
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long applies continue after SIGTERM. This is longer than a graceful stop takes.
+/// How long the benchmark keeps applying specs after SIGTERM. This is longer than a graceful stop takes.
 const STOP_WINDOW: Duration = Duration::from_millis(1_500);
 
 /// Kills or stops the leader of a five-node fleet, `rounds` times per scenario. Each agent is restarted before the next
@@ -76,8 +76,8 @@ fn time_kills(fleet: &Fleet, rounds: u32, kill_count: usize) -> Vec<Duration> {
     (1..=rounds).map(round).collect()
 }
 
-/// Stops the leader gracefully during a series of applies. Returns the latency that the stop added in each round: the duration of the
-/// slowest apply minus the median duration before the stop.
+/// Stops the leader gracefully during a series of applies. Returns the latency that the stop added in each round: the
+/// duration of the slowest apply minus the median duration before the stop.
 fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
     let round = |number: u32| {
         let leader = fleet.wait_leader();
