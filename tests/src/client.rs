@@ -169,7 +169,6 @@ async fn fetch_status(
     Err(failures)
 }
 
-/// The result of a command that has exited.
 #[derive(Debug, Clone)]
 pub struct CommandOutput {
     /// The command line, for failure messages.
@@ -188,7 +187,6 @@ impl CommandOutput {
         self
     }
 
-    /// Asserts that the standard error output contains all `fragments`.
     #[track_caller]
     pub fn expect_stderr(self, fragments: &[&str]) -> Self {
         for fragment in fragments {

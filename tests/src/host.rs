@@ -135,8 +135,8 @@ pub fn python() -> Option<PathBuf> {
     None
 }
 
-/// Returns a second HAProxy binary for mixed-version tests. Its version and the default HAProxy's version are on
-/// opposite sides of `threshold` (`[major, minor]`). `make haproxy-versions` installs the binaries to choose from.
+/// Returns a second HAProxy binary for mixed-version tests. Of that binary and the default HAProxy, exactly one has at
+/// least the version `threshold` (`[major, minor]`). `make haproxy-versions` installs the binaries to choose from.
 pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
     let meets_threshold = |program: &Path| {
         let output = Command::new(program).arg("-v").output().ok()?;

@@ -1,8 +1,8 @@
 //! SDK-independent EC2 types and traits, and the configuration that all of hafleet's AWS clients share.
 //!
 //! [`Ec2Api`] runs an [`InstanceQuery`] and returns either all matching [`Instance`]s or a [`SourceError`], never a
-//! partial result. [`ElasticIpApi`] moves Elastic IPs. `hafleet-ec2` implements both traits. Because that crate takes
-//! minutes to build, other crates depend only on this one, and the binary injects the implementation.
+//! partial result. [`ElasticIpApi`] moves Elastic IPs. `hafleet-ec2` implements both traits, but takes minutes to
+//! build. Other crates therefore depend only on the traits, and the binary injects the implementation.
 //!
 //! [`connect`] builds the SDK configuration, and [`ResponseInterceptor`] validates responses. [`ImdsClient`] reads this
 //! machine's addresses from the instance metadata service. [`cause`] adds likely causes and remedies to AWS errors.

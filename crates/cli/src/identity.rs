@@ -75,7 +75,7 @@ pub(crate) fn current_user_name() -> String {
 }
 
 /// Returns a hint with the command that issues a client certificate into `directory`. The command reuses the name and
-/// role of the user certificate in `directory`. If there is no certificate, only root on a node gets a hint.
+/// role of the user certificate in `directory`. Without such a certificate, the hint is shown only to root on a node.
 pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
     let pem = std::fs::read_to_string(IdentityFiles::from_directory(directory).certificate);
     let old_certificate = pem.ok().and_then(|pem| certificate::parse_pem(&pem).ok());

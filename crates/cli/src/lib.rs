@@ -71,8 +71,8 @@ const FEATURES: Features = Features {
 /// The binary re-executes itself in two cases:
 /// - A sandboxed child processes untrusted input without the parent's privileges and secrets. In that child, this
 ///   function returns before it initialises anything.
-/// - `hafleet agent` calls `exec` to limit how much unused memory the allocator keeps. That limit is an environment
-///   variable, which must be set before the process starts ([`hafleet_kit::memory`]).
+/// - `hafleet agent` limits how much unused memory the allocator keeps. The allocator reads that limit from an
+///   environment variable at startup, so the agent sets the variable and calls `exec` ([`hafleet_kit::memory`]).
 pub fn main() -> ExitCode {
     if let Some(exit_code) = hafleet_haproxy::sandbox::serve() {
         return exit_code;

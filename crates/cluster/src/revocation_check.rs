@@ -57,7 +57,7 @@ impl StartupRevocationCheck {
 
 /// Tracks which peers have sent their revocation lists to a starting node.
 ///
-/// One response is not enough while others are pending, because it may come from the revoked node.
+/// The node waits for all peers, because the first response may come from the revoked peer itself.
 #[derive(Debug, Clone)]
 pub struct RevocationQuery {
     /// The peers that have responded. A peer whose request failed is queried again.
@@ -66,10 +66,10 @@ pub struct RevocationQuery {
 }
 
 impl RevocationQuery {
-    /// Starts the query. Normally the first response starts the timeout.
+    /// Starts the query. Without `may_time_out`, `RESPONSE_TIMEOUT` starts at the first response.
     ///
-    /// With `may_time_out`, the timeout starts now, so the check finishes even if no peer responds. Set it if this node
-    /// already has the fleet's documents, or received a revocation list with its certificate.
+    /// With `may_time_out`, the timeout starts now, so the check finishes even if no peer responds. Set the flag if
+    /// this node already has the fleet's documents, or received a revocation list with its certificate.
     pub fn new(may_time_out: bool, now: Instant) -> Self {
         Self {
             responded: BTreeSet::new(),
@@ -99,8 +99,8 @@ impl RevocationQuery {
 
     /// Returns the maximum remaining wait, or `None` if the check cannot finish until some peer responds.
     pub fn remaining(&self, view: &View, now: Instant) -> Option<Duration> {
-        // Wait for every peer unless connecting to it has failed. Even a peer that is known only from the stored member
-        // list may connect soon.
+        // Skip only the peers to which a connection has failed. Any other peer may connect soon, even if this node
+        // knows it only from the stored member list.
         let is_awaited = |peer: &Member| {
             let is_unreachable = matches!(
                 peer.link,

@@ -60,10 +60,10 @@ impl LockoutGuard {
             .or_else(|| self.lockout_reason(network))
     }
 
-    /// Parses the deny list `text`, and skips entries that could cause a lockout. Such an entry is kept if the
-    /// `previous` version of the list already had it.
+    /// Parses the deny list `text`, and skips each new entry that could cause a lockout. An entry is new if the
+    /// `previous` version of the list did not have it.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
-        // Parse `previous` only if needed. It has already been converted, so each line starts with a network.
+        // Parse `previous` only if needed. It is the output of an earlier parse, so each line starts with a network.
         let previous: LazyCell<BTreeSet<_>, _> =
             LazyCell::new(|| NetworkList::leading_networks(previous).collect());
         NetworkList::parse_guarded(text, |network| {
@@ -87,7 +87,6 @@ impl LockoutGuard {
         too_wide(network, WIDEST_LIST_ENTRY).or_else(|| self.lockout_reason(network))
     }
 
-    /// Returns why denying `network` would lock out clients, a node or a trusted proxy.
     fn lockout_reason(&self, network: Network) -> Option<String> {
         if network.contains_all_of_ipv4() {
             return Some("it contains all IPv4 clients".to_owned());
@@ -161,7 +160,8 @@ mod tests {
 
     #[test]
     fn deny_list_skips_only_new_lockouts() {
-        // Line 1 is too wide, and line 4 covers lb1. Line 2 covers a trusted proxy, but the previous list has it too.
+        // Line 1 is too wide and line 4 covers lb1, so both are skipped. Line 2 covers a trusted proxy, but it is kept
+        // because the previous list has it.
         let feed = "128.0.0.0/1\n10.0.0.0/8\n2a0e:1000::/29\n192.0.2.0-192.0.2.99\n6.0.0.0/7\n";
         let list = guard().parse_deny_list(feed, "10.0.0.0/8\n");
         assert_eq!(list.text, "10.0.0.0/8\n2a0e:1000::/29\n6.0.0.0/7\n");

@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use hafleet_model::report::ReservedAddress;
 use hafleet_model::spec::FloatingIp;
 
-/// Returns this machine's addresses, except loopback and link-local addresses. The set of link-local addresses changes
-/// whenever a container starts or stops.
+/// Returns this machine's addresses, except loopback and link-local addresses. Link-local addresses are omitted because
+/// they change whenever a container starts or stops.
 pub fn machine_addresses() -> BTreeSet<IpAddr> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
     let ipv4 = parse_fib_trie(&read("/proc/net/fib_trie"))
@@ -202,8 +202,8 @@ fn parse_if_inet6(table: &str) -> Vec<Ipv6Addr> {
 
 /// Returns whether `address` is assigned to this machine.
 ///
-/// Binding to the address is no test, because `ip_nonlocal_bind` lets any bind succeed. Instead, this function relies
-/// on routing: the kernel sends packets for a local address from that same address.
+/// A successful bind would prove nothing, because `ip_nonlocal_bind` lets any bind succeed. This function uses a route
+/// lookup instead: if a destination is local, the kernel also selects it as the source address.
 pub fn has_address(address: IpAddr) -> bool {
     // Port 9 is the discard service, but any port would do.
     source_for(SocketAddr::new(address, 9)) == Some(address)

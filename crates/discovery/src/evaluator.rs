@@ -3,11 +3,12 @@
 //!
 //! The rules apply in this order:
 //!
-//! 1. A failed source is treated as if it had repeated its last response.
+//! 1. If a source fails, the servers from its last response remain in use.
 //! 2. A backend keeps its *stored* servers (the servers in the current endpoints) until each of its sources has
-//!    responded. However, the backend does not wait for a failing source that was added beside its existing sources.
+//!    responded. There is one exception: if a source is added beside the existing sources and fails, it is not awaited.
 //! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
-//! 4. The [guard](crate::guard) defers suspicious removals until several polls agree or an operator approves them.
+//! 4. The [guard](crate::guard) defers a suspiciously large removal until repeated responses confirm it or an operator
+//!    approves it.
 //!
 //! Backends are defined in the spec or in etcd. A backend that is defined in etcd is a [*service*](crate::services).
 //! The server addresses that a service lists in etcd are its *upstreams*.
@@ -29,8 +30,8 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// A reserved name with two uses. As a backend name, it stands for the list of all services, which has its own removal
-/// guard. As a source name, it marks the servers that are upstreams.
+/// A reserved name with two uses. In place of a backend name, it identifies the list of all services, which has its own
+/// removal guard. In `Endpoint::source`, it marks a server as an upstream.
 pub const SERVICES: &str = "services";
 
 /// The start of a Docker source's name. The ID of the node that runs the containers follows.
@@ -46,7 +47,7 @@ pub struct Evaluation {
     pub backends: BTreeMap<String, BackendState>,
     /// The servers and services that cannot be used, by source name.
     pub skipped: BTreeMap<String, BTreeSet<SkippedItem>>,
-    /// The skipped servers that were rejected because of their address.
+    /// The subset of `skipped` that has a forbidden address.
     pub rejected: BTreeSet<SkippedItem>,
     /// Stored servers on loopback addresses that the spec does not allow. They are kept, but reported.
     pub on_loopback: BTreeSet<SkippedItem>,
@@ -76,7 +77,7 @@ pub(crate) struct Evaluator {
 #[derive(Debug)]
 struct BackendGuard {
     removals: RemovalGuard<String>,
-    /// Each source's [`SourceProgress::count`] at the last poll, which is used to detect new updates.
+    /// Each source's [`SourceProgress::count`] at the last check that counted as a poll (see [`Self::check`]).
     update_counts: BTreeMap<Query, u64>,
 }
 
@@ -91,7 +92,6 @@ struct FleetInputs<'a> {
     now: Instant,
 }
 
-/// The inputs that are specific to one backend.
 struct BackendInputs<'a> {
     name: &'a str,
     bindings: &'a [SourceBinding],
@@ -107,6 +107,7 @@ struct BackendInputs<'a> {
 /// The servers that a backend's sources report, before the guard is consulted.
 struct DesiredServers {
     servers: Vec<Endpoint>,
+    /// The sources that have not responded yet.
     pending_sources: Vec<String>,
     all_pending_have_failed: bool,
 }
@@ -155,7 +156,8 @@ impl Evaluator {
             self.evaluate_backend(inputs, &backend, &mut evaluation);
         }
 
-        // A backend without sources may be about to switch to discovery, so keep the copies of its static servers.
+        // Just before a backend switches to discovery, the leader copies its static servers into the endpoints. The
+        // backend has no sources yet, so the loop above skipped it. Keep those copies.
         let spec_backends = spec.backends.iter();
         for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
             let copies = static_server_copies(previous, backend);
@@ -299,7 +301,6 @@ impl Evaluator {
         evaluation.endpoints.services = services;
     }
 
-    /// Returns or creates the guard of `name`, and updates the guard's limits from `spec`.
     fn guard_for(&mut self, name: &str, spec: &Spec) -> &mut BackendGuard {
         let limits = GuardLimits {
             max_shrink: spec.discovery.max_shrink,
@@ -343,8 +344,8 @@ impl<'a> BackendInputs<'a> {
         }
     }
 
-    /// Implements rule 2 and its exception. Without the exception, adding an unreachable Kubernetes cluster would block
-    /// the updates from a working cluster.
+    /// Implements rule 2 of the module documentation. The rule has its exception so that a newly added, unreachable
+    /// Kubernetes cluster does not block the updates from a working cluster.
     fn must_wait_for_sources(&self, desired: &DesiredServers) -> bool {
         if desired.pending_sources.is_empty() {
             return false;
@@ -356,8 +357,8 @@ impl<'a> BackendInputs<'a> {
         !may_ignore_pending
     }
 
-    /// Returns the stored servers that the guard protects. If the spec no longer has a server's source, the server is
-    /// normally not protected.
+    /// Returns the stored servers whose removal the guard may defer. These are normally only the servers whose source
+    /// is still configured.
     fn servers_to_guard(&self, discovered: &[Endpoint]) -> Vec<Endpoint> {
         let all_sources_replaced = self.stored_with_source.is_empty();
         let mut guarded = if all_sources_replaced && discovered.is_empty() {
@@ -373,8 +374,10 @@ impl<'a> BackendInputs<'a> {
 }
 
 impl BackendGuard {
-    /// Compares `current` with `desired`, and decides which missing names to keep. A removal is confirmed after several
-    /// *polls*. A call counts as a poll only if every source in `queries` has responded since the last poll.
+    /// Decides which names to keep among those that are in `current` but not in `desired`.
+    ///
+    /// Several *polls* must confirm a deferred removal. A call of this method counts as a poll only if every source in
+    /// `queries` has sent a new response since the last poll. A source error resets the number of polls.
     fn check(
         &mut self,
         states: &SourceStates,
@@ -517,8 +520,8 @@ fn servers_with_configured_source(
         .collect()
 }
 
-/// Returns the stored copies of the backend's static servers. Before a spec replaces static servers with sources, the
-/// leader copies those servers into the endpoints. The copies stay in service until the sources have responded.
+/// Returns the stored copies of the backend's static servers. When sources replace the static servers, these copies
+/// stay in service until the sources have responded.
 fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
     let is_copy = |endpoint: &&Endpoint| {
         let mut static_servers = backend.servers.iter();

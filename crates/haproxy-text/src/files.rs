@@ -37,7 +37,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// Returns whether a spec may include files of this kind. Kinds that can contain secrets are not allowed.
+    /// Returns whether a spec may include files of this kind. It may not if such files can contain secrets.
     pub fn is_allowed_in_spec(self) -> bool {
         matches!(self, Authority | FormatPage | List | Lua | Map | Page)
     }
@@ -250,7 +250,7 @@ fn scan_arguments<'t>(word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
             "map" | "set-map" | "add-map" | "del-map" => (Map, arguments.next()),
             name if name.starts_with("map_") => (Map, arguments.next()),
             "add-acl" | "del-acl" => (List, arguments.next()),
-            // The second argument is the key. Only a `.pem` name is a file; anything else is a secret or a variable.
+            // The second argument is the JWT key. A `.pem` name is a file; anything else is a secret or a variable.
             "jwt_verify" => {
                 let key = arguments.nth(1);
                 (Authority, key.filter(|key| key.contains(".pem")))

@@ -57,7 +57,6 @@ impl IdentityFiles {
     }
 }
 
-/// Describes a failure to read `path`, with a remedy for the common causes.
 fn read_error_message(path: &Path, source: &io::Error) -> String {
     let display_path = path.display();
     match source.kind() {
@@ -280,8 +279,8 @@ fn verify_chain(
             .map_err(|error| untrusted(rustls::Error::General(error.to_string())))?;
     // Only check that rustls can parse the leaf; the parsed form is not needed.
     ParsedCertificate::try_from(leaf).map_err(untrusted)?;
-    // Verify the leaf as a client certificate, because user certificates are not valid for servers. Peers verify a
-    // node's certificate for server use when they connect.
+    // Verify the leaf only for client authentication, because a user's certificate allows nothing else. A node's
+    // certificate also allows server authentication, and peers verify that when they connect.
     verifier
         .verify_client_cert(leaf, intermediates, now)
         .map_err(untrusted)?;

@@ -46,7 +46,7 @@ pub struct JoinToken {
     pub expires_at: Timestamp,
 }
 
-/// The released JSON format, in which `authority` is the root CA digest and `issuer` the join address.
+/// The JSON inside a token. In this released format, `authority` is the root CA digest and `issuer` the join address.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TokenPayload {
@@ -87,7 +87,7 @@ impl JoinToken {
             issuer: self.join_address,
             expires_at: self.expires_at.as_second(),
         };
-        // Serialising the payload cannot fail.
+        // Serialising the payload cannot fail, so the default is never used.
         let json = serde_json::to_vec(&payload).unwrap_or_default();
         Confidential::new(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(json)))
     }

@@ -45,7 +45,6 @@ impl SpecPatch {
     /// The maximum size of the replacement text, which is sent to all nodes with every write of the overrides.
     pub const MAX_BYTES: usize = 1024 * 1024;
 
-    /// Computes the patch that turns `old` into `new`.
     pub fn between(old: &str, new: &str) -> Self {
         let from = common_prefix_len(old.chars(), new.chars());
         let old_rest = old.get(from..).unwrap_or_default();
@@ -120,7 +119,7 @@ pub struct RolloutPlan {
     /// only so that the revision's traffic is monitored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
-    /// The verdict and evidence of the wave that caused the pause or led to the promotion.
+    /// The result of the wave after which the rollout was paused or the candidate was promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conclusion: Option<Conclusion>,
 }
@@ -133,7 +132,7 @@ pub enum Verdict {
     Passed,
     /// The change caused a regression.
     Failed,
-    /// The evidence is missing or unclear.
+    /// The analysis had too little data, or the data was unclear.
     #[serde(other)]
     Inconclusive,
 }
@@ -141,7 +140,7 @@ pub enum Verdict {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conclusion {
     pub verdict: Verdict,
-    /// The evidence for the verdict, or the evidence that is missing.
+    /// The measurements that support the verdict. For an inconclusive verdict, this explains what is missing.
     pub reason: String,
 }
 
@@ -193,8 +192,8 @@ impl RolloutPlan {
         }
     }
 
-    /// Returns how long after [`Rollout::renew`] the rollout expires. The TTL is shorter after a promotion, because the
-    /// new spec is then analysed only for the minimum time.
+    /// Returns the time from a call of [`Rollout::renew`] until the rollout expires. This TTL is shorter after a
+    /// promotion, because the promoted spec is analysed only for the minimum time.
     fn ttl(&self) -> Duration {
         let min_analysis_time = self.rules.settle;
         let max_analysis_time = min_analysis_time.max(self.rules.patience);
@@ -230,7 +229,7 @@ impl Rollout {
 
     /// Returns the time at which the rollout was paused, in Unix milliseconds, and the reason.
     ///
-    /// The time is derived from the deadline, which a pause sets to `PAUSE_TIMEOUT` in the future.
+    /// The time is not stored. Pausing sets the deadline `PAUSE_TIMEOUT` ahead, so this method subtracts that timeout.
     pub fn paused(&self) -> Option<(i64, &str)> {
         let reason = self.plan.as_ref()?.paused.as_deref()?;
         let timeout_ms = i64::try_from(PAUSE_TIMEOUT.as_millis()).ok()?;
@@ -247,7 +246,9 @@ impl Rollout {
     }
 
     /// Returns whether the candidate was promoted to the spec revision `id`. Always `false` for a manual canary.
-    /// The plan records a promotion only after the spec is written. Until then, `id` must have a candidate's digest.
+    ///
+    /// A promotion first writes the spec, and then records the revision in the plan. Between these two steps, this
+    /// method recognizes the promoted revision by its digest.
     pub fn is_promoted_to(&self, id: RevisionId) -> bool {
         let Some(plan) = &self.plan else {
             return false;
@@ -317,7 +318,6 @@ pub struct RollbackRecord {
     pub provenance: Provenance,
 }
 
-/// The configuration that a node should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredConfig<'a> {
     /// The node's own configuration, which it runs instead of the fleet's spec.

@@ -62,7 +62,7 @@ fn terms_and_generations_are_monotonic() {
 }
 
 #[test]
-fn establish_sets_the_established_flag() {
+fn joining_a_fleet_is_recorded() {
     for storage in implementations() {
         assert!(!storage.is_established().unwrap());
         storage.establish().unwrap();
@@ -121,8 +121,8 @@ fn store_changes_move_revisions_between_history_and_conflicts() {
         // The history is `first`, `second`, `unknown`, `fork`.
         assert_eq!(has_header, [true, true, false, true]);
 
-        // A change that reported an error may still have been persisted, so `between` can list a revision that is
-        // already stored. That revision must keep its header.
+        // If `between` lists a revision that is already stored, that revision must keep its header. This happens after
+        // a write that was persisted but reported an error.
         let repeated = StoreChange {
             between: vec![first.revision_id()],
             ..StoreChange::default()
@@ -130,7 +130,8 @@ fn store_changes_move_revisions_between_history_and_conflicts() {
         storage.apply(KIND, &repeated).unwrap();
         assert!(storage.history(KIND).unwrap()[0].header.is_some());
 
-        // Remove `unknown` as the loser of a fork, and prune `first`. Two revisions remain in the history.
+        // Remove `unknown` as the loser of a fork, and prune `first`, so that two revisions remain in the history. The
+        // same change adds a conflict, which exceeds the conflict limit.
         let change = StoreChange {
             lost: vec![(unknown.revision_id(), ConflictReason::Fork)],
             trimmed: vec![first.revision_id()],

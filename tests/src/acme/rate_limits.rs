@@ -34,13 +34,14 @@ const DUPLICATE_CERTIFICATES: Limit = Limit {
 };
 
 impl Limit {
-    /// Returns the time from which the bucket has a token. `uses` are the times when tokens were taken, oldest first.
+    /// Returns the time from which the bucket has a token, or `None` if no token was ever taken. `uses` are the times
+    /// when tokens were taken, oldest first.
     fn available_at(&self, uses: impl Iterator<Item = Timestamp>) -> Option<Timestamp> {
-        // Each use delays `full_at` by one interval. If the bucket was already full, that interval starts at the use.
+        // Compute when the bucket is full again. Used tokens are refilled one after another, one per interval.
         let full_at = uses.fold(None, |full_at: Option<Timestamp>, at| {
             Some(full_at.unwrap_or(at).max(at) + self.interval)
         });
-        // The first token is back `burst - 1` intervals before the bucket is full.
+        // Going from one token to a full bucket takes `burst - 1` intervals.
         full_at.map(|full_at| full_at - self.interval * (self.burst - 1))
     }
 }

@@ -190,7 +190,8 @@ impl FaultRunner {
                     continue;
                 }
             };
-            // A write that was in flight when the fault ended may supersede `write`, so the outer loop retries.
+            // Another write may still be in flight and supersede `write`. This wait then times out, and the outer loop
+            // makes a new write.
             let written_at = Instant::now();
             while written_at.elapsed() < PROPAGATION_TIMEOUT {
                 match self.unsettled_reason(&write) {
@@ -203,7 +204,6 @@ impl FaultRunner {
         Err(reason)
     }
 
-    /// Returns the reason why the fleet has not yet settled on `write` and a leader, or `None` if it has.
     fn unsettled_reason(&self, write: &AcknowledgedWrite) -> Option<String> {
         for number in self.fleet.node_numbers() {
             let response = self.fleet.http_get(number);
@@ -234,7 +234,6 @@ impl FaultRunner {
         (!has_common_leader).then(|| format!("leaders: {leaders:?}"))
     }
 
-    /// Returns whether `status` shows that all nodes are live and that node `number` has applied `revision`.
     fn is_node_settled(&self, number: usize, status: &v1::FleetStatus, revision: &str) -> bool {
         let is_live = |node: &&v1::NodeStatus| node.liveness() == Liveness::Live;
         let live_count = status.nodes.iter().filter(is_live).count();

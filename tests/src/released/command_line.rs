@@ -8,8 +8,8 @@ use std::process::Command;
 /// The maximum indentation of an option in the help. Descriptions are indented further.
 const MAX_OPTION_INDENT: usize = 6;
 
-/// Returns example invocations of each command, plus one command line per spelling of each option. The command lines
-/// for options end in `--help`, so that they parse without the command's required arguments.
+/// Returns example invocations of each command, plus one command line per option *spelling*, such as `-m x` or
+/// `--comment x`. Each line for an option ends in `--help`, so that it parses without the required arguments.
 ///
 /// # Panics
 /// Panics if an argument has a value name for which no example is defined.
@@ -25,8 +25,8 @@ fn run_help(program: &Path, command_path: &[String]) -> String {
     String::from_utf8(output.expect("binary should start").stdout).expect("help should be UTF-8")
 }
 
-/// Adds the command lines for one command, such as `pki issue`, and its subcommands. At the top level, each global
-/// option gets its own lines. Below the top level, a single line combines all global options.
+/// Adds the command lines for one command, such as `pki issue`, and for its subcommands. Global options are covered one
+/// by one only at the top level. Each subcommand gets a single command line that has all of the global options.
 fn collect_command_lines(
     program: &Path,
     command_path: &[String],

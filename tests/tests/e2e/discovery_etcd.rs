@@ -12,7 +12,8 @@ use hafleet_tests::etcd::Etcd;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::server_list::spec_with_source;
 
-/// Returns whether a source skipped an invalid entry. `left_out` lists such entries, and `what` names each one.
+/// Returns whether a source skipped an invalid entry. In the API, `left_out` lists the skipped entries, and the field
+/// `what` is an entry's name.
 fn has_skipped_entry(sources: &v1::ListSourcesResponse) -> bool {
     sources
         .sources

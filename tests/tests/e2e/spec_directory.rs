@@ -58,7 +58,7 @@ fn part_names(fleet: &Fleet) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn directory_is_applied_as_one_revision_and_includes_parts_only_on_request() {
+fn applying_a_directory_changes_parts_only_if_requested() {
     let fleet = Fleet::builder().nodes(1).start();
     let _servers = fleet.start_servers([8101, 8102]);
     let (admin, checkout) = (fleet.client(), Checkout::new(&fleet));
@@ -88,8 +88,8 @@ fn directory_is_applied_as_one_revision_and_includes_parts_only_on_request() {
     posts().wait_served(&fleet, 8101);
     run("plan", &["--with-parts", "--exit-code"]).expect_code(0);
 
-    // A team changes its part. Without `--with-parts`, nothing undoes that change: not applying the stale checkout, not
-    // a broken part file, and not a rollback.
+    // A team changes its part. Without `--with-parts`, that change survives an apply of the stale checkout, an apply
+    // with a broken part file, and a rollback. A rollback with `--with-parts` then reverts the change.
     let change = cart().part(&fleet, 8102);
     fleet.member_of("shop").apply(&change, &[]).expect_code(0);
     run("plan", &["--with-parts", "--exit-code"]).expect_code(EXIT_HAS_CHANGES);
@@ -131,7 +131,7 @@ fn directory_is_applied_as_one_revision_and_includes_parts_only_on_request() {
     }
     fs::remove_file(checkout.0.join("parts/broken.yaml")).expect("the file is removed");
 
-    // Deleting a part's file removes the part. `rollback` warns that it restores the part only with `--with-parts`.
+    // Deleting a part's file removes the part. `rollback` then warns that restoring the part needs `--with-parts`.
     fs::remove_file(checkout.0.join("parts/posts.yml")).expect("the file is removed");
     let applied = run("apply", &["--with-parts"]).expect_code(0);
     applied.expect_stderr(&["removes", "blog/posts"]);

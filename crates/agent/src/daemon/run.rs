@@ -25,7 +25,7 @@ const HAPROXY_GRACE: Duration = Duration::from_secs(30);
 /// Runs an agent until it receives SIGTERM or SIGINT, or its node leaves the fleet. HAProxy keeps running afterwards,
 /// unless the leave request asked to stop HAProxy too.
 ///
-/// Run the agent in a dedicated process, because a panic on any thread stops the agent.
+/// Call this in a dedicated process. It installs a process-wide panic hook, so a panic on any thread stops the agent.
 ///
 /// # Errors
 /// Fails if the agent cannot start or one of its components fails.
@@ -70,7 +70,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         _ = interrupt.recv() => Ok(None),
         leave_outcome = leave_signal.wait() => Ok(Some(leave_outcome)),
         error = cluster.failed() => Err(AgentError::ClusterFailed(error)),
-        // A panic triggers both of the following branches. The panic hook has more detail than the task's `JoinError`.
+        // A task's panic can trigger either branch below. The panic hook has more detail than the task's `JoinError`.
         failure = panics.wait_for_panic() => Err(AgentError::TaskFailed(failure)),
         failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };

@@ -1,5 +1,6 @@
-//! RPC handlers for certificate revocation lists (CRLs), join tokens, the intermediate CA and renewal. In these
-//! messages, a token's `issuer` is the node that stores it, and a CRL's `authority` is the CA that signed it.
+//! RPC handlers for certificate revocation lists (CRLs), join tokens, the intermediate CA and renewal.
+//!
+//! In these RPCs, a token's `issuer` is the node that stores it. A CRL's `authority` is the CA that signed it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -92,8 +93,8 @@ pub(crate) async fn create_token(
     let creator = caller(&request)?.clone();
     let creator_certificate = trust.confirm_caller(&creator).await?;
     if creator_certificate.is_temporary {
-        // A temporary certificate's access must expire. With a join token, the caller could obtain a node certificate,
-        // which amounts to permanent admin access.
+        // A join token would let this caller obtain a node certificate, and so turn temporary access into permanent
+        // admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
     }
     let request = request.into_inner();
@@ -114,7 +115,6 @@ pub(crate) async fn create_token(
     Ok(Response::new(created))
 }
 
-/// Lists this node's join tokens and, unless `this_node_only` is set, those of its peers.
 pub(crate) async fn list_tokens(
     trust: &TrustApi,
     request: Request<v1::ListJoinTokensRequest>,
@@ -168,8 +168,8 @@ pub(crate) async fn remove_token(
     Err(Failure::UnknownToken(id).into())
 }
 
-/// Stores the fleet's intermediate CA, which this RPC calls the "issuer". Runs on the leader. A user may replace a CA
-/// that is still valid, but a node may not.
+/// Handles `PutIssuer` on the leader: stores the fleet's intermediate CA. The RPC is unrelated to a token's `issuer`.
+/// Only a user, not a node, may replace a CA that is still valid.
 pub(crate) async fn put_issuer(
     trust: &TrustApi,
     request: Request<v1::PutIssuerRequest>,
@@ -196,7 +196,7 @@ pub(crate) async fn put_issuer(
     let written = put.await?;
 
     if !old_ca_crls.is_empty() && !written.is_unchanged {
-        // The new CA signs the old CA's revocations again, so that revoked users stay revoked.
+        // Copy the old CA's revocations into a CRL of the new CA, so that revoked users stay revoked.
         let previous_crls = old_ca_crls.iter().map(AsRef::as_ref);
         let list = ca.revoke(previous_crls, &RevokeRequest::default(), SystemTime::now());
         let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
@@ -220,7 +220,7 @@ pub(crate) async fn renew(
         return Err(Status::permission_denied(message));
     }
     trust.confirm_caller(&caller).await?;
-    // Check for a CA first. Otherwise `renew` would report a missing CA as an internal error.
+    // Check for a CA first, because `Enrollment::renew` reports a missing CA only as an internal error.
     trust
         .enrollment
         .signing_ca()
@@ -240,7 +240,7 @@ impl TrustApi {
         &self,
         caller: &Caller,
     ) -> Result<CertificateDetails, Status> {
-        // The first node of a new fleet has no peers to wait for.
+        // Skip the wait if there is no spec yet. This may be the first node of a new fleet, with no peers to wait for.
         if self.fleet.specs.document().is_some() {
             self.fleet
                 .cluster

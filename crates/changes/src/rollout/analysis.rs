@@ -51,7 +51,7 @@ impl Rollouts {
         if *node == self.fleet.node {
             return Some(self.statistics.baseline());
         }
-        // A `PartRequest` selects the data that one node contributes to a fleet-wide query.
+        // Here, "part" means one node's contribution to a fleet-wide query, not a team's part of the spec.
         let request = PartRequest {
             baseline: true,
             ..PartRequest::default()
@@ -68,8 +68,8 @@ impl Rollouts {
         }))
     }
 
-    /// Returns the nodes that can be canaries for `spec`. Each node has a `coverage` score, which measures how much of
-    /// the change its traffic would exercise.
+    /// Returns the nodes that can be canaries for `spec`. A node's `coverage` score is higher if the node has traffic
+    /// on more of the affected proxies.
     pub(crate) async fn eligible_nodes(&self, spec: &str) -> Vec<EligibleNode> {
         let view = self.fleet.view();
         let members = view
@@ -102,10 +102,10 @@ impl Rollouts {
         eligible.collect()
     }
 
-    /// Combines the verdicts of the nodes that received `revision` without a canary.
+    /// Combines the nodes' verdicts on `revision`, a revision that they applied directly and not as canaries.
     ///
-    /// Regressions are ignored in the `accepted` proxies, which the user named with `--accept`. If `part` is given,
-    /// regressions outside the backends of that part are ignored too.
+    /// Ignores regressions in the `accepted` proxies, which the user named with `--accept`. If a team's `part` is
+    /// given, also ignores regressions outside the backends of that part.
     pub(crate) fn assess_revision(
         &self,
         revision: Revision,

@@ -69,7 +69,7 @@ pub(crate) enum SecretsCommand {
 }
 
 impl Alias {
-    /// Returns the command that this alias stands for. `timeout` is the global `--timeout`, the time limit of `wait`.
+    /// Returns the command that this alias stands for. `timeout` is the global `--timeout`; only `wait` uses it here.
     fn resolve(self, timeout: Option<Duration>) -> Command {
         match self {
             Self::Nodes => Command::Node(NodeCommand::List),
@@ -104,7 +104,6 @@ fn blocklist(command: BlocklistCommand) -> Command {
 }
 
 impl Cli {
-    /// Replaces an [`Alias`] with the command that it stands for.
     pub(crate) fn resolve_aliases(self) -> Self {
         let command = match self.command {
             Command::Alias(alias) => alias.resolve(self.target.timeout),

@@ -13,7 +13,8 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Fetches the status of all ACME orders. Returns an empty list if the call fails or the leader's version lacks ACME.
+/// Fetches the status of all ACME orders. Returns an empty list if the call fails, as it does if the leader is too old
+/// to support ACME.
 pub(super) async fn list(client: &mut Client) -> Vec<v1::CertificateOrder> {
     let request = client.request(v1::ListCertificateOrdersRequest {});
     match client.admin.list_certificate_orders(request).await {
@@ -76,7 +77,6 @@ fn format_renewal_result(response: &v1::OrderCertificateResponse, revoke: bool) 
     format!("{ordered}{revoked}{unrevoked}{not_ordered}")
 }
 
-/// Formats all certificates with their renewal status, followed by any order errors.
 pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     let orders = list.orders.iter().map(|order| (order.name.as_str(), order));
     let mut orders_by_name: BTreeMap<_, _> = orders.collect();

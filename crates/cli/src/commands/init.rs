@@ -77,7 +77,6 @@ struct InitOutput {
     existing_haproxy: Option<String>,
     /// Whether the node only counts toward the quorum and runs no HAProxy.
     witness: bool,
-    /// The next steps, shown only in text output.
     #[serde(skip)]
     next_steps: Vec<String>,
 }
@@ -183,8 +182,8 @@ fn find_unmanaged_haproxy() -> Option<String> {
     })
 }
 
-/// Handles `init` on a machine that is already a node. With `--join`, replaces the node's certificate if it is unusable
-/// or the fleet rejects it. In all other cases, fails.
+/// Handles `init` on a machine that is already a node. With `--join`, replaces the node's certificate if that
+/// certificate is unusable or the fleet rejects it. Fails without `--join`, or if the certificate still works.
 async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let config = Config::load(Path::new(AGENT_CONFIG_PATH)).map_err(Failure::invalid)?;
     let node = &config.node_id;
@@ -213,7 +212,6 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
         }
     }
 
-    // Obtain a new certificate with a join token for this node.
     let token = read_or_prompt_token(args, &seed)?;
     if token.node.as_ref() != Some(node) {
         return Err(Failure::invalid(format_args!(
@@ -328,7 +326,7 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
     })
 }
 
-/// Joins a fleet with a token. If an interrupted attempt has already obtained a certificate, reuses it instead.
+/// Joins a fleet with a token. If an interrupted attempt has already obtained a certificate, no token is needed.
 async fn join_fleet(host: &str, args: &InitArgs, target: &Target) -> Result<NodeSetup, Failure> {
     let (seed, join_address) = parse_join_host(host);
     let credentials = if Path::new(NODE_IDENTITY_DIR).join("cert.pem").exists() {

@@ -235,7 +235,8 @@ fn brief_request() -> v1::GetRolloutRequest {
     }
 }
 
-/// Converts an `Unimplemented` error to an empty response. Other errors do not prove that there is no rollout.
+/// Converts an `Unimplemented` error to an empty response, which means that there is no rollout. Other errors are
+/// returned, because a rollout may be in progress.
 fn ignore_unimplemented(
     result: Result<tonic::Response<v1::GetRolloutResponse>, Status>,
 ) -> Result<v1::GetRolloutResponse, Failure> {
@@ -253,7 +254,7 @@ fn is_last_wave(rollout: &v1::Rollout) -> bool {
     rollout.wave > 0 && usize::try_from(rollout.wave) == Ok(rollout.waves.len())
 }
 
-/// Returns the rollout or canary in progress, unless its candidate has already become the fleet's spec.
+/// Returns the staged rollout or manual canary in progress, unless its candidate has already become the fleet's spec.
 pub(super) async fn fetch_unpromoted_rollout(
     client: &mut Client,
 ) -> Result<Option<v1::Rollout>, Failure> {
@@ -305,7 +306,7 @@ async fn wait_for_rollback_or_warn(client: &mut Client, rollout: &v1::Rollout) {
     }
 }
 
-/// Waits until the canaries run the new spec. With `wait`, also waits for the leader's verdict on their traffic.
+/// Waits until the canaries run the candidate. With `wait`, also waits for the leader's verdict on their traffic.
 async fn follow_canary(
     client: &mut Client,
     started: &v1::Rollout,
@@ -356,8 +357,8 @@ async fn follow_canary(
             break;
         }
 
-        // If the leader suspects a regression, it reverts the canaries and later retries the candidate. The command
-        // must report the result of that retry even if `wait` expires first, so keep extending the deadline.
+        // If the leader suspects a regression, it reverts the canaries and later retries the candidate. Keep extending
+        // the deadline past `wait`, so that the command can report the result of that retry.
         has_suspected_regression |= !comparison.suspicion.is_empty();
         if has_suspected_regression {
             deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
@@ -376,8 +377,8 @@ async fn follow_canary(
     Ok(())
 }
 
-/// Returns the error for a canary that was rolled back, promoted or replaced while the command was waiting. If the
-/// canary was rolled back, this function first waits for the nodes to revert.
+/// Returns the error for a manual canary that was rolled back, promoted or replaced while the command was waiting.
+/// After a rollback, this function first waits for the nodes to revert.
 async fn ended_canary_error(
     client: &mut Client,
     canary: &v1::Rollout,

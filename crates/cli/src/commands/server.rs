@@ -112,7 +112,6 @@ async fn take_out_of_service(
     report_and_wait(client, &response, &summary, write, wait, printer).await
 }
 
-/// Prompts for confirmation if taking `server` out of service would affect clients.
 async fn confirm_client_impact(
     consent: ConfirmArgs,
     server: &ServerPath,
@@ -149,7 +148,7 @@ async fn report_and_wait(
     wait: &WaitArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    // Even if the write did not reach a quorum, the nodes apply it. Wait for them first, and then return that error.
+    // `result` is an error if the write missed the quorum. Nodes apply such a write anyway, so wait before returning.
     let result = report_override_write(response, summary, write, printer);
     if let (Some(timeout), Some(revision)) = (wait.wait, &response.revision) {
         let revision = revision.revision.parse().map_err(anyhow::Error::from)?;

@@ -33,7 +33,7 @@ const DEFAULT_WATCH_TIME: Duration = Duration::from_secs(8);
 /// The time that `--explain` waits for all nodes if `--wait` is not given.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The configuration that a write replaces. A rollback of the write restores the same scope.
+/// The configuration that a write replaces. A rollback of the write restores only that configuration.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum WriteScope {
     Spec,
@@ -92,8 +92,8 @@ impl WriteWatcher {
 
     /// Runs the three steps in the module documentation.
     ///
-    /// The last step runs only if `write` requests a verdict, or if the leader *guards* the revision. To guard a
-    /// revision means to analyse it automatically and to roll it back on failure.
+    /// The last step runs in two cases: `write` requests a verdict, or the leader *guards* the revision. In a
+    /// single-node fleet, the leader guards a revision by analysing its traffic and rolling back on failure.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
@@ -127,8 +127,8 @@ impl WriteWatcher {
             None => return Ok(()),
         };
 
-        // Check for outages again, because a stalled agent may have reported one after `watch_health_checks` returned.
-        // The traffic analysis cannot detect an outage without traffic; its verdict is then inconclusive.
+        // An inconclusive verdict can hide the outage of a backend that has no traffic. Check the status again, because
+        // a stalled agent may have reported the outage after `watch_health_checks` returned.
         if analysis.verdict() == Verdict::Inconclusive && !changes.watch_time.is_zero() {
             let request = client.request(v1::GetStatusRequest {});
             let status = into_message(client.admin.get_status(request).await)?;
@@ -150,8 +150,8 @@ impl WriteWatcher {
     ) -> Vec<&'s v1::Problem> {
         let mut outages: Vec<_> = backend_outages(status).collect();
         outages.retain(|problem| {
-            // `down_before` can list a backend that this write added. That entry is stale: a recent rollback removed
-            // a backend of the same name, and the status still reported it.
+            // An added backend cannot have been down before the write, but `down_before` may still list its name. This
+            // happens if a rollback had just removed a backend of that name, and the status was out of date.
             let was_down = self.down_before.contains(&problem.subject)
                 && !changes.added.contains(&problem.subject);
             !was_down && changes.is_watched(&problem.subject)
@@ -168,7 +168,7 @@ impl WriteWatcher {
         revision: Revision,
     ) -> Result<Option<&'s v1::Problem>, Failure> {
         let mut outages = self.new_outages(status, changes);
-        // Ignore backends that a team has changed since. A team's mistake must not roll back the fleet's spec.
+        // Ignore backends that a team changed after `revision`. A team's mistake must not roll back the fleet's spec.
         if !outages.is_empty() && !status.teams.is_empty() && self.scope.part().is_none() {
             let changed_later = part::backends_changed_after(client, revision).await?;
             outages.retain(|problem| !changed_later.contains(&problem.subject));
@@ -250,10 +250,10 @@ fn backend_outages(status: &v1::FleetStatus) -> impl Iterator<Item = &v1::Proble
 struct BackendChanges {
     /// The longest time that the health checks of a changed backend need to mark a server down.
     watch_time: Duration,
-    /// The backends that the write added. They had no traffic before, so they are watched only if `part_backends`
-    /// lists them.
+    /// The backends that the write added. By default they are not watched, because they had no traffic to lose.
     added: BTreeSet<String>,
-    /// The backends to watch if the write changes a single part. `None` watches every backend that is not in `added`.
+    /// The backends to watch after a write of a single part. The set may include added backends. If this is `None`,
+    /// every backend outside `added` is watched.
     part_backends: Option<BTreeSet<String>>,
 }
 
@@ -329,7 +329,7 @@ async fn fetch_scoped_spec(
     if *scope == WriteScope::Spec || loaded.spec.teams.is_empty() {
         return Ok(Some(loaded.spec));
     }
-    // Fetch all of the team's parts, because a part may use the backends of the others.
+    // Fetch all of the team's parts, because a part may use backends from the team's other parts.
     // An empty team name selects the parts of all teams.
     let team = scope.part().map_or("", PartId::team);
     let stored_parts = part::fetch_with_text(client, revision, team).await?;
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changed_backends_are_watched() {
+    fn watch_time_depends_on_changed_backends() {
         let backend = |port: u16, path: &str| {
             format!(
                 "{{name: a, health_check: {{type: http, path: {path}, interval: 1s}}, servers: [{{name: s, address: 10.0.0.1, port: {port}}}]}}"

@@ -58,7 +58,7 @@ fn credentials(ca: &RootCa, request: &IssueRequest) -> Arc<Credentials> {
     Arc::new(Credentials::from_pem(pem, &files, SystemTime::now()).unwrap())
 }
 
-/// Builds a request for a promise of `term`. Like an older agent's request, it lists no document kinds.
+/// Builds a `heads` request, which asks a node to promise `term`. It lists no document kinds, as with an older agent.
 fn heads_request(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
         term,
@@ -120,7 +120,6 @@ impl TestNode {
         result.unwrap().unwrap();
     }
 
-    /// Connects to this node with a certificate issued for `request`.
     async fn client(&self, request: &IssueRequest) -> PeerClient<Channel> {
         let credentials = credentials(&self.ca, request);
         let connection = connect(
@@ -151,7 +150,6 @@ impl TestNode {
             .unwrap_err()
     }
 
-    /// Asserts that the node leads, accepts a write, and has no failed task.
     async fn assert_healthy(&self) {
         self.wait_for_view(|view| view.leadership.is_leader()).await;
         self.cluster.write(forced_write("x")).await.unwrap();
@@ -189,7 +187,7 @@ fn opening_and_eight_frames(opening: proto::Frame, frame: proto::Frame) -> Vec<p
 }
 
 #[tokio::test]
-async fn malformed_gossip_is_rejected_without_harming_the_node() {
+async fn malformed_gossip_is_rejected_and_the_node_stays_healthy() {
     let server = TestNode::new().await;
     let peer_address = "10.9.9.9:4433";
     let cases = [
@@ -259,7 +257,7 @@ async fn single_rejected_frame_keeps_the_stream_open() {
 /// If a node loses its store and its clock is set back, it can start with a lower generation than before. Peers then
 /// ignore the agent, so it must exit and restart with a higher generation.
 #[tokio::test]
-async fn newer_generation_in_gossip_is_fatal_and_is_persisted() {
+async fn newer_generation_of_own_node_is_persisted_and_stops_the_node() {
     let server = TestNode::new().await;
     let generation = server.cluster.view().borrow().members[0].report.generation;
     let newer_generation = generation + 1_000_000;
@@ -275,7 +273,7 @@ async fn newer_generation_in_gossip_is_fatal_and_is_persisted() {
         matches!(*error, ClusterError::NewerGeneration { found, .. } if found == newer_generation),
         "{error}"
     );
-    // A generation is normally derived from the clock. Set the clock to 0, so that the persisted generation decides.
+    // The next generation is the greater of the time and the persisted generation plus 1. Pass 0 to test the latter.
     let now_ms = 0;
     let next_generation = server.store.begin_generation(&node("me"), now_ms).unwrap();
     assert_eq!(next_generation, newer_generation + 1);

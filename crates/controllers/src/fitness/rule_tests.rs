@@ -135,7 +135,7 @@ fn hold_doubles_and_resets_after_healthy_period() {
     }
     fixture.faults.clear();
     fixture.unfit_reason_at(now);
-    // Leading for 60 s without faults resets the hold.
+    // Leading for 60 s without faults resets the hold period to 600 s.
     fixture.unfit_reason_at(now + 60);
     fixture.faults = faults;
     fixture.unfit_reason_at(now + 61);
@@ -170,6 +170,7 @@ fn hold_ends_when_its_resource_leaves_the_spec() {
     assert!(fixture.unfit_reason_at(3).is_some());
     fixture.leadership.is_leader = false;
     fixture.faults.clear();
+    // The closure returns whether the spec still has the resource.
     fixture.rule.release_hold_unless(|_| true);
     assert!(fixture.unfit_reason_at(4).is_some());
     fixture.rule.release_hold_unless(|_| false);

@@ -1,6 +1,7 @@
 //! Graceful removal of this node from the fleet.
 //!
-//! The node gives up leadership, requests that the leader record its removal, and then signals the agent to exit.
+//! The node first declares itself *unfit* to lead, which makes it step down and stay out of elections. It then asks the
+//! leader to record the removal, and finally signals the agent to exit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,6 @@ pub struct LeaveSignal {
 /// The result of leaving the fleet, which determines how the agent shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaveOutcome {
-    /// Whether the agent stops HAProxy before it exits.
     pub stops_haproxy: bool,
 }
 
@@ -71,7 +71,6 @@ pub async fn leave<A: Admin>(
         return Err(Failure::LastNode(fleet.node.clone()).into());
     }
     tracing::info!(by = author, "leaving the fleet");
-    // Step down if this node leads, and stay out of elections.
     fleet.cluster.resign(Some(UNFIT_REASON));
     match request_removal(fleet, client, &request).await {
         Ok(response) => {
@@ -98,8 +97,8 @@ pub async fn accept(
     local: &LocalNode,
     request: Request<v1::AcceptLeaveRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    // `via` is the node that forwarded the call, which is the leaving node. If the leaving node is itself the
-    // leader, the call is not forwarded and `via` is `None`.
+    // The leaving node forwards this call to the leader, so `via` (the forwarding node) identifies it. `via` is `None`
+    // if the call was not forwarded, because the leaving node has become the leader again.
     let node = caller(&request)?.via.clone();
     let node = node.ok_or_else(|| Failure::NoLeader {
         reason: format!("{} became the leader again while leaving", local.fleet.node),
@@ -114,8 +113,8 @@ pub async fn accept(
 
 /// Waits until `node` reports itself unfit to lead, as every leaving node does.
 ///
-/// The call alone does not prove that `node` is leaving. If a user calls `AcceptLeave` on an agent of version 0.2.0,
-/// that agent forwards the call, and would be mistaken for a leaving node.
+/// A forwarded `AcceptLeave` does not prove that `node` is leaving. An agent of version 0.2.0 also forwards that call
+/// if a user sends it. This check keeps the leader from removing such an agent's node.
 async fn wait_until_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let mut view = fleet.cluster.view();
     let unfit_reason = |view: &View| view.member(node)?.report.unfit_reason.clone();

@@ -4,8 +4,8 @@
 //! unread stream would exhaust the HTTP/2 flow-control window of the connection to that node, and gossip shares that
 //! connection.
 //!
-//! Captured requests are forwarded as they arrive. In addition, a *report* is sent every second. A report carries the
-//! ranking of the most frequent clients, paths or hosts.
+//! Captured requests are forwarded as they arrive. Once per second, the stream also sends a *report*: an update with
+//! the nodes' status and, if requested, the ranking of the most frequent clients, paths or hosts.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -104,7 +104,7 @@ impl<A: Admin> FleetWatch<A> {
         }
     }
 
-    /// Waits until requests have arrived or a report is due.
+    /// Returns the next update as soon as captured requests have arrived or a report is due.
     pub(super) async fn next(&mut self) -> Result<v1::TrafficUpdate, Status> {
         if self.next_report.is_none() {
             self.connect().await;
@@ -116,7 +116,7 @@ impl<A: Admin> FleetWatch<A> {
             if is_report_due {
                 self.access.refresh()?;
                 self.follow_membership();
-                // The loop wakes only once per `FLUSH_INTERVAL`, so aim that much earlier.
+                // The loop may notice the due time up to one `FLUSH_INTERVAL` late, so subtract that interval.
                 self.next_report = Some(now + REPORT_INTERVAL - FLUSH_INTERVAL);
             }
             let mut inbox = self.context.inbox.lock();
@@ -158,7 +158,7 @@ impl<A: Admin> FleetWatch<A> {
         let context = &self.context;
         let view = context.fleet.view();
         let selected = &context.options.node_ids;
-        // Without a selection, watch every member or live node, except witnesses, which run no HAProxy.
+        // By default, watch each node that is live or counts toward the quorum. Skip witnesses, which run no HAProxy.
         let members = view
             .members
             .iter()
@@ -209,7 +209,7 @@ impl Context {
                 node.mark_disconnected(reason);
             }
             match error.code() {
-                // Only a restart can upgrade the agent.
+                // The agent is too old. Retry only after it has restarted, because it may have been upgraded then.
                 Code::Unimplemented => {
                     while generation() == generation_at_attempt {
                         sleep(RETRY_DELAY).await;

@@ -1,7 +1,8 @@
-//! One node's part of a traffic stream: filters and counts the requests that its HAProxy captures.
+//! One node's side of a traffic stream. The node filters and counts the requests that its HAProxy captures.
 //!
-//! Matching requests are forwarded as they arrive. In addition, a *report* is sent every second. A report carries the
-//! counts for a ranking. A busy node samples its traffic: if `one_in` is N, it captures one in N requests.
+//! Matching requests are forwarded as they arrive. Once per second, the node also sends a *report*: an update with the
+//! capture status and, if the caller wants a ranking, the request counts. A busy node samples its traffic: if `one_in`
+//! is N, it captures one in N requests.
 
 use hafleet_api::traffic::{Filter, host_name};
 use hafleet_api::v1;
@@ -63,13 +64,13 @@ impl NodeWatch {
         }
     }
 
-    /// Waits until requests have matched or a report is due.
+    /// Returns the next update as soon as a request matches the filter or a report is due.
     pub(super) async fn next(&mut self) -> Result<v1::NodeTrafficUpdate, Status> {
         loop {
             let batch = self.subscription.next().await;
             let now = Instant::now();
-            // Without traffic, batches arrive only about once per `REPORT_INTERVAL`. Accept a batch that is slightly
-            // early, or the report would have to wait for the next batch.
+            // Send the report up to `FLUSH_INTERVAL` early. Without traffic, batches arrive only about once per
+            // `REPORT_INTERVAL`, so waiting for the next batch would make the report a whole interval late.
             let is_report_due = now + FLUSH_INTERVAL >= self.next_report;
             if is_report_due {
                 self.access.refresh()?;
@@ -88,7 +89,6 @@ impl NodeWatch {
         }
     }
 
-    /// Updates the status from `batch`, then counts and queues the matching requests that the caller may see.
     fn process(&mut self, batch: &CaptureBatch) {
         let status = &mut self.status;
         status.capturing = batch.status.state == CaptureState::Active;

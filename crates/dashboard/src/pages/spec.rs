@@ -31,7 +31,6 @@ const MAX_LISTED_STEPS: usize = 50;
 /// The number of blank rows below the editor's text. They leave room to type if JavaScript is disabled.
 const SPARE_ROWS: usize = 8;
 
-/// Renders the page with the fleet's current spec in the editor.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -87,7 +86,7 @@ async fn render(
                 (error_list(draft))
                 div.editor { div {
                     (line_overlay(draft))
-                    // Browsers drop a leading newline in a text area. Add one, in case the draft starts with a newline.
+                    // Browsers drop a text area's leading newline. Add an extra newline to keep the draft intact.
                     textarea name="spec" rows=(draft.text.lines().count() + SPARE_ROWS) cols=(editor_width(&draft.text)) spellcheck="false" autocapitalize="off"
                         aria-label="Spec editor" aria-describedby="findings" readonly[!may_write] { "\n" (draft.text) }
                 } }
@@ -308,7 +307,7 @@ pub(crate) async fn submit(
         match write_draft(&draft, action, session).await {
             Ok(notice) => {
                 session.fleet.invalidate_snapshot().await;
-                // A canary creates no revision, and is shown on the Fleet page.
+                // A notice without a revision means that a canary has started. Canaries are shown on the Fleet page.
                 let page = match notice.revision {
                     Some(_) => "spec",
                     None => "fleet",
@@ -352,8 +351,8 @@ async fn write_draft(
     action: &str,
     session: &Session,
 ) -> Result<Notice, RequestError> {
-    // The leader uses the draft's base revision to detect concurrent edits. A draft that was started before the
-    // fleet had a spec has no base revision, so check here whether a spec has been written since.
+    // The leader detects concurrent edits by the draft's base revision. That revision is empty if the fleet had no spec
+    // when editing started. In that case, detect the conflict here: the plan has a base revision if a spec exists now.
     if draft.base_revision.is_empty()
         && let Some(plan) = &draft.plan
         && !plan.base_revision.is_empty()

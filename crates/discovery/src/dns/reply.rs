@@ -121,7 +121,7 @@ fn interpret_message(
     ))
 }
 
-/// Handles a reply that has no records for `name`. `name` is the last CNAME target, or `queried_name` if there is none.
+/// Handles a reply that has no records for `name`, the last CNAME target. Without a CNAME, `name` is `queried_name`.
 fn interpret_chain_end(
     name: &Name,
     queried_name: &Name,

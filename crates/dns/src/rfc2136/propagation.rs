@@ -22,7 +22,7 @@ impl NameServer {
     /// Returns whether every name server serves `txt_values`, which maps each record name to its expected values.
     ///
     /// # Errors
-    /// Fails if a server does not respond. Exception: if another server lacks the values, the result is `Ok(false)`.
+    /// Fails if a server does not respond and all responding servers have the values.
     pub(super) async fn all_servers_have(
         &self,
         txt_values: &BTreeMap<String, BTreeSet<String>>,
@@ -30,7 +30,6 @@ impl NameServer {
         let servers = self.name_servers().await?;
         let queries = servers.iter().map(|(name, addresses)| async move {
             let mut last_error = format!("{name} has no address");
-            // Use the response from the first address that responds.
             for address in addresses {
                 match timeout(QUERY_TIMEOUT, self.server_has(*address, txt_values)).await {
                     Ok(Ok(has_all)) => return Ok(has_all),

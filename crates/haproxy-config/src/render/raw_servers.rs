@@ -10,7 +10,7 @@ use crate::text::{sections, split};
 const DISABLED: &str = "disabled";
 /// The keyword that defines several servers in one line (Configuration Manual, section 4.2).
 const SERVER_TEMPLATE: &str = "server-template";
-/// Servers of a `server-template` line beyond this number are ignored, so their state cannot be overridden.
+/// The maximum number of servers that are read from one `server-template` line. Further servers cannot be overridden.
 const MAX_TEMPLATE_SERVERS: usize = 10_000;
 
 /// A server that is defined by a verbatim `server` or `server-template` line.
@@ -22,16 +22,18 @@ pub struct RawServer {
     pub admin_override: Option<AdminState>,
     /// The state that the line itself sets.
     pub configured_state: AdminState,
-    /// The 0-based line number in the rendered configuration (the *body*).
+    /// The 0-based line number in the rendered configuration.
     line: usize,
     /// The original line, without any override.
     text: String,
 }
 
 impl RawServer {
-    /// Inserts `disabled` after the address, so that a server with a maintenance override also starts in maintenance.
-    /// Returns `None` if the line needs no change or cannot be edited safely. A `server-template` line or a line with
-    /// quotes cannot be edited, so the agent sets the state of its servers through the Runtime API.
+    /// Returns the line with `disabled` after the address, so that a server with a maintenance override also starts in
+    /// maintenance. Returns `None` if the line needs no change or cannot be edited safely.
+    ///
+    /// A `server-template` line is never edited, nor is a line with quotes in its first three words. The agent sets the
+    /// state of those servers through the Runtime API.
     fn disabled_line(&self) -> Option<String> {
         let is_template = self.text.trim_start().starts_with(SERVER_TEMPLATE);
         if self.admin_override != Some(AdminState::Maint)
@@ -56,7 +58,8 @@ impl RawServer {
     }
 }
 
-/// Returns the raw servers of `body` in order. Lines that `origins` attributes to the spec's `servers` are skipped.
+/// Returns the raw servers in `body`, the rendered configuration. `origins` has the origin of each line, and is used to
+/// skip the lines that were generated from the spec's `servers`.
 pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
     let mut servers = Vec::new();
     for section in sections(body) {

@@ -35,7 +35,7 @@ backends:
 - {name: raw, mode: tcp, health_check: {type: mysql, user: u}}
 ";
 
-/// Sets one of the spec's text fields to `value`. `field` is an arbitrary number that lets proptest choose the field.
+/// Sets one of the spec's text fields to `value`. The fields are numbered so that proptest can choose one.
 fn set_field(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let single_entry = |name: String, value: String| BTreeMap::from([(name, value)]);
@@ -86,7 +86,8 @@ fn set_field(spec: &mut Spec, field: usize, value: &str) {
     }
 }
 
-/// Counts the words outside anonymous ACLs in each rule. This detects a `}` value, which closes an ACL even if quoted.
+/// Counts the words outside anonymous ACLs (`{ ... }`) in each rule. HAProxy ends an ACL even at a quoted `}`, so the
+/// field value `}` would increase the count.
 fn words_outside_acls(rendered: &RenderedConfig) -> Vec<usize> {
     let rules = rendered.body().lines().filter(|line| line.contains(" if "));
     let count = |line: &str| {
@@ -118,8 +119,8 @@ proptest! {
         if let Ok(config) = render(&spec, &node(), &InProcess) {
             let expected = render(&plain, &node(), &InProcess).unwrap();
             prop_assert_eq!(structure(&config), structure(&expected), "{}", config.body());
-            // These fields (realm, headers, CORS, `replace_prefix`) are rendered before the rule's `if`. A brace is
-            // harmless there, but would confuse `words_outside_acls`.
+            // Skip the ACL check for the fields that are rendered before the rule's `if`: realm, headers, CORS and
+            // `replace_prefix`. A brace is harmless there, but `words_outside_acls` would miscount.
             let precedes_condition = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&field);
             prop_assert!(precedes_condition || words_outside_acls(&config) == words_outside_acls(&expected), "{}", config.body());
         }

@@ -48,7 +48,7 @@ impl HaproxyInstance {
             return Some(SocketDirProblem::Missing);
         };
         let is_readonly = filesystem.f_flag.contains(StatVfsMountFlags::RDONLY);
-        // Unless HAProxy is in a container, hafleet looks for the sockets at the same path.
+        // Unless HAProxy is in a container, hafleet opens the sockets at `path`, so both must see the same directory.
         if is_readonly || (self.container.is_none() && !is_same_file(&host_path, path)) {
             return Some(SocketDirProblem::NotShared);
         }
@@ -101,8 +101,8 @@ impl ProcessId {
         }
     }
 
-    /// Returns the host directory that is mounted at `path` in the process's container, if any. It locates `path` on
-    /// its device, then looks for a host mount of that device that exposes the same directory.
+    /// Returns the host directory that is mounted at `path` in the process's container, if any. The search finds the
+    /// device that holds `path`, and then a host mount of that device that exposes the same directory.
     pub(super) fn mounted_from(self, path: &Path) -> Option<PathBuf> {
         let container_mounts = mounts(&self.pid.to_string());
         let container_mounts = container_mounts

@@ -138,7 +138,7 @@ backends:
 - {name: fallback, mode: tcp, servers: [{name: a, address: 127.0.0.1, port: 9003}]}
 ";
         apply(&mut proxy, spec, 1).await;
-        // The status identifies the site that the connection reached: 201 is site1, and so on.
+        // The HTTP status identifies the frontend that terminated TLS: 201 is `site1`, and so on.
         for (name, status) in [
             ("one.example", 201),
             ("ONE.example", 201),

@@ -88,7 +88,7 @@ impl Node {
         }
     }
 
-    /// Indexes the positions of all descendants by path. `source` is the lines of the text, and is used to find blocks.
+    /// Indexes the positions of all descendants by path. `source` holds the source lines, for finding blocks.
     pub(super) fn positions(&self, source: &[&str]) -> Positions {
         let mut positions = Positions::default();
         self.collect_positions("", source, &mut positions);
@@ -131,8 +131,8 @@ impl Node {
     }
 }
 
-/// Returns the source line on which `text` starts, or `None` if the line breaks of `text` are folded or escaped.
-/// `reported_line` comes from the parser, which skips any blank lines at the start of `text`.
+/// Returns the source line on which the string `text` starts, or `None` if its line breaks are folded or escaped.
+/// `reported_line` is the line that the parser reports for the string, which is the string's first non-blank line.
 fn block_start(text: &str, reported_line: u64, source: &[&str]) -> Option<u64> {
     let blank_lines = text
         .lines()

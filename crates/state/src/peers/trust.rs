@@ -28,7 +28,7 @@ impl Peer {
         node: &NodeId,
     ) -> Result<Vec<v1::Admission>, String> {
         let mut peer = Self::for_node(cluster, node)?;
-        // Only nodes may call this method, so the request is not sent on behalf of the current user.
+        // Only nodes may call this method. Do not use `default_request`, which would send it on behalf of the user.
         let request = v1::FetchAdmissionsRequest {};
         match peer.admin.fetch_admissions(request).await {
             Err(status) if status.code() == Code::Unimplemented => Err(format!(

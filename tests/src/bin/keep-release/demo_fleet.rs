@@ -55,7 +55,7 @@ pub(crate) fn record_extended(archive: &Path) {
     add_vip_subnet(demo.namespace());
     let pebble = Pebble::start(demo.namespace(), Ipv4Addr::LOCALHOST, &scratch, &[]);
 
-    // `extended.yaml` is the spec's template. The versions `stable` and `canary` differ only where it says `@VERSION@`.
+    // The spec is `extended.yaml`, with the placeholder `@VERSION@` replaced by `stable` or `canary`.
     let directory = scratch.directory("spec");
     let write = |name: &str, text: &str| {
         let path = directory.join(name);

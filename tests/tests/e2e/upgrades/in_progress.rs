@@ -81,8 +81,8 @@ fn pending_acme_order_completes_and_nothing_is_reissued() {
     apply(&previous, fleet, &acme.spec(&certificates[..1]));
     let issued = acme.wait_served("www.example.com", None);
 
-    // Keep the next order pending. When the fleet responds to a challenge, the mock CA skips the validation. It returns
-    // the still-pending challenge, copied from the authorization.
+    // Keep the next order pending. When the fleet requests the validation of a challenge, the mock CA skips that step.
+    // The CA instead looks up the authorization, and responds with the still-pending challenge from it.
     acme.ca.intercept(|request, ca| {
         let is_challenge = request.resource == "challenge";
         is_challenge.then(|| {
@@ -116,7 +116,8 @@ fn pending_acme_order_completes_and_nothing_is_reissued() {
     assert_eq!(acme.ca.state().issued.len(), 2);
 }
 
-/// Redirects `request` to another resource of the mock CA. An authorization and its challenge share an ID.
+/// Returns a copy of `request` for another resource type with the same ID. In the mock CA, an authorization and its
+/// challenge share an ID.
 fn with_resource(request: &Request, resource: &str) -> Request {
     Request {
         resource: resource.to_owned(),

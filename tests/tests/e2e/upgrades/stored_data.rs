@@ -19,7 +19,7 @@ const TLS_PORT: u16 = 8443;
 
 #[test]
 #[ignore = "needs root"]
-fn specs_overrides_certificates_servers_and_revocations_are_kept() {
+fn upgrade_keeps_documents_and_revocations() {
     let Some(previous) = previous_with("apply") else {
         return;
     };
@@ -48,7 +48,7 @@ fn specs_overrides_certificates_servers_and_revocations_are_kept() {
     run_previous_cli(&format!(
         "pki revoke --person eve --publish --authority {authority}"
     ));
-    // Remove the discovery source, so that the fleet can get the servers only from its store.
+    // Delete the file that lists the servers, so that the fleet can get them only from its store.
     list.remove();
     let queries = [
         ("spec history", "/revisions"),

@@ -31,8 +31,9 @@ use poll::Poller;
 /// The loop's schedule. Changes to the overrides wake the loop; the timer only retries failed writes.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_000);
 
-/// How long a rollout may stay *unassigned*, which means that it lists no nodes. A new rollout is unassigned while the
-/// leader waits for the candidate's new discovery sources to respond. This timeout must be longer than that wait.
+/// How long a rollout may stay *unassigned*, which means that it lists no nodes. A rollout is unassigned during a
+/// suspension. It is also unassigned at its start, while the leader waits for the candidate's new discovery sources.
+/// The timeout must be longer than that wait.
 const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct RolloutController {
@@ -42,13 +43,13 @@ pub struct RolloutController {
 
     /// The canary wave that this node is analysing. Never the last wave.
     wave: Option<Wave>,
-    /// The rollout that was running in the loop's previous round. It is used to detect that the rollout has ended.
+    /// The rollout that was running in the loop's previous iteration. It is used to detect that the rollout has ended.
     previous_rollout: Option<Arc<Rollout>>,
     /// The monitoring of a candidate that has just been promoted to all nodes.
     last_wave: Option<LastWave>,
     /// When this node first saw that the rollout is unassigned. `None` while this node is analysing a wave.
     unassigned_since: Option<Instant>,
-    /// When the loop must wake up for its next poll, or for [`UNASSIGNED_TIMEOUT`]. Each round sets it again.
+    /// When the loop must wake up for its next poll, or for [`UNASSIGNED_TIMEOUT`]. Each iteration sets it again.
     next_poll: Option<Instant>,
 }
 
@@ -59,7 +60,7 @@ struct Wave {
     poller: Poller,
     started_at: Instant,
     analysis: Canary,
-    /// A decision that has not been stored yet.
+    /// A decision of the analysis that has not been stored yet. If the write fails, the next iteration repeats it.
     pending_action: Option<CanaryAction>,
     /// The reason why the next wave has not started, or empty if there is none to report.
     wait_reason: String,
@@ -123,7 +124,6 @@ impl RolloutController {
             return self.act_on_verdict(&rollout).await;
         };
         self.store_action(&rollout, action).await?;
-        // If the write above fails, the action stays pending and the next round tries again.
         if let Some(wave) = &mut self.wave {
             wave.pending_action = None;
         }
@@ -168,7 +168,7 @@ impl RolloutController {
         let mut baselines = rollouts.fetch_baselines(&rollout.nodes).await;
         let coverage = scope.coverage(&baselines);
         let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
-        // The poller takes only the first few canaries. Put those first whose traffic exercises most of the change.
+        // The poller takes only the first few canaries, so sort them by how much of the change their traffic exercises.
         canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
         let drained = rollouts.fleet.overrides.unexpired().nodes;
         let poller = Poller::new(&self.view.borrow(), &canaries, &drained);
@@ -183,8 +183,8 @@ impl RolloutController {
         }
     }
 
-    /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. That happens if the previous leader
-    /// failed during a suspension, or while it was polling new discovery sources.
+    /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. A rollout is left in that state if
+    /// the previous leader failed during a suspension, or while waiting for new discovery sources.
     ///
     /// A rollout with a plan of waves advances. A manual rollout (`apply --canary`) has no plan, and is rolled back.
     async fn recover_unassigned_rollout(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
@@ -257,7 +257,7 @@ impl RolloutController {
             .await
     }
 
-    /// Records the outcome of a rollout that has ended since the previous round.
+    /// Records the outcome of a rollout that has ended since the loop's previous iteration.
     fn record_outcome(&mut self) {
         let rollouts = &self.rollouts;
         let current = self
@@ -304,8 +304,8 @@ impl Wave {
         // While an action is pending, the stored rollout may not reflect the state of the analysis yet.
         let has_stored_suspension =
             self.progress().suspension.is_some() && self.pending_action.is_none();
-        // A stored suspension empties the node list until this node retries the wave. If the list has nodes before
-        // then, another writer has restarted the wave. A restarted wave needs a new analysis.
+        // Once a suspension is stored, the node list should stay empty until this node retries the wave. A non-empty
+        // list means that another writer has restarted the wave, so the wave needs a new analysis.
         let was_restarted = has_stored_suspension && !stored.nodes.is_empty();
         has_same_candidate_and_nodes(stored, &self.rollout) && !was_restarted
     }

@@ -35,8 +35,8 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    /// Selects the canaries and peers to poll. `canaries` must be in order of preference. If the canaries' zones have
-    /// at least two peers, peers in other zones are not used.
+    /// Selects the nodes to poll, starting with the first entries of `canaries`. Peers come only from the canaries'
+    /// zones if those zones have at least two peers. Otherwise they come from all zones.
     pub(super) fn new(
         view: &View,
         canaries: &[NodeId],
@@ -97,8 +97,8 @@ impl Poller {
             }),
             ..pid_request()
         };
-        // Read the view before polling. A later view could show a node on the candidate, although the node responded
-        // with counters from the old spec.
+        // Read the view before polling, because a node may switch to the candidate during the poll. With a later view,
+        // that node's counters from the old spec would be attributed to the candidate.
         let view = rollouts.fleet.view();
         let nodes = || self.canaries.iter().chain(&self.peers);
         let responses =
@@ -162,8 +162,8 @@ fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
     canary.is_some_and(|canary| canary.is_running && rollout.has_candidate(canary.candidate))
 }
 
-/// Returns the error if the node's HAProxy has rejected the candidate. A node reports that error in `local_config`,
-/// because that field covers every configuration other than the fleet's spec.
+/// Returns the error if the node's HAProxy has rejected the candidate. A node reports errors of both local
+/// configurations and candidates in the field `local_config`.
 fn rejection_error(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
     let canary = report.canary?;

@@ -5,8 +5,8 @@ use hafleet_haproxy::instances::{HaproxyInstance, Supervisor};
 use super::args::AdoptArgs;
 use crate::failure::{Exit, Failure};
 
-/// Selects the one HAProxy that matches `--unit` and `--pid`. Skips a process if a non-root user can modify its binary,
-/// and explains that in `remarks`.
+/// Selects the one HAProxy that matches `--unit` and `--pid`. Skips any process whose binary a non-root user can
+/// modify, and adds the reason to `remarks`.
 pub(super) fn select(
     running: Vec<HaproxyInstance>,
     args: &AdoptArgs,
@@ -20,7 +20,7 @@ pub(super) fn select(
         .filter(|haproxy| matches_args(haproxy, args))
         .collect();
 
-    // This command runs the HAProxy binary as root. `executable` therefore fails if other users can modify the binary.
+    // `executable()` fails if a non-root user can modify the binary, because `hafleet adopt` runs the binary as root.
     // Containers are exempt, because their binary is never executed on the host.
     candidates.retain(|haproxy| match haproxy.executable() {
         Err(error) if haproxy.container.is_none() => {

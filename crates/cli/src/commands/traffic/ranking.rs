@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain, sanitize_line};
 
-/// The default of `--for` when stdout is not a terminal that can redraw the table.
+/// The default of `--for` if the table cannot be redrawn, because stdout is not a terminal or is a dumb terminal.
 const DEFAULT_DURATION: Duration = Duration::from_secs(5);
 /// The maximum number of characters that the table shows of a client, path or host.
 const MAX_KEY_WIDTH: usize = 100;
@@ -75,7 +75,7 @@ pub(crate) async fn run(
     watch.finish()
 }
 
-/// Formats the ranking between a line with the totals and a line with the stream's coverage.
+/// Formats a line with the totals, the ranking table, and the coverage line. `title` is the first column's header.
 fn format_table(update: &v1::TrafficUpdate, title: &str) -> String {
     let ranking = update.ranking.clone().unwrap_or_default();
     let requests = ranking.total.map_or(0, |total| total.requests);

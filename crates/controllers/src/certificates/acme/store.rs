@@ -17,7 +17,7 @@ use super::term_state::TermState;
 const MAX_COMMENT_CHARS: usize = 1_000;
 
 impl AcmeController {
-    /// Generates and stores the fleet's ACME account key, unless it already has one.
+    /// Generates and stores an ACME account key, unless the fleet already has an account.
     pub(super) async fn create_account(&self) -> Outcome {
         let account = match new_account() {
             Ok(account) => account,
@@ -135,7 +135,7 @@ fn mark_for_renewal(account: &mut AcmeAccount, names: &[String], revoke: bool) {
         // `is_exposed` means that the private key is compromised.
         issued.is_exposed |= revoke;
     }
-    // An order in progress already has its key in the secrets, so that key counts as compromised too.
+    // The private key of a pending order is also stored in the secrets. With `revoke`, treat it as compromised too.
     let orders = account.progress.orders.iter_mut();
     let orders = orders.filter(|(name, _)| names.contains(name));
     for pending in orders.filter_map(|(_, order)| order.pending.as_mut()) {

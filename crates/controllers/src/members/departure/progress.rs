@@ -11,7 +11,7 @@ use hafleet_api::v1;
 use hafleet_model::NodeId;
 use tokio::time::Instant;
 
-/// The time that a DNS change is assumed to need to reach all name servers, if the current leader cannot track the
+/// The assumed propagation time of a DNS change that an earlier leader made. The current leader cannot track such a
 /// change. Route 53 normally propagates changes within 60 s (Developer Guide, "Adding records").
 const ASSUMED_PROPAGATION_TIME: Duration = Duration::from_secs(60);
 
@@ -175,7 +175,7 @@ impl Departure {
     pub(super) fn message(&self) -> v1::Departure {
         v1::Departure {
             node_id: self.node.clone(),
-            // Despite its name, this field also requires that the node holds no floating IP.
+            // Despite its name, this field is true only if the node also holds no floating IP.
             out_of_dns: self.gets_no_new_clients(),
             may_stop: self.may_stop(),
             remembered_for: match &self.dns {
@@ -190,7 +190,6 @@ impl Departure {
         }
     }
 
-    /// Describes the progress in one line for users.
     fn summary(&self) -> String {
         let node = &self.node;
         let dns = match &self.dns {
@@ -404,7 +403,7 @@ mod tests {
         let mut alias = dns_name(&[]);
         alias.name = "example.com".into();
         alias.published[0].alias = "www.example.com".into();
-        // The alias is still propagating, which would delay the departure if aliases counted.
+        // The alias is still propagating, but that must not delay the departure.
         alias.in_sync_at = None;
         let names = dns_status(vec![dns_name(&[]), longer, alias]);
         departure.observe_dns(&names, start);

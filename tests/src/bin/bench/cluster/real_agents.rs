@@ -9,8 +9,8 @@ use hafleet_tests::{Fleet, wait_for};
 use super::in_process::{Limits, percentile_results};
 use crate::measurement::{Measurement, log_results, progress};
 
-/// Times `writes` applies. Then runs `failures` rounds, each of which kills one agent and isolates one machine. Panics
-/// if the fleet does not recover in time.
+/// Measures `hafleet apply` `writes` times. Then runs `failures` rounds, each of which kills one agent and isolates one
+/// machine. Panics if the fleet does not recover in time.
 pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut Vec<Measurement>) {
     let (fleet, _) = Fleet::start_serving();
     let summarize = |label: &str, durations: &[Duration], limit| {

@@ -40,8 +40,8 @@ fn compare_fleets(seconds: u32) -> Result<Vec<Measurement>, String> {
     Err(last_error)
 }
 
-/// The rates are in calls per minute, and `nodes` is the large fleet's size. If an even larger fleet was tried first,
-/// `note` holds its error.
+/// Converts the two rates, in calls per minute, to measurements. `nodes` is the large fleet's size. `note` is the error
+/// from a failed attempt with more nodes, if there was such an attempt.
 fn build_results(small_rate: f64, nodes: u8, large_rate: f64, note: &str) -> Vec<Measurement> {
     let name = |nodes| format!("EC2 calls per minute, {nodes} nodes, 1 s poll interval");
     let ratio = format!("EC2 calls of {nodes} nodes relative to {SMALL_FLEET}");
@@ -92,7 +92,7 @@ fn calls_per_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
     sleep_for(Duration::from_secs(seconds.into()));
     let calls = proxy.calls().len() - calls_before;
     let elapsed = started.elapsed();
-    // Drop the mock and its proxy while the fleet's network still exists. To shut down, the mock connects to itself.
+    // The EC2 mock connects to itself to shut down, so drop the mock and its proxy while the network still exists.
     drop((instances, proxy));
     Ok(to_f64(calls as u64) / elapsed.as_secs_f64() * 60.0)
 }

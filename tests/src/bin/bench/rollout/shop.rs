@@ -65,8 +65,8 @@ impl Application {
             // Each service listens on ten ports, and its backend uses the first `SERVERS` of them. The TCP backend uses
             // port 8139, the last port of `SERVICE_BEHIND_TCP`.
             let (first, last) = (port(service, 0), port(service, 9));
-            // The paths `/broken` and `/missing` always fail. The header conditions match only after a bad change
-            // from `super::changes`.
+            // The paths `/broken` and `/missing` always fail. The rules on headers fail a request only after the
+            // benchmark has applied one of the faulty specs in `super::changes`.
             write!(
                 text,
                 "frontend s{service}\n  bind {address}:{first}-{last}{tls}\n  \
@@ -186,7 +186,7 @@ impl Shop {
             let directory = fleet.scratch().directory(name);
             TestCertificate::generate(directory, name, "ec:prime256v1")
         };
-        // The spec uses only `shop.pem`. A change can switch to `other.pem`, which is for another host name.
+        // The initial spec uses `shop.pem`. A faulty spec can switch to `other.pem`, which is for another host name.
         let (shop_certificate, other_certificate) =
             (certificate(TLS_HOST_NAME), certificate("other.test"));
         for (name, certificate) in [
@@ -217,7 +217,7 @@ impl Shop {
                 return None;
             }
             let service = draw_http_service(rng);
-            // A node is scanned in one of every 60 half-minutes. The factors 7 and 13 pick a different one per node.
+            // Each node is scanned during one 30 s period out of 60. The factors 7 and 13 stagger the nodes' periods.
             let is_scanned = (seconds as usize / 30 * 7 + node * 13).is_multiple_of(60);
             let not_found_ratio = if is_scanned { 0.2 } else { 0.02 };
             let (path, status) = match rng.random::<f64>() {

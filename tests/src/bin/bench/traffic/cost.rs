@@ -33,7 +33,6 @@ const PIPELINE_DEPTH: usize = 32;
 const ROUND: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A child process that is killed when dropped.
 struct ChildGuard(Child);
 
 impl Drop for ChildGuard {
@@ -56,7 +55,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     vec![
         Measurement::must_be_below(name, added, "%", 5.0)
             .with_note(format!("{with_rules:.0} against {without_rules:.0}")),
-        watched_throughput(&fleet, scale(9)),
+        throughput_with_tail(&fleet, scale(9)),
     ]
 }
 
@@ -65,7 +64,7 @@ fn spawn(fleet: &Fleet, command: &mut Command) -> ChildGuard {
     ChildGuard(fleet.node(1).namespace().spawn(command))
 }
 
-/// Profiles an HAProxy with a copy of the node's configuration under callgrind. HAProxy's startup is not counted.
+/// Runs a separate HAProxy under callgrind, with a copy of the node's configuration. HAProxy's startup is not counted.
 fn instructions_per_request(fleet: &Fleet) -> f64 {
     let path = fleet
         .node(1)
@@ -104,7 +103,7 @@ fn instructions_per_request(fleet: &Fleet) -> f64 {
 }
 
 /// Alternates rounds with and without `hafleet tail`, and returns the median ratio of their throughputs.
-fn watched_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
+fn throughput_with_tail(fleet: &Fleet, rounds: u32) -> Measurement {
     let mut results = Vec::new();
     for round in 1..=rounds {
         let unwatched = saturate(fleet);
