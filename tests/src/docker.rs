@@ -171,7 +171,6 @@ impl Docker {
         Ok(())
     }
 
-    /// Compiles [`SERVER_SOURCE`] and imports it as the image `server`.
     fn import_image(&self) -> Result<(), String> {
         let source = self.path("server.c");
         fs::write(source, SERVER_SOURCE).map_err(|error| error.to_string())?;
@@ -189,7 +188,6 @@ impl Docker {
         Ok(())
     }
 
-    /// Runs `docker` and returns its stdout. If the command fails, the error contains its stderr.
     fn run_cli_checked(&self, arguments: &[&str]) -> Result<String, String> {
         let output = self.run_cli(arguments);
         if output.status.success() {

@@ -120,8 +120,9 @@ where
         let method = access::method(request.uri().path());
         let handled_by = method.map_or(HandledBy::ThisNode, |method| method.handled_by);
         let caller = request.extensions().get::<Caller>();
-        // A call from another node is already routed: that node chose this node as the leader. The call may be a
-        // user's or that node's own. Forwarding it again would loop if two nodes each considered the other the leader.
+        // A call from another node is already routed, because the sender chose this node as the leader. The sender
+        // either forwarded a user's call or made its own. Such a call is not forwarded again, because it would loop if
+        // two nodes each considered the other the leader.
         let allows_nodes =
             method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
         let is_already_routed = caller.is_some_and(|caller| {
@@ -185,7 +186,8 @@ impl BufferedCall {
         )
     }
 
-    /// Decodes the node ID in protobuf field `field`, if it is valid. The local handler reports an invalid ID.
+    /// Decodes the node ID in protobuf field `field`. Returns `None` if the ID is missing or invalid. The call then
+    /// goes to the local handler, which reports an invalid ID.
     fn target_node(&self, field: u32) -> Option<NodeId> {
         let message = self.message.get(FRAME_HEADER_BYTES..)?;
         let node_id = match field {
@@ -287,8 +289,8 @@ impl BufferedCall {
         intermediaries: Vec<Channel>,
         timeout: Duration,
     ) -> Result<Response<Body>, Status> {
-        // This is the result if no intermediary is tried. Callers read `NoLeader` as "not delivered, safe to retry",
-        // so that error is used even if `node` is not the leader.
+        // This error is the result if no intermediary is tried. It is `NoLeader` even if `node` is not the leader,
+        // because `NoLeader` signals that the call was not delivered and is safe to retry.
         let partitioned = Failure::NoLeader {
             reason: format!(
                 "{node} is unreachable from this node, and no other node could forward the call: \
@@ -365,7 +367,6 @@ const EXTRA_HOP_HEADER: http::HeaderName = http::HeaderName::from_static("haflee
 /// The deadline for the receiver, which is sent in milliseconds (gRPC over HTTP/2, "Requests").
 const TIMEOUT_HEADER: http::HeaderName = http::HeaderName::from_static("grpc-timeout");
 
-/// Returns the gRPC error in the response headers, if any.
 fn error_status(response: &Response<Body>) -> Option<Status> {
     Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
 }

@@ -252,7 +252,6 @@ mod tests {
             ..query(&[])
         };
         let many = (0..201).map(|number| number.to_string()).collect();
-        // Each case is a query and a fragment of its error message.
         for (query, fragment) in [
             (
                 with_filter("instance-state-name", BTreeSet::new()),

@@ -1,6 +1,7 @@
 //! Selects, encodes and compares the parts that accompany a spec. [`hafleet_state::StoredParts`] is their stored form.
 //!
-//! All parts are encoded as JSON in one *attachment*, a file that is replicated with the spec.
+//! All parts are encoded as JSON in one *attachment*, a file that is replicated with the spec. A *part change* is a
+//! spec revision that changes only a part.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,13 +13,13 @@ use hafleet_model::spec::PartId;
 use hafleet_model::{Attachments, Digest, DocumentKind, Revision, diff};
 use hafleet_state::{Fleet, SpecCache, StoredPart, StoredParts, store_failure};
 
-/// The key of the encoded parts in a request's `files` map. It is not a valid file name, so it cannot collide.
+/// The key of the encoded parts in a request's `files` map. It is not a valid file name, so no real file has this key.
 pub(crate) const PARTS_KEY: &str = "/parts";
 
 /// The maximum total size of one team's parts. The size matters because every part change replicates all teams' parts.
 const MAX_TEAM_BYTES: usize = 4 * 1024 * 1024;
 
-/// The texts that replace all parts, by name, or `None` to keep the newest parts.
+/// The parts that replace all existing parts, as a map from name to text. `None` keeps the newest parts.
 pub(crate) type Replacement = Option<HashMap<String, String>>;
 
 pub(crate) fn replacement(
@@ -86,8 +87,8 @@ pub(crate) fn encode(parts: &StoredParts) -> Result<String, Failure> {
     encoded.map_err(|error| Failure::Internal(error.to_string()))
 }
 
-/// Adds the `encoded` parts to `attachments`. The cache `specs` can read the parts until `attachments` is dropped.
-/// Returns their digest, or `None` if there are no parts.
+/// Adds the `encoded` parts to `attachments`, and returns their digest. Returns `None` if there are no parts.
+/// The parts also become readable through the cache `specs`, until `attachments` is dropped.
 pub(crate) fn attach(
     specs: &SpecCache,
     encoded: String,
@@ -127,8 +128,8 @@ pub(crate) fn diff(
     diffs.collect()
 }
 
-/// Converts the caller's `expected` revision to the precondition of the write. Part changes after `expected` cause a
-/// conflict only if the write would overwrite them with a `replacement`.
+/// Returns the revision that the write must replace, given the revision that the caller `expected`. Later part changes
+/// fail the write only if it has a `replacement`, because only such a write would overwrite them.
 pub(crate) fn precondition(
     fleet: &Fleet,
     expected: Option<Revision>,
@@ -141,7 +142,7 @@ pub(crate) fn precondition(
 }
 
 /// Advances `expected` past the part changes that directly follow it. A write that keeps the newest parts uses the
-/// result as its precondition, so that those changes cause no conflict.
+/// result as its precondition, so that those part changes do not fail the write.
 pub(crate) fn after_part_changes(
     fleet: &Fleet,
     mut expected: Revision,

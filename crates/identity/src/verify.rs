@@ -147,7 +147,6 @@ pub(crate) fn to_tls_error(rejection: TlsRejection) -> rustls::Error {
     rustls::Error::InvalidCertificate(error)
 }
 
-/// Returns the signature algorithms that the verifiers accept.
 pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
     provider().signature_verification_algorithms
 }

@@ -1,9 +1,10 @@
 //! Analyses one change on one node, and combines several nodes' analyses into a verdict.
 //!
 //! - A *proxy* is an HAProxy frontend or backend. A *peer* is a node that still runs the old spec.
-//! - A proxy is compared with its *references*: its own counts before the change, and its counts on peers.
+//! - The *baseline* summarises this node's traffic before the change.
+//! - A proxy is compared with its *references*: its counts in the baseline, and its counts on peers.
 //! - A *gainer* is a proxy that is new or has a new route. A *donor* is a proxy that was removed or lost a route.
-//! - Each interval yields *evidence* for each metric. The evidence is positive if the metric looks worse.
+//! - Each polling interval yields *evidence* for each metric. The evidence is positive if the metric looks worse.
 //! - A *score* sums the evidence (see [`crate::metric`]). A score that is high enough to fail the change is an *alarm*.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,11 +23,11 @@ use crate::scope::Scope;
 const REQUIRED_SUCCESSES: u64 = 100;
 /// A reference with fewer requests than this is too small to be representative.
 const MIN_REFERENCE_REQUESTS: u64 = 10;
-/// A score of at least this value prevents a pass.
+/// A score of at least this value is *suspicious*, and prevents a pass.
 const SUSPICIOUS_SCORE: f64 = 3.0;
-/// The verdict waits until a suspicious score has stopped rising for this long. The wait can exceed `timeout`.
+/// The verdict waits until a suspicious score has stopped rising for this long, or until `deadline_seconds` has passed.
 const SUSPICION_SECONDS: f64 = 20.0;
-/// If a reference already has this failure fraction, the metric is ignored because it cannot get noticeably worse.
+/// A metric is ignored if at least this fraction of a reference's events failed, because it cannot get much worse.
 const ALWAYS_FAILING_FRACTION: f64 = 0.9;
 /// A backend that has lost all its traffic is named as the likely cause of other regressions once its
 /// [`Metric::Traffic`] score reaches this value.
@@ -41,7 +42,7 @@ const TOLERATED_LATENCY_FACTOR: f64 = 3.0;
 const TOLERATED_EXTRA_SECONDS: f64 = 0.25;
 /// This many requests in progress are always tolerated, so that a few slow requests at a quiet proxy raise no alarm.
 const TOLERATED_EXTRA_REQUESTS: f64 = 3.0;
-/// Latency has a lower cap than other metrics, because successive samples count the same slow requests again.
+/// Latency scores rise more slowly than other scores, because successive intervals count the same slow requests again.
 const MAX_LATENCY_EVIDENCE_PER_SECOND: f64 = 1.5;
 
 const FRONTEND_METRICS: [Metric; 6] = [
@@ -70,12 +71,12 @@ pub struct AnalysisRules {
     pub timeout: Duration,
     /// The tolerated multiples of the baseline's error and rejection rates.
     pub stop_at: StopAt,
-    /// The names of proxies that are not analysed. If a frontend is listed, its backends may also lose their traffic.
+    /// The names of proxies that are not analysed. Listing a frontend also tolerates a loss of traffic at its backends.
     pub accepted: BTreeSet<String>,
 }
 
 impl AnalysisRules {
-    /// Returns how long the verdict can be postponed while a score is suspicious.
+    /// Returns how long the verdict can be postponed while a score is suspicious. The result can exceed `timeout`.
     pub(crate) fn deadline_seconds(&self) -> f64 {
         let minimum = self.min_duration.as_secs_f64() + SUSPICION_SECONDS;
         self.timeout.as_secs_f64().max(minimum)
@@ -188,7 +189,7 @@ impl Analysis {
         self.totals.add(interval);
     }
 
-    /// Adds the `evidence` and `counts` of one interval to the test `key`. The interval begins at `start`.
+    /// Adds one interval to the [`MetricTest`] at `key`. The interval begins `start` seconds into the analysis.
     fn add_evidence(
         &mut self,
         key: (Metric, ProxyId),
@@ -279,7 +280,7 @@ impl Analysis {
         ratio.evidence(factor * highest_odds + slack)
     }
 
-    /// Returns how many requests may have moved from one proxy to another. `is_included` selects the receiving proxies.
+    /// Returns how many requests the proxies selected by `is_included` may have taken over from other proxies.
     fn taken_over_requests(&self, interval: &Interval, is_included: fn(&ProxyId) -> bool) -> f64 {
         let proxies = interval.proxies.iter();
         let proxies = proxies.filter(|(proxy, _)| is_included(proxy));
@@ -299,8 +300,8 @@ impl Analysis {
         gains.sum()
     }
 
-    /// Returns the evidence that `proxy` has lost its traffic. The tolerated hypothesis is that the proxy serves half
-    /// of its usual requests. The suspected hypothesis is that it serves only 1/16 of them.
+    /// Returns the evidence that `proxy` has lost its traffic. The evidence compares two hypotheses: the proxy serves
+    /// half of its usual requests, which is tolerated, or it serves only 1/16 of them.
     ///
     /// The `taken_over` requests count as served, because they may have moved from `proxy` to another proxy. If `proxy`
     /// is a gainer, `taken_over` already includes its own requests.
@@ -326,11 +327,11 @@ impl Analysis {
     fn expected_requests(&self, proxy: &ProxyId, frontend_requests: u64, seconds: f64) -> f64 {
         let baseline = self.baseline.get(proxy);
         if !proxy.is_frontend {
-            // Estimate from the backend's usual share of all requests and from its usual rate, and use the lower value.
-            // The share is too high if other backends get a burst. The rate is too high if all traffic drops.
+            // Use the lower of two estimates. The estimate from the backend's usual share of all requests is too high
+            // if other backends get a burst. The estimate from its usual rate is too high if all traffic drops.
             return (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds);
         }
-        // A change can cost a frontend its clients only by changing its `bind` lines. `rebound` lists such frontends.
+        // A frontend can lose its clients only if its `bind` lines changed. `rebound` lists such frontends.
         if self.totals.seconds < RELOAD_SECONDS || !self.scope.rebound.contains(proxy) {
             return 0.0;
         }
@@ -406,7 +407,8 @@ impl Analysis {
         suspects.collect()
     }
 
-    /// Returns whether any score is above the noise level. Such traffic must not become part of a baseline.
+    /// Returns whether any score has reached half of [`SUSPICIOUS_SCORE`]. While that holds, the node's traffic must
+    /// not become part of a baseline.
     pub(crate) fn is_suspicious(&self) -> bool {
         self.tests
             .values()

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::counters::{Counts, Interval, ProxyId};
 
+/// The history sums the recorded traffic into *buckets* of this length.
 const BUCKET_SECONDS: f64 = 20.0;
 /// Ten minutes of history.
 const BUCKETS: usize = 30;
@@ -90,7 +91,7 @@ pub(crate) struct ProxyBaseline {
     pub(crate) recent: Counts,
     /// Requests served per second in the recent period.
     pub(crate) rate: f64,
-    /// The lowest request rate in the last minute.
+    /// The lowest request rate in the recent period or in any of the newest [`RATE_BUCKETS`] buckets.
     pub(crate) min_rate: f64,
     /// The lowest share of the node's requests that the proxy served in any bucket.
     pub(crate) min_share: f64,
@@ -146,7 +147,6 @@ impl Baseline {
         self.update_minimums(period, update_min_rate);
     }
 
-    /// Lowers each proxy's `min_share`, and optionally its `min_rate`, to the values of `period`.
     fn update_minimums(&mut self, period: &Interval, update_min_rate: bool) {
         let requests = period.frontend_total().requests;
         for (proxy, baseline) in &mut self.proxies {

@@ -1,5 +1,6 @@
 //! Monitors a node's own traffic.
 //!
+//! - A *sample* is one reading of HAProxy's counters. An *interval* is the traffic between two samples.
 //! - The *history* records the node's normal traffic, and the *baseline* summarises the history.
 //! - After each new revision, an *analysis* raises an *alarm* for each metric that is clearly worse than the baseline.
 //! - An *incident* is a period in which a proxy (frontend or backend) fails more requests than usual.
@@ -27,13 +28,14 @@ const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Replaces [`MIN_ANALYSIS_DURATION`] on a node without traffic.
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// An alarm is blamed on a revision only if the regression starts within this time. A later regression may be a
-/// coincidence, and only a canary can rule that out by retrying.
+/// An alarm is *attributable* to a revision only if the regression starts within this time after the revision. A later
+/// regression may be a coincidence. Only a canary can rule that out, by trying the change again.
 const MAX_ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
-/// How long the history omits traffic after a canary ends, and after an alarm. An alarm may be followed by a rollback.
+/// How long the history omits traffic after the node stops being a canary.
 const HISTORY_GAP_AFTER_CANARY: Duration = Duration::from_secs(2);
+/// How long the history omits traffic after an alarm. The gap leaves time for a rollback.
 const HISTORY_GAP_AFTER_ALARM: Duration = Duration::from_secs(60);
 /// The maximum length of each list in the node's report, so that the report fits into gossip.
 const MAX_REPORTED: usize = 8;
@@ -64,9 +66,8 @@ struct ChangeAnalysis {
     report: ChangeReport,
     /// Whether the first interval after the change is over. That interval can mix traffic from both revisions.
     is_past_first_interval: bool,
-    /// Backends that were failing just before the change and have not recovered yet. They are not analysed. After a
-    /// change without a reload, HAProxy keeps retrying earlier requests at the old server address, and those failures
-    /// are not the change's fault.
+    /// Backends that were failing just before the change and have not recovered yet. They are not analysed, because the
+    /// change may not be the cause: without a reload, HAProxy keeps retrying earlier requests at the old address.
     failing_backends: BTreeSet<ProxyId>,
 }
 
@@ -104,8 +105,8 @@ impl Monitor {
             let open = detectors
                 .filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
             open.max_by_key(|(.., incident)| {
-                // Prefer the `unanswered` incident unless 5xx responses are twice as frequent. Keys must be integers,
-                // so scale the fraction by 1e6.
+                // Prefer the `unanswered` incident unless 5xx responses are twice as frequent. `max_by_key` cannot
+                // compare floats, so scale the fraction by 1e6 and convert it to an integer.
                 let weight = if incident.counts_5xx { 1.0 } else { 2.0 };
                 (incident.requests.fraction() * weight * 1e6) as u64
             })
@@ -190,8 +191,8 @@ impl Monitor {
                 true => change.interrupt(),
                 false => change.observe(now, &interval),
             }
-            // Keep only suspicious traffic out of the history. If all traffic during analyses were omitted, frequent
-            // edits would leave the history empty.
+            // During an analysis, the history omits only suspicious traffic. If it omitted all traffic, frequent edits
+            // would leave the history empty.
             if !change.report.alarms.is_empty() {
                 self.record_from = now + HISTORY_GAP_AFTER_ALARM;
             } else if change.analysis.is_suspicious() || !change.failing_backends.is_empty() {
@@ -305,7 +306,8 @@ impl ChangeAnalysis {
     }
 
     fn observe(&mut self, now: Duration, interval: &Interval) {
-        // Skip the first interval, which mixes both revisions, unless a reload has reset the counters (`is_partial`).
+        // Skip the first interval, because it mixes the traffic of both revisions. The exception is a reload
+        // (`is_partial`), after which the counters cover only the new revision.
         let is_first_interval = !self.is_past_first_interval;
         self.is_past_first_interval = true;
         if !is_first_interval || interval.is_partial {
@@ -336,7 +338,6 @@ impl ChangeAnalysis {
         interval
     }
 
-    /// Returns the conclusion, or `None` if the analysis has to continue.
     fn conclude(&self, elapsed: Duration) -> Option<Conclusion> {
         if let Some(backend) = self.failing_backends.first() {
             let reason = format!("{backend} was already failing before the change, and still is");
@@ -350,15 +351,15 @@ impl ChangeAnalysis {
 
     fn to_traffic_alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
-        // A user can excuse the alarm by passing one of `names` to `--accept`. The first name is the proxy's. The other
-        // names are its frontends, which excuse only lost traffic.
+        // A user can exempt the alarm by passing one of `names` to `--accept`. The first name is the proxy's own. The
+        // other names are the frontends that route to the proxy, and apply only to an alarm about lost traffic.
         let max_names = if alarm.metric == Metric::Traffic {
             MAX_TRAFFIC_ALARM_NAMES
         } else {
             1
         };
-        // A change may add deny rules or shorten timeouts on purpose, so rejections and aborts are not blamed on it.
-        // A backend that loses its traffic by mistake still raises a `Metric::Traffic` alarm.
+        // A change may add deny rules or shorten timeouts on purpose, so rejections and aborts are not attributable.
+        // If a mistaken rule takes away a backend's traffic, the `Metric::Traffic` alarm still reports that.
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
         TrafficAlarm {
             names: names.take(max_names).map(str::to_owned).collect(),
@@ -378,7 +379,7 @@ fn has_unusual_failures(backend: &ProxyId, interval: &Interval, baseline: &Basel
 }
 
 /// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and
-/// supports traffic analysis. `is_exempt` receives an alarm's proxy names. An exempt alarm cannot fail the revision.
+/// supports traffic analysis. An alarm cannot fail the revision if `is_exempt` returns `true` for the alarm's `names`.
 pub fn combine(
     revision: Revision,
     reports: &[(&NodeId, Option<&ChangeReport>)],

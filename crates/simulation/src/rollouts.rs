@@ -5,7 +5,7 @@ use std::fmt;
 use crate::plan::{Action, Millis};
 use crate::rng::Rng;
 
-/// A seed has rollouts if `seed % ROLLOUTS_EVERY == ROLLOUTS_REMAINDER`.
+/// A simulation run includes rollouts only if `seed % ROLLOUTS_EVERY == ROLLOUTS_REMAINDER`.
 const ROLLOUTS_EVERY: u64 = 5;
 const ROLLOUTS_REMAINDER: u64 = 4;
 /// The number of distinct specs for `Replace`. It is small, so that a `Replace` often restores the exact text on which
@@ -15,7 +15,6 @@ const SPEC_VARIANTS: u64 = 3;
 /// A client's request to the leader that affects a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RolloutCommand {
-    /// Starts a rollout of a new candidate.
     Start {
         /// The canaries, as a bit set.
         nodes: u16,
@@ -52,7 +51,7 @@ impl fmt::Display for RolloutCommand {
     }
 }
 
-/// Returns the rollout commands of `seed` for a fleet of `node_count` nodes, scheduled between `from` and `until`.
+/// Generates random rollout commands for a fleet of `node_count` nodes, scheduled between `from` and `until`.
 pub(crate) fn generate_commands(
     seed: u64,
     node_count: usize,
@@ -62,6 +61,7 @@ pub(crate) fn generate_commands(
     if seed % ROLLOUTS_EVERY != ROLLOUTS_REMAINDER {
         return Vec::new();
     }
+    // The arbitrary constant separates this random sequence from the others that derive from `seed`.
     let mut rng = Rng::new(seed ^ 0x7121a1);
     let may_force = rng.chance(30);
     let actions = (0..rng.between(10, 40)).map(|_| {

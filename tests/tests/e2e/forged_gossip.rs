@@ -43,8 +43,8 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
         let rejected = rejected.expect_err("a user cannot announce a leave");
         assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
     }
-    // An agent of version 0.2.0 forwards such a call from a user, so the call appears to come from the node. The leader
-    // therefore accepts a leave only if the node also gossips that it is unfit to lead, as every leaving node does.
+    // An agent of version 0.2.0 forwards a user's leave announcement, which then appears to come from the node. Send
+    // such a call. The leader rejects it, because a node that really leaves also gossips that it is unfit to lead.
     let node_client = RawPeer::new(
         fleet.node(FORGER),
         &fleet.node(FORGER).settings().identity_dir,
@@ -83,7 +83,7 @@ fn peer_status(fleet: &Fleet, receiver: usize, number: usize) -> v1::NodeStatus 
     find_node(&status, fleet.node(number).id()).expect("the node is a member")
 }
 
-/// Waits until node `receiver` sees that node `number` has restarted since `generation` and has lost the forged zone.
+/// Waits until node `receiver` sees node `number` with a generation above `generation`, and without [`FORGED_ZONE`].
 #[track_caller]
 fn wait_until_recovered(fleet: &Fleet, receiver: usize, number: usize, generation: u64) {
     let id = fleet.node(number).id();

@@ -116,7 +116,7 @@ fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> Resp
     curl(fleet, number, &arguments)
 }
 
-/// Adds a Lua script that creates a file to `config`. Returns the new configuration and the file's path. The script
+/// Returns a copy of `config` that loads a Lua script, and the path of a file that the script creates. The script
 /// cannot write during validation, which is sandboxed. If the file exists, the live HAProxy has loaded the script.
 fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     let loaded_file = fleet.scratch().path().join("loaded");
@@ -298,7 +298,7 @@ fn fleet_wide_server_states_combine_all_nodes() {
     wait_state(&fleet_url, "i-1", "UP: Layer4 check passed");
     wait_state(&fleet_url, "web2", "no check: ");
 
-    // Only node 2 cannot reach the server. `?scope=fleet` reports it as down, although node 1 sees it as up.
+    // Cut node 2 off from the server. `?scope=fleet` then reports the server as down, although node 1 sees it as up.
     fleet
         .network()
         .partition(fleet.node(2).address(), fleet.outside_address());
@@ -549,9 +549,9 @@ fn only_root_and_listed_local_users_may_write() {
         );
     }
 
-    // The agent identifies a local caller by the owner of its socket. For a socket that is already closed, the kernel
-    // reports root, which the agent must not trust. The request body is deliberately one byte short: if a complete
-    // request is followed by a close, the agent might never process it.
+    // The agent identifies a local caller by the owner of its socket. The kernel reports root as the owner of a closed
+    // socket, and the agent must not trust that. Suspend the agent, so that the socket is closed before the agent sees
+    // it. The body is one byte short, because the agent might never process a complete request from a closed socket.
     fleet.suspend_agent(1);
     let config = config_with("closed");
     let request = format!(

@@ -1,7 +1,7 @@
 //! Describes the state of one certificate for `hafleet certificate list` and `hafleet status`.
 //!
-//! An issuer is one of the CAs that the spec lists for the certificate, in order of preference. The preflight check
-//! tests whether validation would succeed, before the leader places an order.
+//! An *issuer* is one of the CAs that the spec lists for the certificate, in order of preference. The *preflight* check
+//! runs before the leader places an order, and tests whether the CA's validation would succeed.
 
 use hafleet_model::secrets::{BackoffCause, OrderBackoff, OrderProblem};
 use jiff::{SignedDuration, Timestamp};
@@ -20,6 +20,7 @@ pub struct CertificateStatus {
     pub renewal_time: Option<Timestamp>,
     /// A page on which the CA explains the renewal time.
     pub explanation_url: Option<String>,
+    /// Whether an order is in progress, or its certificate has yet to be stored.
     pub is_running: bool,
     /// The reason why a due certificate has not been issued yet. Empty if nothing is holding it up.
     pub message: String,
@@ -93,7 +94,7 @@ impl ManagedCertificate {
         parts.join("; ")
     }
 
-    /// Returns the CAs up to and including the first one that is not blocked. Later CAs do not affect the certificate.
+    /// Returns the issuers up to and including the first one that is not blocked. Later issuers are not tried.
     fn tried_issuers(&self, connections: &Connections, now: Timestamp) -> &[Issuer] {
         let mut issuers = self.issuers.iter();
         let available =
@@ -142,8 +143,8 @@ impl ManagedCertificate {
         ends.min().filter(|end| *end < Timestamp::MAX)
     }
 
-    /// Returns the problem to report, once failures have lasted long enough. A renewal counts as overdue when it has
-    /// been failing for the longest retry delay. That is a day, or 1/24 of a short-lived certificate's lifetime.
+    /// Returns the problem to report, if any. A renewal is overdue once it has been failing for as long as the maximum
+    /// retry delay. That delay is one day, or 1/24 of the lifetime of a short-lived certificate.
     pub(super) fn problem(&self, now: Timestamp) -> Option<OrderProblem> {
         let failing_for = now.duration_since(self.progress.failing_since?);
         let has_valid_certificate = self

@@ -1,8 +1,11 @@
 //! Tests the scheduler over simulated days. Unless a test says otherwise, certificates are valid for 90 days.
 //!
-//! `leader.world` scripts the simulated CAs and DNS, and `leader.count` counts logged requests of one kind. The
-//! *preflight* check verifies that a name points to the fleet before an order is placed. `run_for(duration, step)`
-//! advances the clock in steps, and `restart` simulates a leader change. A renewal is *urgent* from day 60.
+//! `leader.world` scripts the simulated DNS and two CAs, `FIRST` and `SECOND`. `STAGING` is the staging environment of
+//! `FIRST`. `leader.count` counts logged requests of one kind, `run_for(duration, step)` advances the clock in steps,
+//! and `restart` simulates a leader change.
+//!
+//! The *preflight* check runs before an order, and verifies that a name points to the fleet. A renewal is *urgent* once
+//! the certificate is 60 days old.
 
 use hafleet_model::secrets::{IssuanceRecord, OrderProblem};
 
@@ -14,7 +17,7 @@ use crate::AcmeErrorKind::{
 use crate::preflight::PreflightOutcome;
 use crate::{AcmeError, AcmeErrorKind, RenewalWindow};
 
-/// Certificate entries of a spec. `FIRST` and `SECOND` stand for the directory URLs of two simulated CAs.
+/// Entries for a spec's `certificates` list. `TestLeader` replaces `FIRST` and `SECOND` with the CAs' definitions.
 const ONE_CA: &str = "{names: [a.example], issuers: [FIRST]}";
 const TWO_CAS: &str = "{names: [a.example], issuers: [FIRST, SECOND]}";
 
@@ -54,7 +57,7 @@ fn inconclusive(digest: impl Into<String>) -> PreflightOutcome {
 #[test]
 fn only_changes_to_names_key_profile_or_ca_cause_a_new_order() {
     let mut leader = TestLeader::with_certificate();
-    // Applies a spec entry on top of the previous one, and returns how many certificates were issued as a result.
+    // Replaces the certificate's entry in the spec, and returns how many certificates were issued as a result.
     let mut issued_after = |fields: &str| {
         leader.log.clear();
         leader.apply(&format!("{{name: a.example, {fields}}}"));
@@ -100,7 +103,7 @@ fn certificate_from_old_version_is_kept_until_its_profile_changes() {
         |profile: &str| format!("{{names: [a.example], issuers: [FIRST], profile: {profile}}}");
     let mut leader = TestLeader::new();
     leader.apply(&with_profile("classic"));
-    // Reduce the record to the fields that 0.3.0 stores.
+    // Reduce the issuance record to the fields that hafleet 0.3.0 stores.
     let mut account = leader.secrets.acme().unwrap().clone();
     let record = account.issued.get_mut(&name()).unwrap();
     *record = IssuanceRecord {
@@ -120,7 +123,7 @@ fn certificate_from_old_version_is_kept_until_its_profile_changes() {
 #[test]
 fn unexpected_certificate_contents_do_not_cause_an_order_loop() {
     let names = |names: &[&str]| Some(names.iter().map(ToString::to_string).collect());
-    // Each case has a description, the issued names, the validity period, and whether the fleet keeps the certificate.
+    // `validity` holds the start and end of the validity period, relative to issuance. `None` means the default.
     for (case, issued_names, validity, is_kept) in [
         (
             "an added name",
@@ -166,7 +169,7 @@ fn renewal_window_in_the_past_causes_immediate_renewal_but_no_loop() {
     leader.world.window = Some(RenewalWindow { start, end });
     leader.run_for(MINUTE * 2, MINUTE);
     assert_eq!(leader.count("issue"), 1);
-    // The CA keeps suggesting the same window for every new certificate, but early renewals are 36 hours apart.
+    // The CA suggests the same past window for every new certificate. The scheduler keeps such renewals 36 hours apart.
     leader.run_for(DAY * 7, MINUTE * 10);
     assert!(leader.count("issue") <= 5, "{}", leader.count("issue"));
 }
@@ -190,8 +193,8 @@ fn renewal_info_is_retried_soon_and_not_queried_after_expiry() {
 
 #[test]
 fn certificate_is_issued_soon_after_dns_is_fixed_even_after_days() {
-    // `before` is the preflight outcome with broken DNS: the name has no address, or a parked address that does not
-    // respond. `after` is the outcome with correct DNS: the check passes, or the leader cannot reach the address.
+    // `before` is the preflight outcome with broken DNS: the name has no address, or points to a parked domain's host.
+    // `after` is the outcome with correct DNS: the check passes, or the leader cannot reach the fleet's own address.
     for before in [no_address(), inconclusive("parked")] {
         for after in [PreflightOutcome::Confirmed, inconclusive("fleet")] {
             let mut leader = TestLeader::new();
@@ -265,11 +268,13 @@ fn slow_orders_do_not_hold_up_the_queue() {
         }
         started
     };
-    // The first call only connects and runs preflight checks. The second call fills all order slots.
+    // The first call only connects and runs preflight checks. The second fills all order slots, and the third finds
+    // no free slot.
     assert_eq!(
         [(); 3].map(|()| start_orders(&mut leader)),
         [0, MAX_ACTIVE_ORDERS, 0]
     );
+    // An order that has become slow no longer occupies a slot.
     leader.now += SLOW_ORDER_AGE;
     assert_eq!(start_orders(&mut leader), MAX_ACTIVE_ORDERS);
 }
@@ -304,7 +309,7 @@ fn retry_after_survives_restarts_and_changed_settings() {
         leader.apply(ONE_CA);
         leader.world.order_errors.clear();
         leader.restart();
-        // Change the CA's name and contact, which would end a backoff without `Retry-After`.
+        // A change of the CA's name and contact ends an ordinary backoff, but must not end a `Retry-After` delay.
         leader.apply(&format!("{{names: [a.example], issuers: [{{name: a, directory: '{FIRST}', contact: 'mailto:a@example.com'}}]}}"));
         leader.run_for(HOUR * 3 - MINUTE, MINUTE);
         assert!(
@@ -320,7 +325,7 @@ fn retry_after_survives_restarts_and_changed_settings() {
 fn account_limit_pauses_all_certificates_without_counting_against_them() {
     let mut leader = TestLeader::new();
     leader.set_spec(&many_certificates(100));
-    // If these four failures counted against the certificates, they would cause a backoff of one day.
+    // Account failures do not count against the certificates. If they did, these four would cause a backoff of one day.
     for _ in 0..4 {
         leader
             .world
@@ -328,7 +333,8 @@ fn account_limit_pauses_all_certificates_without_counting_against_them() {
             .insert(FIRST, error_until(AccountRateLimited, leader.now + MINUTE));
         leader.log.clear();
         leader.run_until_idle();
-        // One batch of tasks starts before the error is known. In production, `CaClient` sends only the first order.
+        // The scheduler starts one full batch of orders before it learns of the error. In production, `CaClient` blocks
+        // all of them except the first.
         assert_eq!(leader.count("order"), MAX_ACTIVE_ORDERS);
         leader.now += MINUTE;
     }
@@ -380,7 +386,7 @@ fn failing_caa_check_delays_an_order_by_ten_minutes() {
 }
 
 #[test]
-fn name_paused_by_the_ca_is_retried_only_on_user_request() {
+fn indefinite_rate_limit_is_retried_only_on_user_request() {
     let mut leader = TestLeader::with_certificate();
     leader
         .world
@@ -393,6 +399,7 @@ fn name_paused_by_the_ca_is_retried_only_on_user_request() {
         (1, None)
     );
     leader.world.order_errors.clear();
+    // Simulate a user's renewal request, which cancels the backoff.
     let is_compromised = false;
     leader
         .scheduler
@@ -422,7 +429,7 @@ fn slow_order_is_resumed_by_the_next_leader() {
 }
 
 #[test]
-fn failing_pending_order_is_abandoned_only_if_another_ca_is_available() {
+fn order_that_fails_to_resume_is_abandoned_only_if_another_ca_is_available() {
     for (certificate, expected_orders) in [(ONE_CA, vec![FIRST]), (TWO_CAS, vec![FIRST, SECOND])] {
         let mut leader = TestLeader::new();
         leader.world.resume_errors.insert(FIRST, error(Unreachable));
@@ -481,7 +488,7 @@ fn urgent_renewal_ignores_failing_checks_and_skips_staging() {
     // The preflight check, the CAA check and staging all fail, but the production CA would issue the certificate.
     leader.world.order_errors.remove(FIRST);
     leader.world.is_forbidden_by_caa = true;
-    // The CA's suggested window is too late to be followed.
+    // The CA suggests a renewal window just before expiry. The scheduler must not wait for that window.
     let (start, end) = (leader.now + DAY * 88, leader.now + DAY * 89);
     leader.world.window = Some(RenewalWindow { start, end });
     leader.run_for(HOUR, MINUTE);
@@ -564,7 +571,7 @@ fn deactivated_account_is_replaced_once_when_renewal_is_urgent() {
         .world
         .connect_errors
         .insert(FIRST, error(AccountDeactivated));
-    // The new leader reconnects, and so learns of the deactivation.
+    // A new leader connects to the CA again, and learns that the account is deactivated.
     leader.restart();
     leader.run_for(DAY * 59, DAY);
     assert_eq!(thumbprint(&leader), original);

@@ -200,7 +200,7 @@ fn open_lb_agent(
     Ok(Some((lb_agent.clone(), port)))
 }
 
-/// Opens the store for the node-local configuration. If such a configuration exists, it replaces the fleet's spec.
+/// Opens the store for the node-local configuration. A node that has one runs it instead of the fleet's spec.
 pub(super) fn open_local_config(config: &Config) -> Result<LocalConfigStore, AgentError> {
     let path = config.data_dir.join("own-configuration.json");
     LocalConfigStore::open(path.clone()).map_err(|source| AgentError::LocalConfig {

@@ -7,7 +7,7 @@ use hafleet_model::NodeId;
 
 use crate::view::PeerObservation;
 
-/// What the last succession attempt revealed about whether the leader is alive.
+/// What the last succession attempt revealed about whether the leader is alive. Each `NodeId` names the leader.
 #[derive(Debug, Default)]
 pub(super) enum LeaderEvidence {
     /// There was no attempt, or it was inconclusive.

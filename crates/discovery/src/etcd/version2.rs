@@ -185,7 +185,6 @@ impl V2Client {
 }
 
 impl KeyNode {
-    /// Adds this key, or all keys below this directory, to `values`.
     fn collect_into(self, values: &mut BTreeMap<Vec<u8>, Vec<u8>>) {
         if let Some(value) = self.value {
             values.insert(self.key.into_bytes(), value.into_bytes());

@@ -2,8 +2,8 @@
 //!
 //! Each name has an *ownership record*, which identifies the name's last writer. The *fence* is the compare-and-swap on
 //! that record. After every batch of changes, the simulated zone checks that no leader wrote after its successor, that
-//! no value of an ownership record was reused, and that no name was emptied. After the faults stop, the zone must
-//! converge to the spec of the leader with the highest term. In every third seed, that spec omits one name.
+//! no value of an ownership record was reused, and that no name lost all its addresses. After the faults stop, the zone
+//! must converge to the spec of the leader with the highest term. In every third seed, that spec omits one name.
 //!
 //! A failure reports its seed. Set `SEED=17` to run one seed, or `SEEDS=5000` to run more.
 
@@ -23,7 +23,7 @@ const DEFAULT_SEEDS: u64 = 120;
 
 const FAULT_DURATION: Duration = Duration::from_secs(400);
 
-/// The time allowed for convergence after the faults stop. It covers the longest backoff, the longest stall and a read.
+/// The time allowed for convergence after the faults stop: the longest backoff and stall, plus one read of the zone.
 const CONVERGENCE_TIME: Duration = Duration::from_secs(200);
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ struct RunStats {
     leader_count: u64,
     writes: usize,
     rounds: usize,
-    /// The number of rounds that detected a competing leader.
+    /// The number of publisher rounds that detected a *rival*, which is a competing leader.
     rival_rounds: usize,
 }
 
@@ -149,8 +149,8 @@ struct Leader {
 }
 
 impl Leader {
-    /// Runs the publisher after a random delay. Unlike a real leader, it does not step down when it detects a rival, so
-    /// only the fence stops its writes. Returns the number of rounds, and how many of them detected a rival.
+    /// Runs the publisher after a random delay. Returns the number of rounds, and how many of them detected a rival.
+    /// Unlike a real leader, this leader does not step down for a rival, so only the fence stops its writes.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
         let zones = Arc::new(SingleZone(self.client.clone()));

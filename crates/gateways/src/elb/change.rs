@@ -75,7 +75,6 @@ pub(super) fn changed(before: &[LoadBalancer], mut after: Vec<LoadBalancer>) -> 
     after
 }
 
-/// Validates `balancers`, and reports the first problem.
 pub(super) fn validate(balancers: &[LoadBalancer]) -> Result<(), ElbError> {
     let Some(diagnostic) = balancers.iter().flat_map(validate_load_balancer).next() else {
         return Ok(());
@@ -160,7 +159,6 @@ pub(super) fn remove_all(list: &mut Vec<String>, items: &[String]) {
     list.retain(|item| !items.contains(item));
 }
 
-/// Returns the account limit called `name` in [`LIMITS`], or 0 if there is no such limit.
 pub(super) fn account_limit(name: &str) -> usize {
     let mut limits = LIMITS.iter();
     limits
@@ -302,7 +300,6 @@ fn is_same_listener(existing: &Listener, requested: &Listener) -> bool {
     without_policies == *requested
 }
 
-/// Adds `listener`, unless an identical listener exists. Fails if a different listener uses its port.
 fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), ElbError> {
     let existing = balancer
         .listeners
@@ -353,7 +350,6 @@ fn delete_listeners(
     Ok(json!({}))
 }
 
-/// Returns the listener on the request's `LoadBalancerPort`.
 pub(super) fn requested_listener<'b>(
     form: &Form,
     balancer: &'b mut LoadBalancer,

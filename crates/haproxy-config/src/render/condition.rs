@@ -1,7 +1,8 @@
 //! Host and path conditions for routes, redirects and other rules.
 //!
-//! Each condition is one string comparison. The request's host is first normalised into `txn.hafleet_host`. For prefix
-//! matches, a slash is appended to the request's path. The route maps ([`super::routes`]) use keys of the same form.
+//! Each host or path is matched with one string comparison. The request's host is first normalised into
+//! `txn.hafleet_host`. For prefix matches, a slash is appended to the request's path. The route maps
+//! ([`super::routes`]) use keys of the same form.
 
 use std::net::Ipv6Addr;
 
@@ -145,7 +146,7 @@ pub(super) fn write_single_host_rule(lines: &mut Lines, spec_path: &str) {
 }
 
 /// Appends a condition that matches any request with a host, and stores that host as a side effect. Routes cannot rely
-/// on [`write_host_variable`]: an `http-request` rule may rewrite the host later, or skip that rule with `allow`.
+/// on [`write_host_variable`], because an earlier `allow` can skip its rule, and a later rule can rewrite the host.
 pub(super) fn append_host_capture(line: Line<'_>) -> Line<'_> {
     line.literal("{")
         .word(format!("{HOST_SAMPLE},set-var(txn.hafleet_host)"))

@@ -30,8 +30,8 @@ pub(super) struct FrontendContext<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) families: AddressFamilies,
     pub(super) certificates: &'a InstalledCertificates,
-    /// Whether certificates can be added at runtime. If so, a bind that has only fleet certificates uses a crt-list,
-    /// whose entries the Runtime API can change.
+    /// Whether certificates can be added at runtime. If so, a bind uses a crt-list if hafleet manages all of the bind's
+    /// certificates. The Runtime API can change the entries of that list.
     pub(super) supports_dynamic_certificates: bool,
     /// Whether `defaults` enables `option httplog`, which mode tcp does not support.
     pub(super) has_default_httplog: bool,
@@ -125,7 +125,6 @@ pub(super) fn write_frontend(
     aux_files.maps.extend(maps.into_maps());
 }
 
-/// Writes the `bind` lines, and adds the crt-lists that they use to `aux_files`.
 fn write_binds(
     lines: &mut Lines,
     path: &str,
@@ -157,7 +156,6 @@ fn write_binds(
     }
 }
 
-/// Returns whether an access rule or a rate limit applies only to certain hosts.
 fn restricts_a_host(frontend: &Frontend) -> bool {
     let access_hosts = frontend.access.iter().map(|rule| &rule.host);
     let limit_hosts = frontend.rate_limits.iter().map(|limit| &limit.host);
@@ -185,8 +183,8 @@ fn write_request_rules(
         headers::write_cors(lines, path, cors);
     }
     rate_limits::write_rules(lines, path, frontend, maps);
-    // An HTTPS redirect must replace any port in the `Host` header with `tls_port`. Clients send a port in that header
-    // only if they connect to a port other than 80.
+    // An HTTPS redirect must replace any port in the `Host` header with `tls_port`. Clients omit port 80 from that
+    // header, so the replacement is needed only if a plaintext bind has another port.
     let mut plaintext_binds = frontend.binds.iter().filter(|bind| bind.tls.is_none());
     let replacement_port = plaintext_binds
         .any(|bind| bind.port != 80)
@@ -223,7 +221,7 @@ impl BindCertificates {
             Self::CrtList(file, None) => line.literal("crt-list").aux_file(&file.file_name),
             Self::CrtList(file, Some(list)) => {
                 // The first entry is the default for clients without SNI. HAProxy cannot remove that entry at runtime,
-                // so it is passed along to force a reload when it changes.
+                // so `runtime_aux_file` forces a reload when the first entry changes.
                 let first = list.files.first().map_or("", String::as_str);
                 line.literal("crt-list")
                     .runtime_aux_file(&file.file_name, first)
@@ -332,8 +330,8 @@ fn append_tls_options<'l>(
     append_client_auth(line, tls, context)
 }
 
-/// Appends the options that verify client certificates. `client_ca` names a spec file, or else a file in the node's
-/// certificate directory.
+/// Appends the options that verify client certificates. `client_ca` names an entry of the spec's `files`, or else a
+/// file in the node's certificate directory.
 pub(super) fn append_client_auth<'l>(
     line: Line<'l>,
     tls: &BindTls,

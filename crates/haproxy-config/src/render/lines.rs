@@ -1,7 +1,7 @@
 //! A builder for the lines of `haproxy.cfg`, which records the *origin* of each line: its path in the spec.
 //!
-//! The builder also produces the *reload signature*: the text without the parts that the Runtime API can change. A
-//! changed signature requires a reload.
+//! The builder also produces the *reload signature*: the configuration without the settings that the Runtime API can
+//! change. A changed signature requires a reload.
 //!
 //! Keywords are passed as `&'static str`. Values from a spec go through [`Line::word`] and related methods, which quote
 //! them. Passing a spec value as a keyword is a type error, which prevents injection. Only [`Lines::verbatim`], for
@@ -92,7 +92,7 @@ impl Excerpt {
 #[derive(Debug)]
 pub(super) struct BuiltConfig {
     pub(super) text: String,
-    /// The input of the reload signature: `text` with a placeholder for each value that the Runtime API can change.
+    /// The text of the reload signature: `text` with a placeholder for each value that the Runtime API can change.
     pub(super) signature_text: String,
     /// `text` without the `server` lines that come from the `servers` fields of the spec.
     pub(super) text_without_servers: String,
@@ -125,7 +125,7 @@ impl Lines {
         Line::new(self, origin, "    ").literal(keyword)
     }
 
-    /// Copies the lines of a `raw` field, and only replaces names from the spec's `files` with their paths.
+    /// Copies the lines of a `raw` field. The only change is that file names from the spec's `files` become paths.
     pub(super) fn verbatim(&mut self, origin: &str, indent: &str, text: &str) {
         if text.contains('\0') {
             self.report_error(
@@ -307,7 +307,7 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Reports an error at `path` unless `name` is safe to use inside an expression.
+    /// Reports an error at `path` unless `name` is a *valid name*, meaning that it is safe to use inside an expression.
     pub(super) fn validate_name(self, path: &str, name: &str) -> Self {
         super::validate_name(self.lines, path, name);
         self
@@ -339,8 +339,8 @@ impl<'a> Line<'a> {
         self.expression(&[file], &format!("${{{MAPS_DIR_VAR}}}/{file}"))
     }
 
-    /// Like [`Self::aux_file`], for a `crt-list` whose entries the Runtime API can change. Only `fixed_entry`, which
-    /// HAProxy cannot remove at runtime, is part of the reload signature.
+    /// Like [`Self::aux_file`], for a `crt-list` whose entries the Runtime API can change. `fixed_entry` is the entry
+    /// that HAProxy cannot remove at runtime. The reload signature includes only that entry.
     pub(super) fn runtime_aux_file(self, file: &str, fixed_entry: &str) -> Self {
         // `aux_file` also adds the path to the signature. Replace that path with `fixed_entry` and a placeholder.
         let signature_len = self.signature_text.len();

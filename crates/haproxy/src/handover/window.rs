@@ -1,5 +1,5 @@
-//! The time window during which SYNs are dropped or held while the old process closes its sockets. Its firewall rules
-//! match only while they are *armed*: opening the window arms them, and closing it disarms them.
+//! The time window during which SYNs are dropped or held while the old HAProxy process closes its sockets. The window's
+//! firewall rules match only while they are *armed*: opening the window arms them, and closing it disarms them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -94,7 +94,7 @@ impl Window {
     pub(crate) async fn close(&mut self) -> Result<(), FirewallError> {
         if let Some(task) = self.rearm_task.take() {
             task.abort();
-            // Wait for the task, or a re-arm in progress could take effect after the disarm.
+            // Wait for the task, so that a re-arm in progress cannot take effect after the disarm.
             let _ = task.await;
         }
         if let Some(queue) = &self.queue {

@@ -6,10 +6,12 @@ use super::step::MapRef;
 use super::{PlanBuilder, RunningMap, Step};
 use crate::render::{RenderedConfig, RenderedMap};
 
-/// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required. If
-/// the configuration `is_unchanged`, any difference is reported as *drift*, a change made outside hafleet.
+/// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required.
+/// `is_unchanged` means that the configuration has not changed. Any difference is then *drift*, a change made outside
+/// hafleet, and is reported.
 ///
-/// `desired` lists the maps in dependency order, so a host's paths are added before the host. Removals run in reverse.
+/// `desired` lists the maps in dependency order. For example, a host's paths are added before the entry for the host.
+/// Entries are removed in the reverse order.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &BTreeMap<String, RunningMap>,
@@ -66,7 +68,6 @@ fn map_ref(map: &RenderedMap, loaded: &RunningMap) -> MapRef {
 }
 
 /// Appends the new and changed entries of `map` to `steps`, and the entries that only HAProxy has to `removals`.
-/// `loaded_values` holds the entries of `loaded`, by key.
 fn compare_entries(
     steps: &mut Vec<Step>,
     removals: &mut Vec<Step>,

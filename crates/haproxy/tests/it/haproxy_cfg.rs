@@ -99,7 +99,6 @@ fn only_valid_change_to_referenced_file_causes_reload() {
             assert!(reason.contains("rejected the changes to"), "{reason}");
         }
 
-        // A valid change causes exactly one reload.
         write_backdated(&script, "site = 3\n");
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, ApplyMethod::Reload, "{applied:?}");

@@ -81,7 +81,7 @@ const CASES: [Case; 15] = [
     },
 ];
 
-/// Builds a spec with one server. Changing `maxconn` forces a reload.
+/// Builds a spec with one server. `maxconn` is the global setting, and changing it forces a reload.
 ///
 /// The frontend `origin` acts as that server, on port 9000 without TLS and on port 9443 with TLS. Its response reports
 /// whether the connection used TLS, and the SNI.
@@ -166,7 +166,7 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
             sequence += 1;
             let maxconn = 1000 + sequence;
 
-            // The new `maxconn` starts a new process, which loads the server from the configuration file.
+            // The new global `maxconn` starts a new process, which loads the server from the configuration file.
             let reloaded = apply(&mut proxy, &spec(maxconn, &file_server, case), sequence).await;
             assert_ne!(reloaded.change, ApplyMethod::Runtime, "{case:?}");
             let socket =

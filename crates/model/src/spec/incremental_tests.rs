@@ -1,5 +1,7 @@
-//! Tests that `load_incremental` gives the same result as a full `load` after each edit of `TEXT`. It has two fast
-//! paths: `with_changed_servers` parses only the changed servers, and `with_reused_backends` skips unchanged backends.
+//! Tests that `load_incremental` gives the same result as a full `load` after each edit of `TEXT`.
+//!
+//! `load_incremental` has two fast paths: `with_changed_servers` parses only the changed servers, and
+//! `with_reused_backends` skips unchanged backends.
 
 use proptest::prelude::*;
 

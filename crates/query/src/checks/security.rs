@@ -1,5 +1,5 @@
-//! The `security` check, which reports missing protections. Each node audits itself, and responds with a [`Part`] that
-//! lists its problems. A node's status is UNKNOWN if its agent is too old to run the audit.
+//! The `security` check, which reports missing protections. Each node audits itself, and lists its problems in its
+//! partial result, a [`Part`]. A node's status is UNKNOWN if its agent is too old to run the audit.
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};

@@ -34,11 +34,10 @@ pub(super) struct RolloutState {
     overrides: Arc<Overrides>,
     /// The revision of the overrides that this node wrote last, and the nodes that acknowledged that write.
     last_write: Option<(RevisionId, BTreeSet<NodeId>)>,
-    /// The spec to write once the overrides have been written.
     pending_spec: Option<PendingSpec>,
     /// The candidate of the last rollout that this node started.
     last_candidate: Option<String>,
-    /// When this node first saw that the rollout had ended.
+    /// When this node first saw that the rollout had finished.
     ended_at: Option<Millis>,
     observed_wave: Option<ObservedWave>,
 }
@@ -51,13 +50,13 @@ struct ObservedWave {
     since: Millis,
 }
 
-/// A client's spec write that waits for a write of the overrides.
+/// A spec that a client's command writes as its second step, after the overrides.
 #[derive(Debug)]
 struct PendingSpec {
     write_id: u64,
     body: Arc<str>,
     expect: Expect,
-    /// Whether a quorum must store the overrides first. Otherwise, this spec could reactivate a rolled-back rollout.
+    /// Whether this write waits until a quorum has stored the overrides. See `must_commit_overrides` for the reason.
     needs_commit: bool,
 }
 
@@ -128,7 +127,7 @@ impl NodeProcess {
             return;
         }
 
-        // Find the unexpired rollout that is based on the current spec, and its candidate.
+        // Find the active rollout and its candidate. An active rollout is unexpired and based on the current spec.
         let mut overrides = Overrides::clone(&stored);
         let body = spec.body();
         let digest = spec.revision_id().digest;
@@ -200,7 +199,8 @@ impl NodeProcess {
         });
 
         // `Replace` may restore the spec that a rolled-back rollout was based on. A node that missed the rollback would
-        // then resume that rollout. If no quorum has stored the overrides yet, write them again, even if unchanged.
+        // then resume that rollout. A quorum must therefore store the overrides, which record the rollback, before the
+        // spec is written. If no quorum has stored them yet, write the overrides again, even if they are unchanged.
         let must_commit_overrides = is_replace
             && injector.rolls_back_before_restore()
             && self
@@ -216,7 +216,7 @@ impl NodeProcess {
     /// Returns whether a quorum has stored `revision_id`, which must be this node's newest revision of the overrides.
     fn is_committed(&self, revision_id: RevisionId) -> bool {
         let kind = DocumentKind::Overrides;
-        // `holders` is known from gossip, and `stored_by` from the acknowledgements of this node's own write.
+        // Both sets list nodes that have the revision: `holders` gossip it, and `stored_by` acknowledged the write.
         let mut holders: BTreeSet<NodeId> = self.view.holders(kind, revision_id).cloned().collect();
         holders.insert(self.id.clone());
         let last_write = self.rollout_state.last_write.as_ref();
@@ -307,7 +307,6 @@ impl NodeProcess {
                 if let Some(plan) = &mut rollout.plan {
                     plan.wave = wave;
                 }
-                // Extend the rollout's deadline for the new wave.
                 rollout.renew(signed_millis(now));
                 let mut overrides = Overrides::clone(&stored);
                 overrides.rollout = Some(Arc::new(rollout));
@@ -325,8 +324,8 @@ impl NodeProcess {
         }
     }
 
-    /// Returns when this node started to observe the wave, or `None` if it is not responsible for the wave. Only the
-    /// leader observes, so the observation starts again after a change of leader.
+    /// Returns the time at which this node started to observe the wave, or `None` if it does not observe the wave. Only
+    /// the leader observes waves, so a new leader starts the observation again.
     fn start_or_continue_observation(
         &mut self,
         rollout_id: u64,
@@ -390,7 +389,8 @@ impl NodeProcess {
     }
 }
 
-/// Builds a rollout. With a `ttl`, it is a manual canary that expires. Without a `ttl`, it advances in waves.
+/// Builds a rollout. With a `ttl`, the rollout is manual: it stays on the nodes in `canary_mask` until a client ends it
+/// or it expires. Without a `ttl`, the rollout advances in waves.
 fn new_rollout(
     write_id: u64,
     spec: &str,
@@ -401,7 +401,6 @@ fn new_rollout(
 ) -> Rollout {
     let patch = SpecPatch::between(spec, candidate);
     let mut rollout = Rollout {
-        // The digest of the candidate as the client submitted it.
         submitted: patch.result,
         patches: vec![patch],
         nodes: node_ids(canary_mask),

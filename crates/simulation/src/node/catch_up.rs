@@ -33,7 +33,7 @@ impl NodeProcess {
     /// Returns whether a *flaw* suppresses `fetch`. A flaw is a bug that is injected to test the invariant checks.
     fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
         let injector = self.config.injector;
-        // A gap is a revision that is known only by its ID. Without a flaw, the lookup of gaps is unnecessary.
+        // A *gap* is a revision that this node knows only by ID. Only a flaw needs the gaps, so look them up lazily.
         let history_gaps = || self.documents.missing(fetch.kind()).unwrap_or_default();
         let has_flaw = injector.0.is_some();
         has_flaw && injector.skips_repair(history_gaps().contains(&fetch.revision_id()))

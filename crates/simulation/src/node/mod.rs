@@ -47,14 +47,13 @@ pub(crate) const KINDS: [DocumentKind; 4] = [
     DocumentKind::Overrides,
     DocumentKind::Blocks,
 ];
-/// A decommissioned seed's address is that of its node index plus this offset. No node listens at that address.
-const DECOMMISSIONED_OFFSET: usize = 100;
-/// The first this many nodes are *seeds*: the configured peers through which a node finds the fleet.
+/// The number of *seeds*: the configured peers through which a node finds the fleet. The first nodes are the seeds.
 pub(crate) const SEED_NODES: usize = 3;
+/// Added to the node index of a decommissioned seed, to give that seed an address at which no node listens.
+const DECOMMISSIONED_OFFSET: usize = 100;
 /// A term that no fleet can reach legitimately.
 const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
-/// This is shorter than the production timeout. In production, keep-alives close a dead connection before that timeout,
-/// and this value stands in for them.
+/// Shorter than the production timeout, because it also models the keep-alives that close a dead connection early.
 const FETCH_TIMEOUT: Millis = 5_000;
 
 /// An action or notification that a process passes to the event loop.
@@ -131,7 +130,7 @@ pub(crate) struct ProcessConfig {
     pub(crate) clock: Clock,
     /// How long a peer may send no heartbeat before it is considered dead.
     pub(crate) detection_timeout: Millis,
-    /// A process ID that is unique across all nodes and restarts. Unlike the generation, it is never stored on disk.
+    /// Identifies this process across all nodes and restarts. Unlike the generation, it is never stored on disk.
     pub(crate) epoch: u64,
     /// Enables a deliberate bug, to test that the simulation detects it.
     pub(crate) injector: FlawInjector,
@@ -447,7 +446,7 @@ impl NodeProcess {
         });
     }
 
-    /// Fails `call` if it is still pending. The error names `FETCH_TIMEOUT`, even if the call had another timeout.
+    /// Fails `call` if it is still pending. The error always reports `FETCH_TIMEOUT`, whatever the call's own timeout.
     pub(crate) fn on_timeout(&mut self, call: u64) {
         self.on_reply(
             call,
@@ -487,7 +486,6 @@ impl NodeProcess {
         }
     }
 
-    /// Records a peer's heads, and continues the write once all peers have replied.
     fn on_heads_reply(&mut self, kind_index: usize, peer: NodeId, reply: Reply) {
         let heads = reply.and_then(|response| match response {
             Response::Heads(heads) => Ok(heads),
@@ -502,7 +500,6 @@ impl NodeProcess {
         }
     }
 
-    /// Stores the fetched revision. If the fetch failed, tries the next peer that has the revision.
     fn on_repair_reply(&mut self, kind_index: usize, reply: Reply) {
         let adopted = self.adopt_reply(reply);
         let Some(mut fetch) = self.fetches[kind_index].take() else {

@@ -74,6 +74,7 @@ fn only_services_with_missing_certificates_are_reverted() {
     ]);
     let missing = [CertificateName::new("bad.pem").unwrap()].into();
     let result = revert_services_missing_certs(after, &missing, &before);
+    // Service `c` is new, so reverting it removes it.
     let expected = [service("a", 1, "old.pem"), service("b", 2, "b.pem")];
     assert_eq!(result.services, expected);
 }

@@ -12,13 +12,13 @@ use serde_json::{Map, Value, json};
 
 use crate::measurement::{Measurement, progress};
 
-/// Each list is timed with this many items, and with ten times as many. Neither spec exceeds the parser's limit on the
-/// number of values.
+/// Each list is timed twice: with this many items, and with ten times as many. Both lengths keep the spec below the
+/// parser's limit on the number of values.
 const ITEMS: usize = 3_000;
 const RUNS: usize = 5;
 
 /// Measures the lists whose paths contain `path_filter`. Each result is the time for the long list divided by the time
-/// for the short list. Linear growth gives 10, and the limit is 15.
+/// for the short list. Linear growth gives a ratio of 10, and the ratio must be below 15.
 pub(crate) fn measure(path_filter: &str) -> Vec<Measurement> {
     let (schema, scratch) = (Schema::of_spec(), ScratchDir::new());
     // The time for an empty spec is subtracted from each measurement.
@@ -41,7 +41,7 @@ pub(crate) fn measure(path_filter: &str) -> Vec<Measurement> {
 
 /// Adds an invalid backend to `spec`, and runs `hafleet spec check` on it [`RUNS`] times. Returns the shortest time.
 fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
-    // This cookie setting causes an error in the last check, so the list's items pass through all other checks first.
+    // Only the last validation step rejects this cookie setting, so all earlier steps process the list's items.
     let backend = json!({"name": "rejected", "cookie": {"name": "PHPSESSID"}});
     match spec["backends"].as_array_mut() {
         Some(backends) => backends.push(backend),
@@ -56,7 +56,7 @@ fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
         let output = command.output().expect("hafleet starts");
         let elapsed = start.elapsed();
         let errors = String::from_utf8_lossy(&output.stderr);
-        // The spec must fail validation, not the earlier limit on its number of values.
+        // The error must come from validation, and not from the parser's limit on the number of values.
         let is_below_value_limit = !errors.contains("600000 values");
         assert!(
             output.status.code() == Some(2) && is_below_value_limit,
@@ -156,7 +156,7 @@ impl Schema {
             })
     }
 
-    /// Returns the smallest value for `subschema`. It differs for each `index` if the type allows that.
+    /// Returns a minimal value that matches `subschema`. Each `index` gives a different value, if the type allows that.
     fn sample(&self, subschema: &Value, index: usize) -> Value {
         let address = format!("10.0.{}.{}", index / 256, index % 256);
         let reference = subschema["$ref"].as_str().unwrap_or_default();
@@ -221,7 +221,7 @@ fn collection(subschema: &Value, items: impl Iterator<Item = Value>) -> Value {
 mod tests {
     use super::*;
 
-    /// A spec with a type error is rejected before validation, so the benchmark would not measure validation at all.
+    /// The benchmark measures validation, and only a well-typed spec reaches validation.
     #[test]
     fn generated_specs_are_well_typed() {
         let schema = Schema::of_spec();

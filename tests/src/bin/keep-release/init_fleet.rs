@@ -1,5 +1,5 @@
-//! Records a fleet that is set up as the manual describes: with `hafleet init`, `hafleet node token` and the packaged
-//! systemd unit.
+//! Sets up a fleet as the manual describes, and archives its files. The setup uses `hafleet init`, `hafleet node token`
+//! and the packaged systemd unit.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -56,6 +56,7 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     )
 }
 
+/// Each client probe tests whether requests fail at the frontend of the scenario's backend.
 pub(crate) const HEALTH_CHECKS: &[Scenario] = &[
     scenario("backend-down", |fixture| fixture.stop_server(8102))
         .with_client_probe(|fixture| fixture.fails_on_any_node(8081)),
@@ -76,7 +77,7 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         discover_then_change(fixture, "missing", &[8101], ServerListFile::remove)
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
-    // No node has credentials for the cluster. The static server keeps the backend up.
+    // No node has credentials for the Kubernetes cluster. The static server keeps the backend up.
     scenario("kubernetes-access", |fixture| {
         let server = fixture.fleet.outside_address();
         let backend = format!(

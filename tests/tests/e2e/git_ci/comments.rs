@@ -74,8 +74,8 @@ fn comment_describes_the_effects_and_errors_of_a_change() {
     let server = format!("{}:9", fleet.outside_address());
     ada.run(&["server", "add", "app/hotfix", &server])
         .expect_code(0);
-    // `plan` searches only the last few revisions for such changes. Revisions that only change a part must not count
-    // towards that limit, or these 11 would hide the admin's change.
+    // `plan` searches only a limited number of recent revisions for such changes. A revision that only changes a part
+    // must not count towards that limit. If it did, the following 11 revisions would hide the admin's change.
     for number in 0..11 {
         let part = Service::new("shop", &format!("s{number}")).part(&fleet, PORTS[0]);
         fleet

@@ -35,7 +35,6 @@ pub(super) struct LogWriter {
 #[derive(Debug)]
 pub(crate) struct FlushGuard(SyncSender<Message>);
 
-/// Starts the thread that writes to `output`.
 pub(super) fn spawn(output: impl Write + Send + 'static) -> (LogWriter, FlushGuard) {
     let (queue, receiver) = sync_channel(MAX_QUEUED_LINES);
     let dropped = Arc::new(AtomicU64::new(0));
@@ -169,7 +168,6 @@ mod tests {
         let output = MockOutput::default();
         let (mut writer, flush) = spawn(output.clone());
         write_entry(&mut writer, "one\n");
-        // Dropping a guard waits until the queued lines are written.
         drop(flush);
         *output.is_full.lock().unwrap() = true;
         write_entry(&mut writer, "two\n");

@@ -47,7 +47,7 @@ impl RolloutController {
         if rollout.paused().is_some() || !rollout.needs_renewal(now_ms()) {
             return Ok(());
         }
-        // Every update renews the deadline, so no field has to change.
+        // `update_rollout` always renews the deadline, so the closure has nothing to change.
         self.update_rollout(
             rollout,
             "extend the rollout's deadline for a new analysis",
@@ -62,7 +62,7 @@ impl RolloutController {
         };
         let progress = wave.progress();
         wave.wait_reason.clear();
-        // A suspended wave has a suspected regression, and cannot conclude until it has been retried.
+        // A wave is *suspended* after a suspected regression. It gets no verdict until the candidate is tried again.
         if plan.paused.is_some() || progress.suspension.is_some() {
             return Ok(());
         }
@@ -92,8 +92,8 @@ impl RolloutController {
             return self.pause(rollout, &reason, plan.conclusion.as_ref()).await;
         }
 
-        // With `then: pause`, an inconclusive wave pauses for an admin's approval. Pausing sets `plan.conclusion`. If
-        // that field is set here, the wave has already paused once and an admin has resumed it.
+        // With `then: pause`, an inconclusive wave pauses for an admin's approval. That pause sets `plan.conclusion`.
+        // If the field is already set, an admin has resumed the wave, so it needs no second approval.
         let needs_approval = conclusion.verdict != Verdict::Passed
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
@@ -125,13 +125,13 @@ impl RolloutController {
         self.update_rollout(rollout, reason, change).await
     }
 
-    /// Starts the next wave, or promotes the candidate. `conclusion` is the verdict of the previous wave.
+    /// Starts the next wave, or promotes the candidate. `conclusion` is the verdict of the wave that has just ended.
     pub(super) async fn advance(
         &mut self,
         rollout: &Arc<Rollout>,
         conclusion: Option<Conclusion>,
     ) -> Result<(), Failure> {
-        // Prepare the analysis of the last wave, in case this call promotes the candidate.
+        // Promotion is itself the final wave, to all nodes. Prepare its analysis, in case this call promotes.
         self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
         let provenance = &rollout.provenance;
         let force = false;
@@ -177,7 +177,6 @@ impl RolloutController {
 }
 
 impl Wave {
-    /// Returns the time until the next wave can begin, if that is known.
     fn time_until_next_wave(&self) -> Option<Duration> {
         let plan = self.rollout.plan.as_ref()?;
         if plan.paused.is_some() {

@@ -1,6 +1,6 @@
 //! The ACME controller's state for one leadership term: the scheduler, its running tasks, and the clients for the CAs.
 //!
-//! A *preflight check* tests whether a challenge would succeed before an order is placed.
+//! A *preflight check* runs before an order is placed, and tests whether the order's challenges would succeed.
 //!
 //! The `Scheduler` does no I/O. Each round of the controller spawns the tasks that the scheduler requests, and passes
 //! the results of finished tasks back to the scheduler.
@@ -112,8 +112,8 @@ impl TermState {
                         .record(TaskResult::Connect { ca, result }, now);
                 }
                 Finished::Scheduled(result) => {
-                    // A `CaClient` blocks further orders after an error that affects the whole account. From here on,
-                    // the scheduler's backoff delays those orders, so the client can be unblocked.
+                    // A `CaClient` blocks further orders after an error that affects the whole account. Unblock the
+                    // client, because the scheduler records the error below and then delays those orders itself.
                     if let TaskResult::Order {
                         ca,
                         result: Err(error),
@@ -134,7 +134,6 @@ impl TermState {
         }
     }
 
-    /// Starts the scheduler's tasks and the maintenance jobs that are due.
     pub(super) fn start_tasks(&mut self, spec: &Spec, account: &AcmeAccount, now: Timestamp) {
         for task in self.scheduler.start_tasks(now) {
             match task {

@@ -1,5 +1,6 @@
 //! Plans the moves of Elastic IPs. The module performs no I/O. EC2 attaches an Elastic IP to one private address of an
-//! instance, which is called the *target*. The node on that instance is the Elastic IP's *holder*.
+//! instance. That private address is the *target*, and the node on that instance is the Elastic IP's *holder*. A
+//! parameter named `address` is always an Elastic IP.
 //!
 //! An Elastic IP is *working* while clients may be reaching it. A working Elastic IP moves only to a target that passes
 //! all checks. If an Elastic IP is not working, a move cannot make things worse, so it may *fall back* to a target that
@@ -48,7 +49,7 @@ impl Node {
         }
     }
 
-    /// Returns the node's eligibility to keep its addresses. A node whose health is uncertain keeps them.
+    /// Returns the node's eligibility to keep its Elastic IPs. A node whose health is uncertain keeps them.
     fn eligibility(&self) -> Eligibility {
         match self.status {
             PublicationState::InService | PublicationState::Uncertain(_) => Eligibility::InService,
@@ -58,7 +59,7 @@ impl Node {
         }
     }
 
-    /// Returns whether the node is certainly in service, so that it can receive addresses.
+    /// Returns whether the node is certainly in service, so that it can receive Elastic IPs.
     pub(super) fn is_in_service(&self) -> bool {
         self.status == PublicationState::InService
     }
@@ -79,7 +80,7 @@ impl Node {
     /// Returns whether the node's operating system is known to lack `target`.
     ///
     /// Returns `false` if the agent is unreachable, because its report may be outdated. A report lists only the lowest
-    /// [`MAX_MACHINE_ADDRESSES`] addresses. If the list is full, it says nothing about a higher address.
+    /// [`MAX_MACHINE_ADDRESSES`] machine addresses, so a full list may omit a higher address that the node does have.
     pub(super) fn lacks(&self, target: &PrivateAddress) -> bool {
         let address = IpAddr::from(target.address);
         let reported = &self.machine_addresses;
@@ -112,7 +113,7 @@ impl Ec2Snapshot {
             .find(|target| target.instance == *instance && target.public == Some(address.address))
     }
 
-    /// Records that the address `id` is associated with a target, or with none.
+    /// Records that the Elastic IP `id` is associated with the target in `to`, or with no target.
     pub(super) fn set_association(&mut self, id: &str, to: Option<&(Association, PrivateAddress)>) {
         let Some(address) = self.addresses.get_mut(id) else {
             return;
@@ -163,7 +164,7 @@ pub(super) struct Move {
     pub(super) node: NodeId,
     pub(super) to: PrivateAddress,
     pub(super) cause: MoveReason,
-    /// Whether clients can reach the address before the move. If so, a failed move must be reverted.
+    /// Whether clients can reach the Elastic IP before the move. If so, a failed move must be reverted.
     pub(super) is_working: bool,
 }
 
@@ -178,7 +179,7 @@ enum FallbackRank {
     Unconfigured,
     /// The node's HAProxy is not serving.
     Failing,
-    /// The node is drained, unreachable or of uncertain health. An address without a holder has this rank too.
+    /// The node is drained, unreachable or of uncertain health. An Elastic IP without a holder has this rank too.
     Unavailable,
 }
 
@@ -235,8 +236,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the free targets of `node` that are allowed for `address`. The targets that the fewest Elastic IPs may
-    /// use come first, so that the others stay available.
+    /// Returns the free targets of `node` that are allowed for `address`. A target comes first if few Elastic IPs may
+    /// use it. That order keeps the more widely allowed targets available for other Elastic IPs.
     pub(super) fn free_targets(
         &self,
         address: &ElasticIp,
@@ -291,8 +292,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the free targets of `node` that pass all checks for `address`.
     fn usable_targets(&self, address: &ElasticIp, node: &'a Node) -> Vec<&'a PrivateAddress> {
-        // A stranded address must move, so it skips only the interfaces to which its own moves have recently failed.
-        // Any other move is optional, and also skips the interfaces to which other addresses have failed to move.
+        // Skip a target if `address` has recently failed to move to its network interface. If the move is optional,
+        // also skip the target if any other Elastic IP has recently failed to move there.
         let is_optional = !self.is_stranded(address);
         let is_backing_off = |target| {
             let addresses = self.snapshot.addresses.values();
@@ -310,8 +311,8 @@ impl<'a> Planner<'a> {
         targets
     }
 
-    /// Returns the new holder of each address that should move, by allocation ID. Only nodes with a usable target are
-    /// considered.
+    /// Returns the new holder of each Elastic IP that should move, by allocation ID. Only nodes with a usable target
+    /// are considered.
     fn new_holders(&self) -> BTreeMap<String, NodeId> {
         let holders = self.valid_holders();
         let hosts = self
@@ -328,7 +329,7 @@ impl<'a> Planner<'a> {
         new_holders
     }
 
-    /// Returns the current holders by allocation ID. Omits stranded and misplaced addresses, which need a new holder.
+    /// Returns the current holders by allocation ID. Omits stranded and misplaced Elastic IPs, which need a new holder.
     fn valid_holders(&self) -> BTreeMap<String, NodeId> {
         let mut holders = BTreeMap::new();
         for address in self.snapshot.addresses.values() {
@@ -342,7 +343,7 @@ impl<'a> Planner<'a> {
         holders
     }
 
-    /// Describes `node` for `floating_ip::plan`: which addresses the node can hold, and how many.
+    /// Describes `node` for `floating_ip::plan`: which Elastic IPs the node can hold, and how many.
     fn failover_host(
         &self,
         id: &NodeId,
@@ -381,7 +382,7 @@ impl<'a> Planner<'a> {
     /// the target that failed longest ago comes first, so that retries rotate among the targets.
     fn fallback_targets(&self, address: &ElasticIp) -> Vec<(&'a NodeId, &'a PrivateAddress)> {
         let current_rank = match self.holder(address).map(|(_, node)| node.eligibility()) {
-            // `address` is not working. If its holder is in service, the cause must be the holder's configuration.
+            // Only an Elastic IP that is not working falls back. A holder in service must therefore be unconfigured.
             Some(Eligibility::InService) => FallbackRank::Unconfigured,
             Some(Eligibility::Failing) => FallbackRank::Failing,
             _ => FallbackRank::Unavailable,
@@ -391,7 +392,7 @@ impl<'a> Planner<'a> {
             for target in self.free_targets(address, node) {
                 let rank = self.fallback_rank(node, target);
                 let is_denied = self.history.denial(address, target).is_some();
-                // Without permission to associate the address again, disassociating it would leave it on no node.
+                // A move first disassociates `address`. If IAM then denies the association, no node would hold it.
                 let would_lose_association = is_denied && address.association.is_some();
                 if rank < current_rank
                     && !would_lose_association
@@ -425,12 +426,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the moves that put all addresses on nodes in service. A move whose target is still occupied is left for
-    /// a later round.
+    /// Returns the moves that put all Elastic IPs on nodes in service. A move whose target is still occupied is left
+    /// for a later round.
     pub(super) fn moves(&self) -> Vec<Move> {
         let new_holders = self.new_holders();
         let mut addresses: Vec<_> = self.snapshot.addresses.values().collect();
-        // Handle the addresses in `new_holders` first, so that no address falls back to a target that they need.
+        // Handle the Elastic IPs in `new_holders` first, so that a fallback move cannot take a target that they need.
         addresses.sort_by_key(|address| !new_holders.contains_key(&address.id));
         let mut moves: Vec<Move> = Vec::new();
         for address in addresses {
@@ -459,7 +460,7 @@ impl<'a> Planner<'a> {
         moves
     }
 
-    /// Returns the moves whose permissions are checked with EC2 dry runs. Each address is paired with one allowed
+    /// Returns the moves whose permissions are checked with EC2 dry runs. Each Elastic IP is paired with one allowed
     /// target on each network interface of the live nodes.
     pub(super) fn possible_moves(&self) -> Vec<(&'a ElasticIp, &'a PrivateAddress)> {
         let snapshot = self.snapshot;
