@@ -1,6 +1,7 @@
 //! Fuzzes the validation of gossip frames. A frame that passes must be safe input for chitchat, the gossip library.
 //!
-//! A text input is also parsed as one node's gossiped *facts*: the node ID, then one `key=value` pair per line.
+//! If the input is UTF-8, it is also parsed as one node's gossiped *facts*. The first line is the node ID, and each
+//! further line is a `key=value` pair.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Conversions and redacted `Debug` output for certificate messages. Responses never contain private keys.
+//! Conversions for certificate messages, and redacted `Debug` output for requests that contain secrets. Responses need
+//! no redaction, because they never contain private keys.
 
 use std::fmt;
 

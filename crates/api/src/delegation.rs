@@ -26,7 +26,6 @@ pub async fn on_behalf_of<T>(caller: Caller, work: impl Future<Output = T>) -> T
     CALLER.scope(Arc::new(caller), work).await
 }
 
-/// Returns the caller on whose behalf this task runs, if any.
 pub(crate) fn current_caller() -> Option<Arc<Caller>> {
     CALLER.try_with(Arc::clone).ok()
 }

@@ -16,7 +16,7 @@ pub enum SourceError {
     /// The source is unreachable or timed out.
     #[error("{what} is unreachable: {reason}")]
     Unreachable { what: String, reason: String },
-    /// The source reported an internal error, so the failure is not specific to this node or its credentials.
+    /// The source reported an internal error. Such a failure is not specific to this node or its credentials.
     #[error("{what} failed: {reason}")]
     ServerError { what: String, reason: String },
     /// The source rejected the credentials, or they lack a permission.
@@ -24,7 +24,6 @@ pub enum SourceError {
     Denied { what: String, reason: String },
     #[error("{what} is throttled: {reason}")]
     Throttled { what: String, reason: String },
-    /// The response was incomplete or invalid.
     #[error("{what} returned an invalid response: {reason}")]
     Malformed { what: String, reason: String },
     /// A setting in the spec or the agent configuration is missing or invalid.

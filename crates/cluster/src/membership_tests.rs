@@ -1,6 +1,6 @@
 //! Tests of three rules in [`Membership`]:
 //!
-//! - A new node defers to the existing members until their leader *admits* it.
+//! - A new node is ineligible for leadership until the leader of the existing members *admits* it.
 //! - A term far above those of the other nodes is *implausible*, and is treated as forged.
 //! - A node that loses its link to the leader starts a *succession*: it asks its peers whether they can reach a leader.
 
@@ -71,7 +71,7 @@ fn inputs_with(peers: &[Facts]) -> MembershipInputs {
     }
 }
 
-/// Returns the gossip state of an established peer at `address(last_octet)`.
+/// Returns the facts that a peer at `address(last_octet)` gossips. The peer is not a new node.
 fn peer_facts(name: &str, last_octet: u8, claim: Option<Term>) -> Facts {
     let mut report = blank_report(id(name), 1, address(last_octet));
     report.claim = claim;
@@ -176,7 +176,7 @@ struct FailedLinkFixture {
 }
 
 /// Returns a node that followed the leader `a` until the link to `a` failed at 900 ms. Gossip still considers `a`
-/// alive. `link_state` builds the failed link's state from the time of the failure.
+/// alive. `link_state` receives the time of the failure, and returns the state of the link.
 fn with_failed_leader_link(
     directory: &TempDir,
     link_state: impl Fn(Instant) -> LinkState,
@@ -230,13 +230,13 @@ fn refused_connection_is_ignored_if_peers_can_reach_the_leader() {
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
 
-    // A peer reports that the leader is reachable. The node ignores this first report, because the leader may have
+    // A peer replies that the leader is reachable. The node ignores this first reply, because the leader may have
     // exited without the peer noticing yet.
     let retry_delay = membership.on_succession_finished(reachable());
     assert!(!retry_delay.is_zero());
     assert_eq!(membership.reachable_leader().unwrap(), None);
 
-    // Once the leader has been unreachable for `succession_stagger` (250 ms), the node trusts the peer's report.
+    // Once the link has been down for `succession_stagger` (250 ms), the node trusts the peer's reply.
     elapsed_ms.store(1_300, Ordering::Relaxed);
     assert!(membership.refresh(&inputs).should_start_succession);
     membership.on_succession_finished(reachable());
@@ -267,7 +267,7 @@ fn elected_node_claims_the_term_and_marks_the_old_leader_dead() {
     assert!(update.should_start_succession);
     assert!(update.view.member(&id("a")).unwrap().liveness.is_live());
 
-    // A successful succession attempt persists the promised term before it reports its outcome.
+    // Simulate a successful succession, which persists the promised term before it returns its outcome.
     documents.raise_term(Term(4)).unwrap();
     assert!(
         membership

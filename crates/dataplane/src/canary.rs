@@ -49,7 +49,7 @@ impl Renderer {
         let header = Header {
             kind: DocumentKind::Spec,
             id: RevisionId {
-                // This placeholder marks any spec that is not in the fleet's history.
+                // `LOCAL` is the placeholder for any spec that is not in the fleet's history, including a candidate.
                 revision: Revision::LOCAL,
                 digest: candidate_digest,
             },
@@ -81,10 +81,11 @@ pub(crate) enum SpecSubstitute {
 }
 
 impl SpecSubstitute {
-    /// Builds the gossip report for an apply. `running_candidate` is the digest of the candidate that HAProxy runs.
+    /// Returns the fields of the node's report that describe this substitute. `outcome` is the result of applying it.
+    /// `running_candidate` is the digest of the candidate that HAProxy runs.
     ///
-    /// A canary also reports a local configuration, because older agents do not know [`CanaryState`]. Without that,
-    /// they would assume that the node runs the fleet's spec.
+    /// A canary has no local configuration, but still reports a [`LocalConfiguration`]. Older agents do not know
+    /// [`CanaryState`], and would otherwise assume that the node runs the fleet's spec.
     pub(crate) fn report(
         &self,
         outcome: &Outcome,

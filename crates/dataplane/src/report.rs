@@ -1,4 +1,4 @@
-//! The data plane's part of the node report, kept small enough for gossip.
+//! The data plane's fields in the node's report, kept small enough for gossip.
 
 use hafleet_cluster::View;
 use hafleet_model::Revision;
@@ -60,7 +60,6 @@ pub type RunningState = (
     Option<CanaryState>,
 );
 
-/// Returns the running state from this node's own report.
 pub fn running_state(view: &View) -> RunningState {
     let report = view.local_member().map(|member| &member.report);
     report.map_or_else(RunningState::default, |report| {

@@ -17,14 +17,16 @@ fn is_from_kubernetes(endpoint: &Endpoint) -> bool {
     endpoint.source.starts_with(kubernetes::KIND)
 }
 
-/// Returns whether `endpoint` is a drained Kubernetes server. Such a server is removed without confirmation by the
-/// [guard](crate::guard), because it gets no new traffic and its removal is a normal part of every deployment.
+/// Returns whether `endpoint` is a drained Kubernetes server.
+///
+/// The [guard](crate::guard) against implausible removals ignores such a server. The server gets no new traffic, and
+/// every deployment removes drained servers.
 pub(crate) fn is_drained(endpoint: &Endpoint) -> bool {
     endpoint.weight == 0 && is_from_kubernetes(endpoint)
 }
 
-/// Restores the weight of terminating servers if `backend` has no other active server. kube-proxy has the same fallback
-/// (KEP-1669), but considers only one Service. This function also considers servers in other clusters and on VMs.
+/// Restores the weight of terminating servers if no other server of `backend` can take traffic. kube-proxy has the same
+/// fallback (KEP-1669), but considers only one Service. This function also considers other clusters and VMs.
 pub(crate) fn fall_back_to_terminating(
     discovered: &mut [Endpoint],
     backend: &Backend,

@@ -29,13 +29,12 @@ impl Backoff {
         delay
     }
 
-    /// Returns the initial delay times `2^doublings`, up to the maximum. Use it if the caller counts the failures.
+    /// Returns `initial * 2^doublings`, capped at the maximum. This is for callers that count failures themselves.
     pub fn delay(&self, doublings: u32) -> Duration {
         let factor = 1 << doublings.min(MAX_DOUBLINGS);
         self.initial.saturating_mul(factor).min(self.max)
     }
 
-    /// Restores the initial delay, after a success.
     pub fn reset(&mut self) {
         self.failures = 0;
     }

@@ -21,7 +21,6 @@ pub fn unified(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
         .to_string()
 }
 
-/// Truncates `diff` to `max_lines` lines, and appends the number of omitted lines.
 pub fn truncate(diff: &str, max_lines: usize) -> String {
     let omitted = diff.lines().count().saturating_sub(max_lines);
     if omitted == 0 {

@@ -98,7 +98,7 @@ counts! {
     /// HTTP requests that finished.
     responses,
     /// In HTTP mode, responses with status 1xx to 3xx. In TCP mode, closed connections that neither failed nor were
-    /// rejected. No TCP connection counts as successful in an interval in which the proxy sent no bytes to clients.
+    /// rejected. The TCP count is 0 if the proxy sent no bytes to clients during the interval.
     succeeded,
     /// Responses with status 5xx.
     errors,
@@ -135,8 +135,8 @@ impl AddAssign for Counts {
 }
 
 impl Counts {
-    /// Returns the number of failed requests. In HTTP mode, `errors` already includes `unanswered`, so a sum would
-    /// count those requests twice. In TCP mode, `errors` is 0. The maximum is therefore correct in both modes.
+    /// Returns the number of failed requests. In HTTP mode, that is `errors`, which already includes `unanswered`. In
+    /// TCP mode, it is `unanswered`, and `errors` is 0.
     pub(crate) fn failures(&self) -> u64 {
         self.errors.max(self.unanswered)
     }
@@ -158,11 +158,12 @@ impl Counts {
 /// [`ProxyRow::since`], they are deltas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ProxyRow {
-    /// A frontend's counts still include those of its backends here. [`attribute_to_proxies`] separates them.
+    /// At this stage, a frontend's counts include those of its backends. [`attribute_to_proxies`] separates them later.
     counts: Counts,
     is_http: bool,
-    /// Requests that reached backend selection. This excludes requests that were malformed, denied or served by HAProxy
-    /// itself. In TCP mode, open connections do not count, because they may still be waiting for `inspect-delay`.
+    /// For a frontend, the requests that reached backend selection. For a backend, the requests that were routed to it.
+    /// This excludes requests that were malformed, denied or served by HAProxy itself. In TCP mode, open connections do
+    /// not count, because they may still be waiting for `inspect-delay`.
     routable: u64,
     /// HTTP requests that have started but not finished.
     in_progress: u64,
@@ -192,7 +193,6 @@ impl ProxyRow {
             let numbers = columns.iter().filter_map(|column| row.number(column));
             numbers.fold(0, u64::saturating_add)
         };
-        // Subtracts the sum of the `others` columns from `column`.
         let minus = |column, others: &[&str]| sum(&[column]).saturating_sub(sum(others));
         let is_frontend = row.kind() == RowKind::Frontend;
         let is_http = row.number("hrsp_5xx").is_some();
@@ -361,7 +361,6 @@ impl Interval {
     }
 }
 
-/// Turns the samples of one node into intervals.
 #[derive(Debug, Default)]
 pub(crate) struct Sampler {
     last: Option<(Duration, Sample)>,
@@ -389,7 +388,7 @@ impl Sampler {
         for (proxy, row) in &mut sample.rows {
             let before = earlier.rows.get(proxy).copied().unwrap_or_default();
             // A handshake in progress counts as failed until it succeeds, so the cumulative count can fall. Keep the
-            // highest count so far. Otherwise, a later rise to the same value would be counted twice.
+            // highest count so far, so that the samples 5, 4, 5 do not report a new failure.
             let failed = &mut row.counts.failed_handshakes;
             *failed = before.counts.failed_handshakes.max(*failed);
             deltas.push((proxy, row.since(&before)));
@@ -427,10 +426,11 @@ fn attribute_to_proxies(
     let excess_errors = frontend_excess(|row| row.counts.errors);
     let excess_rejections = frontend_excess(|row| row.counts.rejections);
     let excess_in_progress = frontend_excess(|row| row.in_progress);
-    // A request is *unrouted* if it reached backend selection, but no route matched.
+    // A request is *unrouted* if no route matched. A frontend counts such a request as `routable`, but no backend does.
     let unrouted_http = frontend_excess(|row| if row.is_http { row.routable } else { 0 });
     let unrouted_tcp = frontend_excess(|row| if row.is_http { 0 } else { row.routable });
-    // A TCP connection that is routed to an HTTP backend looks unrouted, so cap the count at the excess of both modes.
+    // If a TCP frontend routes to an HTTP backend, no TCP backend counts the connection, and it looks unrouted. Correct
+    // this by capping the count at the excess of all proxies, HTTP and TCP together.
     let unrouted_tcp = unrouted_tcp.min(frontend_excess(|row| row.routable));
     let millis = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let attributed = rows.iter().map(|&(proxy, mut row)| {

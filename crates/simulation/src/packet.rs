@@ -112,8 +112,8 @@ pub(crate) enum CloudRequest {
 /// Extra data for the invariant checker, which verifies that the requesting leader could have had a quorum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QuorumContext {
-    /// The leader must have been in contact with a quorum at or after this time. For a DNS change, this is the start
-    /// of the leader's term. For an Elastic IP move, it is the start of the current round.
+    /// The leader must have been in contact with a quorum at or after this time. For a DNS change, the time is the
+    /// start of the leader's term. For an Elastic IP move, it is the start of the current round.
     pub(crate) since: Millis,
     /// The number of fleet members that the leader knows.
     pub(crate) members: usize,

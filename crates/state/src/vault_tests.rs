@@ -1,4 +1,6 @@
 //! Tests of sealing (encrypting the secrets with a key that all nodes share), key sharing and key rotation.
+//!
+//! The shared key is itself encrypted to each node's public key. Such a node is a *recipient*.
 
 use std::collections::BTreeMap;
 
@@ -180,7 +182,7 @@ fn joining_node_gets_the_key_from_a_peer() {
     let error = joining.read(Some(&document)).unwrap_err();
     assert!(error.is_missing_key(), "{error}");
 
-    // A peer shares nothing for an invalid request.
+    // A peer shares nothing if the key ID is unknown or the recipient is invalid.
     let unknown_key = "0000000000000000";
     assert_eq!(
         existing.share(unknown_key, &joining.recipient().to_string()),
@@ -189,7 +191,7 @@ fn joining_node_gets_the_key_from_a_peer() {
     let invalid_recipient = "?";
     assert_eq!(existing.share(&key.to_string(), invalid_recipient), None);
 
-    // A node can share a key only from its keyring. Reading the document adds the key there, as the sealing loop does.
+    // A node can share only the keys in its keyring. Reading the document adds the document's key to the keyring.
     existing.read(Some(&document)).unwrap();
     let share = existing.share(&key.to_string(), &joining.recipient().to_string());
     let keys_received = joining.watch_keys();
@@ -208,7 +210,6 @@ fn removed_node_cannot_decrypt_after_key_rotation() {
         .seal(&secrets(), None, KeyChoice::Current, &view)
         .unwrap();
     let current = document(&sealed.text);
-    // Remove the second node, then rotate the key.
     view.members.truncate(1);
     let rotated = vault.seal(&secrets(), Some(&current), KeyChoice::New, &view);
     let rotated = rotated.unwrap();

@@ -52,7 +52,7 @@ impl RowKind {
 /// An error from parsing a statistics page. Row numbers start at 1 and exclude the header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StatisticsError {
-    /// The text does not start with the header. Contains the first characters of the text.
+    /// The text does not start with the header. The value is the start of the text.
     #[error("expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}")]
     NoHeader(String),
     #[error("missing column {0}")]
@@ -92,7 +92,6 @@ impl Default for Columns {
 }
 
 impl Columns {
-    /// Selects the column `name` too. Has no effect if all columns are selected.
     pub fn insert(&mut self, name: &str) {
         if let Self::Some(names) = self {
             names.insert(name.to_owned());
@@ -138,7 +137,6 @@ pub struct Statistics {
     cells: Cells,
 }
 
-/// A view of one row of a page.
 #[derive(Debug, Clone, Copy)]
 pub struct Row<'a> {
     page: &'a Statistics,
@@ -158,7 +156,7 @@ impl<'a> Row<'a> {
         self.field_at(proxy_index).unwrap_or_default()
     }
 
-    /// Returns the name of the server or listener, or `FRONTEND` or `BACKEND` (`svname`).
+    /// Returns the `svname` column: the name of a server or listener, or the literal `FRONTEND` or `BACKEND`.
     pub fn service(self) -> &'a str {
         let [_, service_index, _] = self.page.key_indexes;
         self.field_at(service_index).unwrap_or_default()
@@ -185,7 +183,6 @@ impl<'a> Row<'a> {
         (0..self.page.header.len()).map(move |index| self.field_at(index).unwrap_or_default())
     }
 
-    /// Parses the value in the column `name` as an unsigned integer.
     pub fn number(self, name: &str) -> Option<u64> {
         self.field(name)?.parse().ok()
     }
@@ -201,7 +198,8 @@ impl<'a> Row<'a> {
         self.field("check_status").is_some_and(is_untested)
     }
 
-    /// Returns the name and value of each non-empty column. Skips the unnamed last column and the separator column `-`.
+    /// Returns the name and value of each non-empty column. Skips the separator column `-`, and the unnamed column that
+    /// results from HAProxy's trailing comma.
     pub fn fields(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let columns = self.page.header.iter().zip(self.values());
         columns.filter(|(name, value)| !name.is_empty() && *name != "-" && !value.is_empty())
@@ -308,7 +306,6 @@ impl Statistics {
             .find(|row| row.proxy() == backend && row.service() == name)
     }
 
-    /// Returns a page with only the selected rows and columns.
     #[must_use]
     pub fn select(&self, selection: &Selection) -> Self {
         // The column `-` only separates groups of columns, and has no data.

@@ -1,4 +1,4 @@
-//! moto (a mock AWS server) behind a fault proxy, with helpers for common EC2 and Auto Scaling operations.
+//! Runs moto (a mock AWS server) behind a fault-injecting proxy, with helpers for EC2 and Auto Scaling operations.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -151,7 +151,6 @@ impl MockAws {
         self.call_for_instances("StopInstances", ids);
     }
 
-    /// Adds or overwrites a tag of an instance.
     pub fn set_tag(&self, id: &str, tag: &str, value: &str) {
         let parameters = [
             ("Action", "CreateTags"),
@@ -214,7 +213,7 @@ impl MockAws {
         self.moto.call(REGION, "autoscaling", &parameters);
     }
 
-    /// Moves an instance to its group's warm pool. `strict_moto_server.py` simulates this for instances with the tag.
+    /// Tags an instance so that `strict_moto_server.py` reports it as being in its Auto Scaling group's warm pool.
     pub fn move_to_warm_pool(&self, id: &str) {
         self.set_tag(id, "test:warmed", "yes");
     }
@@ -235,8 +234,8 @@ impl MockAws {
         self.set_tag(id, "test:interrupted", "yes");
     }
 
-    /// Launches an instance in the security group `default` of another account. Returns the ARN of a role in that
-    /// account and the instance ID.
+    /// Launches an instance in the security group `default` of another account. Returns `(role ARN, instance ID)`. The
+    /// role belongs to that account.
     pub fn add_account(&self, account_id: &str) -> (String, String) {
         let role = format!("arn:aws:iam::{account_id}:role/hafleet");
         // The credentials of the assumed role make moto run the next call in the role's account.

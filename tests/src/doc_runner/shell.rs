@@ -24,7 +24,7 @@ const CONTINUATION_PROMPT: char = '\u{1d}';
 pub(super) struct Shell {
     process: Child,
     output: Arc<Mutex<Vec<u8>>>,
-    /// The offset in `output` at which the output of the current input line starts.
+    /// The number of bytes in `output` that belong to earlier input lines.
     consumed: usize,
 }
 
@@ -83,9 +83,9 @@ impl Shell {
         shell
     }
 
-    /// Types `line` and waits for the next prompt.
+    /// Types `line` and waits for the next shell prompt.
     ///
-    /// `respond` receives the output so far, and returns a line to type if the command is prompting for input.
+    /// `respond` receives the output so far. If the command is asking for input, `respond` returns the line to type.
     /// `description` appears in the panic message on timeout.
     pub(super) fn enter(
         &mut self,

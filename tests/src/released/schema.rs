@@ -66,7 +66,7 @@ fn enum_variant(node: &Value) -> Option<(&String, &Value)> {
 struct SchemaWalker<'a> {
     schema: &'a Value,
     lines: BTreeSet<String>,
-    /// The definitions that are being visited, to stop recursive references.
+    /// The definitions that are being visited. A reference to one of them is recursive, and is not followed.
     ref_stack: Vec<&'a str>,
 }
 
@@ -114,7 +114,6 @@ impl<'a> SchemaWalker<'a> {
         }
     }
 
-    /// Lists the accepted values if `node` enumerates them, and otherwise the accepted types.
     fn add_values_or_types(&mut self, path: &str, node: &Value) {
         let values = node["enum"].as_array().into_iter().flatten();
         let values: Vec<_> = values.chain(node.get("const")).collect();
@@ -196,7 +195,7 @@ mod tests {
         };
         assert_eq!(breaking_changes_after(widened), no_changes);
 
-        // Each of the remaining changes makes some released spec invalid.
+        // Each of the remaining changes rejects a spec that the released schema accepts.
         let renamed = |current: &mut Value| {
             let properties = current["properties"].as_object_mut().unwrap();
             let servers = properties.remove("servers").unwrap();

@@ -42,7 +42,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     let route53 = fleet.outside().run(|| cloud.route53());
     let zone = fleet.outside().run(|| route53.add_zone(ZONE));
 
-    // Make a credentials file the agent's only source of AWS credentials.
+    // Remove the access keys from the environment, so that the agent can get credentials only from a file.
     let credentials_file = fleet.scratch().new_path("credentials");
     let environment = &mut fleet.node_mut(1).settings_mut().environment;
     environment.extend(cloud.environment());
@@ -109,11 +109,11 @@ fn leader_hands_over_only_to_a_node_with_access() {
         "the source is denied",
         has_error("UnauthorizedOperation"),
     );
-    // Give the leader time to step down. It must not, because no other node has access either.
+    // Wait long enough for a handover. There must be none, because no other node has access either.
     repeat_for(Instant::now(), Duration::from_secs(7), || {});
     assert_eq!((term(), unfit_nodes(fleet)), (first_term, Vec::new()));
 
-    // Once the other nodes have access, the leader steps down. It becomes fit again when the spec stops using AWS.
+    // Once the other nodes have access, the leader steps down.
     for node in fleet.all_except(&[leader]) {
         elastic.set_fault(node, AwsFault::None);
     }
@@ -126,6 +126,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
     });
     assert_eq!(unfit_nodes(fleet), [fleet.node(leader).id()]);
 
+    // The old leader becomes fit again when the spec stops using AWS.
     fleet.apply(1, &fleet.spec("static"));
     wait_for("the old leader is eligible again", DNS_TIMEOUT, || {
         let unfit = unfit_nodes(fleet);

@@ -16,7 +16,6 @@ use serde_json::Value;
 
 use crate::{EXIT_FAILED, EXIT_INVALID};
 
-/// The UID and GID of the user `nobody`.
 const NOBODY_ID: u32 = 65534;
 
 fn start_demo(arguments: &[&str]) -> Demo {
@@ -171,7 +170,6 @@ fn demo_reports_why_it_cannot_start() {
         "the first demo's files must be intact: {status:?}"
     );
 
-    // HAProxy is not installed.
     let without_haproxy = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
         command.env("PATH", "/nowhere");
     });

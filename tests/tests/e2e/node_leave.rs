@@ -22,7 +22,7 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
     let id = fleet.node(leaving_node).id();
     let client = fleet.client_for(leader);
 
-    // Delay the leader's Route53 writes. The command then times out, and the node stays in the fleet, drained.
+    // Block the leader's Route 53 writes. The command then times out, and the node stays in the fleet, drained.
     dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
     let timed_out = client.run(&["node", "leave", id, "--wait", "3s"]);
     let timed_out = timed_out.expect_code(EXIT_TIMED_OUT);
@@ -107,7 +107,8 @@ fn leave_with_stop_haproxy_waits_for_open_connections() {
     }
 }
 
-/// First an upgraded node leaves, and then a node of the previous version, which `make upgrade-test` supplies.
+/// An upgraded node leaves first. Then a node that runs the previous version leaves. `make upgrade-test` supplies the
+/// binary of that version.
 #[test]
 #[ignore = "needs root"]
 fn node_leaves_a_mixed_version_fleet() {
@@ -134,7 +135,7 @@ fn node_leaves_a_mixed_version_fleet() {
     assert_eq!(fleet.wait_leader(), leader);
     leave(others[0], leader);
 
-    // Upgrading the leader may pass leadership to the node that is not upgraded. That node must still be able to leave.
+    // Upgrading the leader may pass leadership to `others[1]`, which is not upgraded. It must still be able to leave.
     upgrade(leader);
     fleet.wait_leader_among(&[leader, others[1]]);
     leave(others[1], leader);

@@ -1,5 +1,5 @@
 //! The `GetTrace` handler. Each node records the steps in which it processed a revision, with their timings.
-//! The steps of one node are called a *part*. The handler combines the parts of all nodes into one trace.
+//! The handler combines the steps of all nodes into one trace. Here, a *part* is one node's steps, not a team's file.
 
 use hafleet_api::call::{RpcResult, optional};
 use hafleet_api::v1;

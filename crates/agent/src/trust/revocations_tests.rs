@@ -1,4 +1,4 @@
-//! Tests of storing CRLs and of choosing the peers to fetch them from.
+//! Tests of storing certificate revocation lists (CRLs), and of choosing the peers to fetch them from.
 
 use std::time::SystemTime;
 
@@ -24,7 +24,7 @@ fn credentials(root_ca: &RootCa) -> Arc<Credentials> {
     Arc::new(credentials.unwrap())
 }
 
-/// Opens a store in `directory`, without a bundle of CRLs to import.
+/// Opens a CRL store in `directory`. The bundle file, from which the store imports CRLs at startup, does not exist.
 fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore {
     let missing_bundle = directory.join("missing.pem");
     RevocationStore::open(
@@ -35,7 +35,7 @@ fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore 
     .unwrap()
 }
 
-/// Returns whether `crl` was applied.
+/// Adds `crl` to the store, and returns whether it took effect.
 fn add_crl(store: &RevocationStore, crl: &str) -> bool {
     let (_, was_applied) = store.add(crl.as_bytes()).unwrap();
     was_applied
@@ -89,7 +89,7 @@ fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
         reloaded_credentials.verify_crl(&lists[0]).unwrap().number(),
         2
     );
-    // "0" is the ID of an unknown CA.
+    // No CA has the ID "0".
     assert!(store.lists("0").is_empty());
 }
 
@@ -148,7 +148,6 @@ fn independent_crls_are_kept_until_a_combined_crl_replaces_them() {
         let holder = Holder::Node(NodeId::new(holder).unwrap());
         assert!(reloaded.revocations().revoked_before(&holder).is_some());
     }
-    // A CRL that includes the revocations of both CRLs replaces them.
     let stored_crls: Vec<_> = reloaded.revocations().lists().cloned().collect();
     let both = stored_crls.iter().map(|list| &**list);
     let empty_request = RevokeRequest::default();
@@ -214,7 +213,7 @@ fn view_with_peer(revocations: &Revocations, reports: PeerReports) -> View {
 }
 
 #[test]
-fn crls_are_fetched_if_peer_has_higher_number_or_new_digest() {
+fn peer_with_higher_crl_number_or_new_digest_is_queried() {
     let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     // Each variable is a set of CRLs, named after the nodes that it revokes.
     let [none, lb3, lb4, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
@@ -238,10 +237,10 @@ fn crls_are_fetched_if_peer_has_higher_number_or_new_digest() {
     assert_eq!(source_count(&none, &lb3, &merged_digests), 1);
     assert_eq!(source_count(&lb3, &none, &merged_digests), 0);
     assert_eq!(source_count(&lb3, &lb3, &merged_digests), 0);
-    // The CRL numbers are equal, but the digests of the CRLs differ.
+    // Independently issued CRLs have the same CRL number, so only the digests show that the peer has a different set.
     assert_eq!(source_count(&lb3, &lb4, &merged_digests), 1);
     assert_eq!(source_count(&lb3, &both, &merged_digests), 1);
-    // A digest that was already merged is not fetched again, even though the local digest differs.
+    // This node has already merged the peer's CRLs. It does not fetch them again, even though the digests differ.
     merged_digests.extend(lb3.digests().into_values());
     assert_eq!(source_count(&both, &lb3, &merged_digests), 0);
     // A peer that reports no digests is queried only if its CRL number is higher than the local one.

@@ -63,7 +63,7 @@ pub(crate) async fn run_backend(
     submit_edit(edit, &args, target, printer).await
 }
 
-/// Submits `edit` and reports the result. Asks for confirmation first if the edit takes a service away from clients.
+/// Submits `edit` and reports the result. Prompts for confirmation first if clients would lose access to a service.
 pub(super) async fn submit_edit(
     edit: v1::SpecEdit,
     EditArgs {
@@ -116,7 +116,6 @@ fn leader_ignored_feed(response: &v1::WriteSpecResponse) -> bool {
     has_new_content && revision.feed_file.is_empty()
 }
 
-/// Returns whether `edit` removes something or sets a weight to 0.
 fn takes_out_of_service(edit: &v1::SpecEdit) -> bool {
     let is_zero_weight =
         serde_json::from_str::<Value>(&edit.fields).map(|fields| fields["weight"] == 0);

@@ -1,7 +1,8 @@
 //! Tests of appending local revisions, *adopting* (storing) revisions from peers, and evicting old revisions.
 //!
 //! A revision's *body* is its text, and the *head* is the newest revision. Two revisions are *divergent* if they have
-//! the same number but different bodies. `Adopted { lost }` counts the local revisions that became conflicts.
+//! the same term and sequence number but different bodies. A *foreign* revision belongs to another fleet.
+//! `Adopted { lost }` counts the local revisions that became conflicts.
 
 use std::collections::BTreeMap;
 
@@ -158,7 +159,7 @@ fn losing_fork_of_endpoints_is_dropped() {
     assert!(documents.conflicts(kind).is_empty() && documents.conflict_digests().is_empty());
     assert!(documents.revision_by_id(kind, local).unwrap().is_none());
 
-    // The losing revision is dropped again if a peer sends it, whether as a conflict or as a normal revision.
+    // A peer may send the losing revision back, as a conflict or as a normal revision. It is dropped in both cases.
     let late = child_of_kind(kind, Some(common), 1, "mine");
     assert_eq!(
         documents.adopt_conflict(late.clone()).unwrap(),
@@ -198,7 +199,7 @@ fn revision_is_adopted_before_its_missing_parent_is_fetched() {
 }
 
 #[test]
-fn losing_divergent_revision_is_restored_by_its_descendant() {
+fn divergent_conflict_enters_history_if_its_child_is_adopted() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, HISTORY_LIMIT);
     let local = append(&documents, 1, "ours");
@@ -211,7 +212,7 @@ fn losing_divergent_revision_is_restored_by_its_descendant() {
             .unwrap(),
         AdoptOutcome::Divergent
     );
-    // Receiving the revision again adds no second conflict.
+    // Receiving "theirs" again adds no second conflict.
     assert_eq!(
         documents
             .adopt(remote.clone(), &[], EXTENDABLE_ANCESTRY)
@@ -289,7 +290,7 @@ fn peer_conflicts_are_adopted_and_bounded() {
         AdoptConflictOutcome::Known
     );
     assert!(documents.conflict_digests().is_empty());
-    // The head is now higher than all five revisions, so they are stored as conflicts. A repeat changes nothing.
+    // The head now wins against all five revisions, so they become conflicts. Adopting them again changes nothing.
     for document in &lost {
         assert_eq!(
             documents.adopt_conflict(document.clone()).unwrap(),
@@ -310,7 +311,7 @@ fn peer_conflicts_are_adopted_and_bounded() {
         .iter()
         .map(|conflict| (conflict.header.id, conflict.reason))
         .collect();
-    // Only the three highest conflicts are kept. `lost[4]` is divergent, because it has the same number as `local`.
+    // Only the three highest conflicts are kept. `lost[4]` is divergent, because the head is also revision 5.1.
     let expected = [
         (lost[2].revision_id(), ConflictReason::Fork),
         (lost[3].revision_id(), ConflictReason::Fork),
@@ -437,7 +438,7 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     let (new_fleet_id, old_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let standalone = append(&documents, 7, "standalone");
     documents.set_fleet_id(Some(old_fleet_id)).unwrap();
-    // The other fleet's revision is foreign until this node switches to that fleet.
+    // `first` belongs to the new fleet. It is foreign until this node switches to that fleet.
     let first = child_of(None, 1, "first").with_fleet_id(new_fleet_id);
     assert_eq!(
         documents.adopt(first.clone(), &[], FINAL_ANCESTRY).unwrap(),
@@ -462,7 +463,7 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     );
     assert_eq!(conflicts[0].header.id, standalone.revision_id());
     assert_eq!(conflicts[0].header.fleet_id, Some(old_fleet_id));
-    // Other nodes store the foreign conflict even though its revision is higher than their head.
+    // Another node of the new fleet stores `standalone` as a conflict, even though it is higher than that node's head.
     let other_directory = tempfile::tempdir().unwrap();
     let other_node = open(&other_directory, HISTORY_LIMIT);
     other_node.adopt(first, &[], FINAL_ANCESTRY).unwrap();
@@ -485,7 +486,8 @@ fn feed_updates_do_not_evict_the_rollback_target() {
     for letter in ["a", "b", "c"] {
         append(&documents, 1, &long_body(letter));
     }
-    // Add four feed updates: automatic file replacements that a rollback skips. A label in the comment marks them.
+    // Add four feed updates. These revisions replace a file automatically, and a rollback skips them. A label in the
+    // header's `comment` field identifies a feed update.
     for letter in ["d", "e", "f", "g"] {
         let appended = documents.append(KIND, |newest| {
             let mut header = child_of(newest, 1, &long_body(letter)).header().clone();
@@ -500,7 +502,8 @@ fn feed_updates_do_not_evict_the_rollback_target() {
     let letters: String = stored
         .filter_map(|document| document.body().chars().next())
         .collect();
-    // Only four bodies fit. A rollback would undo "c" and restore "b", so these two outlast the older feed updates.
+    // Only four bodies fit. "b" and "c" are kept, because a rollback would undo "c" and restore "b". The oldest feed
+    // updates are evicted instead.
     assert_eq!(letters, "bcfg");
 }
 
@@ -533,7 +536,8 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
     // The newest body is kept even if it alone exceeds the limit.
     let huge = append(&documents, 1, &"d".repeat(1000));
     assert!(is_stored(&documents, huge.revision_id()));
-    // An unrelated revision turns the whole history into conflicts. Only the highest conflict keeps its body.
+    // A higher revision without a common ancestor turns the whole history into conflicts. Only the highest conflict
+    // keeps its body.
     let remote = child_of(None, 2, "theirs");
     documents.adopt(remote, &[], FINAL_ANCESTRY).unwrap();
     let conflicts = documents.conflicts(KIND);

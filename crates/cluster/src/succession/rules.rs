@@ -1,5 +1,5 @@
 //! The state machine of one attempt to replace an unreachable leader. The node first asks its peers which leader they
-//! can reach. If a quorum can reach no leader, the node then asks those peers to promise it the next term.
+//! can reach. If the nodes that cannot reach any leader form a quorum, the node asks them to promise it the next term.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,12 +31,11 @@ pub enum SuccessionOutcome {
     NoQuorum,
 }
 
-/// One attempt to replace a leader that this node cannot reach.
 #[derive(Debug, Clone)]
 pub struct Succession {
     local_id: NodeId,
     view: Arc<View>,
-    /// The peers that have not reported their leader yet.
+    /// The peers that have not yet responded to the query for their leader.
     pending: BTreeSet<NodeId>,
     /// The nodes that cannot reach any leader, including this node.
     leaderless: BTreeSet<NodeId>,
@@ -97,8 +96,8 @@ impl Succession {
         ))
     }
 
-    /// Starts the vote. This node first promises the next term to itself, so that it cannot also promise that term to a
-    /// rival.
+    /// Starts the vote. This node first promises the next term to itself, so that it cannot also promise that term to
+    /// another node.
     ///
     /// # Errors
     /// Fails if this node has promised a later term to another node, or if the promise cannot be persisted.

@@ -1,9 +1,9 @@
 //! The state machine of one write. Each [`WriteStep`] names the next action and the method that takes its result.
 //!
 //! Before its first write in a term, the leader *prepares* the term. It asks a quorum for their newest revisions (their
-//! *heads*), and for their promises to reject other leaders of the same or earlier terms. If a peer has a newer
-//! revision, the leader fetches that revision. The leader then appends the new revision to its history, and pushes it
-//! to the peers together with its *ancestry*, the IDs of the preceding revisions.
+//! *heads*), and for their promises to reject other leaders of the same or earlier terms. If a peer's head is newer
+//! than the leader's, the leader fetches that head. The leader then appends its own revision to the history. It pushes
+//! that revision to the peers together with its *ancestry*, the IDs of the preceding revisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ pub enum WriteStep {
     /// Fail the write. Nothing was stored.
     Reject {
         error: WriteError,
-        /// A later term that a peer reported. The caller must record it. This node then claims a higher term, in which
-        /// the peers accept its writes again.
+        /// A later term that a peer reported. The caller must record it, so that this node claims an even later term.
+        /// The peers then accept this node's writes again.
         later_term: Option<Term>,
     },
 }
@@ -74,7 +74,7 @@ impl PendingWrite {
     ) -> Result<(Self, WriteStep), WriteError> {
         check_size(&request)?;
         let term = leader_term(view)?;
-        // `is_observed` holds only for the endpoints. They need no quorum, because discovery redoes a lost write.
+        // `is_observed` is true only for the endpoints. They need no quorum, because discovery repeats a lost write.
         let skips_quorum = request.force || request.kind.is_observed();
         if !skips_quorum && !view.has_quorum() {
             return Err(no_quorum_error(view, now_ms));
@@ -101,9 +101,11 @@ impl PendingWrite {
         self.term
     }
 
-    /// Returns whether this write prepares the term by reaching [`WriteStep::Append`]. If so, later writes in the term
-    /// skip [`WriteStep::RequestHeads`]. A forced write may miss a committed revision, so it does not prepare the term,
-    /// except for the endpoints.
+    /// Returns whether the term counts as prepared once this write reaches [`WriteStep::Append`]. Later writes in a
+    /// prepared term skip [`WriteStep::RequestHeads`].
+    ///
+    /// A forced write does not prepare the term, because without a quorum it may have missed a committed revision. A
+    /// write of the endpoints always prepares the term, because the endpoints never need a quorum.
     pub fn prepares_term(&self) -> bool {
         self.needs_quorum() || self.kind().is_observed()
     }
@@ -150,7 +152,7 @@ impl PendingWrite {
     }
 
     /// Decides the next step from the result of [`WriteStep::Fetch`]. A failed fetch is reported as `Superseded`,
-    /// because a peer has a newer revision, and this node cannot write without it.
+    /// because this node cannot write until it has the peer's newer revision.
     pub fn on_fetched(&self, result: Result<(), RepairError>) -> WriteStep {
         match result {
             Ok(()) => WriteStep::Append,
@@ -189,7 +191,7 @@ impl PendingWrite {
                 self.build_revision(newest, fleet_id)
             })
         };
-        // This node must promise the term too. That fails if it has promised another leader since the write started.
+        // This node must give the same promise as its peers. That fails if it has since promised to another leader.
         match documents.with_promise((&self.local_id, self.term), append)? {
             Ok(appended) => appended,
             Err(later_term) => {
@@ -201,13 +203,12 @@ impl PendingWrite {
     }
 
     /// Returns whether this write may generate the fleet ID. The ID must reach a quorum, so that a later leader finds
-    /// it and does not generate another ID. Therefore only an unforced spec write qualifies.
+    /// the ID and does not generate another. Therefore only a spec write that is not forced qualifies.
     fn can_generate_fleet_id(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
         is_spec && !self.request.force && self.view.can_generate_fleet_id()
     }
 
-    /// Builds the successor of `newest`, or fails if `newest` is not the revision that the request expects.
     fn build_revision(
         &self,
         newest: Option<RevisionId>,
@@ -374,8 +375,8 @@ impl Push {
 }
 
 /// Returns a revision's replication status. `acknowledged` are the nodes that confirmed the leader's push, and
-/// `head_holders` are the nodes that report the revision as their newest. The revision is committed if a quorum
-/// acknowledged it, or if every member holds it.
+/// `head_holders` are the nodes that report the revision as their head. The revision is committed if a quorum
+/// acknowledged it, or if it is the head of every member.
 pub fn replication_status(
     view: &View,
     acknowledged: &BTreeSet<NodeId>,

@@ -46,7 +46,6 @@ pub struct LoadedCertificate {
     /// Whether the fleet stores the certificate. Otherwise it is a local file.
     pub is_managed: bool,
     pub hostnames: Vec<String>,
-    /// The start of the validity period, if HAProxy reports it.
     pub not_before: Option<Timestamp>,
     /// The earliest expiry of the certificate and its known chain, if HAProxy reports one.
     pub not_after: Option<Timestamp>,
@@ -58,7 +57,7 @@ impl LoadedCertificate {
         let expiry = self.not_after?;
         let lifetime = self.not_before.map(|start| expiry.duration_since(start));
         let lifetime = lifetime.and_then(|lifetime| Duration::try_from(lifetime).ok());
-        // An unknown lifetime counts as unlimited.
+        // The warning period depends on the lifetime. An unknown lifetime counts as unlimited.
         expiry
             .checked_sub(expiry_warning_period(
                 lifetime.unwrap_or(Duration::MAX),
@@ -202,9 +201,10 @@ fn find_warnings(
     }
 }
 
-/// Returns, for each frontend, the route hosts for which one of its TLS binds has no certificate.
+/// Returns the uncovered route hosts of each frontend. A host is uncovered if any TLS bind of the frontend has no
+/// certificate for that host.
 fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<UncoveredHosts> {
-    // A `template` generates haproxy.cfg itself, so HAProxy may not run the spec's binds and routes.
+    // With a `template`, the user generates haproxy.cfg. That file might not contain the spec's binds and routes.
     if spec.template.is_some() {
         return Vec::new();
     }
@@ -265,9 +265,8 @@ pub struct CertificateMonitor {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    /// Identifies the configuration that HAProxy ran at the last check. The first field is the spec revision.
+    /// Identifies the configuration that HAProxy ran at the last check. This tuple starts with the spec revision.
     running_state: RunningState,
-    /// The number of [`FOLLOW_UP_CHECKS`] that remain after the last change.
     follow_ups_left: u32,
     /// The earliest time at which a change may trigger the next check.
     throttled_until: Instant,

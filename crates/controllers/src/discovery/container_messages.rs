@@ -1,5 +1,7 @@
-//! Converts a node's discovered containers to and from the protobuf message for the leader. The protobuf names cannot
-//! change: `Said` is the payload, `left_out` lists the skipped containers, and `set_aside` means out of service.
+//! Encodes and decodes *container reports*, in which a node sends its discovered containers to the leader.
+//!
+//! The protobuf names cannot change. `Said` is the report, `left_out` lists the skipped containers, and `set_aside`
+//! means out of service.
 
 use std::net::IpAddr;
 
@@ -57,8 +59,7 @@ fn encode_server(server: DiscoveredServer) -> v1::FoundServer {
     }
 }
 
-/// Decodes the report of `node`. The outer error means that the report is malformed. The inner error means that the
-/// node's Docker engine failed.
+/// The outer error means that the report is malformed. The inner error means that the Docker engine of `node` failed.
 pub fn decode_report(
     report: Said,
     node: &str,

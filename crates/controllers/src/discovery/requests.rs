@@ -45,7 +45,7 @@ pub enum ApprovalError {
         /// The backends that do have sources.
         known: Vec<String>,
     },
-    /// The held removals differ from those that the user saw.
+    /// The held removals differ from those that the user expected. `removals` is their current number.
     Changed {
         removals: usize,
     },

@@ -20,8 +20,8 @@ use super::targets::{KnownServers, OverrideTargets, suggest};
 /// HAProxy before the agent took over has no override to clear, so a temporary `ready` override is stored instead.
 const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
-/// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes. Fails if the node
-/// or server does not exist, or if the request conflicts with an existing override.
+/// Applies `write` to `active`, the overrides that have not expired at `now_ms`. Returns `None` if nothing changes.
+/// Fails if the node or server does not exist, or if the request is incompatible with an existing override.
 pub(crate) fn rewrite(
     mut active: Overrides,
     write: &OverrideWrite,
@@ -117,7 +117,6 @@ impl WriteContext<'_> {
         }
     }
 
-    /// Returns the provenance of an entry that expires after `ttl`, or never if `ttl` is `None`.
     fn provenance(&self, ttl: Option<Duration>) -> Provenance {
         let expiry_ms = |ttl: Duration| {
             let ms = i64::try_from(ttl.as_millis()).unwrap_or(i64::MAX);
@@ -176,8 +175,8 @@ impl WriteContext<'_> {
         let existing = active.servers.get(path);
         let has_state = existing.is_some_and(|existing| existing.state.is_some());
         let (new_state, ttl) = match state {
-            // There is no state override to clear, so store `ready`. If the server has a weight override, pass no TTL:
-            // `ready` then expires together with the weight.
+            // There is no state override to clear, so store `ready`. An `existing` override here can only be a weight.
+            // In that case, pass no TTL, because `ready` must expire together with the weight.
             AdminState::Ready if is_disabled_externally && !has_state => (
                 Some(state),
                 existing.is_none().then_some(READY_OVERRIDE_TTL),
@@ -190,9 +189,9 @@ impl WriteContext<'_> {
 
     /// Sets or clears either the state or the weight of a server. Returns `false` only if there was nothing to clear.
     ///
-    /// The state and the weight share one expiry time. If the other setting is already set, its expiry time is kept,
-    /// and passing a `ttl` is an error. Without this rule, setting a weight for ten minutes would also make a permanent
-    /// `maint` state expire, and setting a permanent weight would make a temporary `maint` state permanent.
+    /// The state and the weight share one expiry time, and changing one setting must not change when the other expires.
+    /// For example, setting a weight for ten minutes must not make a permanent `maint` state expire. If the other
+    /// setting is already set, its expiry time is therefore kept, and passing a `ttl` is an error.
     fn set_server(
         &self,
         active: &mut Overrides,
@@ -239,7 +238,7 @@ impl WriteContext<'_> {
             return Ok(self.provenance(ttl));
         };
         if ttl.is_some() {
-            return Err(conflicting_expiry(path, &other_setting));
+            return Err(shared_expiry_error(path, &other_setting));
         }
         if setting.is_clearing() {
             // Clearing one setting preserves the author and comment of the other.
@@ -254,7 +253,7 @@ impl WriteContext<'_> {
     }
 }
 
-fn conflicting_expiry(path: &ServerPath, other: &str) -> Failure {
+fn shared_expiry_error(path: &ServerPath, other: &str) -> Failure {
     // `lasting` is the API's name for the duration field.
     Failure::invalid(
         "lasting",
@@ -321,7 +320,7 @@ fn require_server(
     }
 }
 
-/// Fails if `weight` is set for a server that raw text or a template defines. Clearing a weight is always allowed.
+/// Rejects a weight for a server that is defined in raw text or a template. Clearing a weight is always allowed.
 fn require_managed_weight(
     path: &ServerPath,
     weight: Option<u16>,

@@ -26,7 +26,7 @@ use crate::response::{
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// Shorter TTLs are raised to this value. A shorter poll interval still applies.
+/// Shorter TTLs are raised to this value. This minimum does not apply to the poll interval.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
@@ -44,7 +44,7 @@ pub struct DnsSource {
     settings: SourceSettings,
 }
 
-/// A complete response with its TTL, if the name server provided one.
+/// The result of one poll: the discovered servers, and their TTL if the name server provided one.
 struct Lookup {
     response: SourceResponse,
     ttl: Option<Duration>,
@@ -137,7 +137,7 @@ async fn resolve_addresses(
     })
 }
 
-/// Resolves the SRV records of `name`, and then the addresses of their targets. The TTL is the shortest of all replies.
+/// Resolves the SRV records of `name`, and then their targets. The result has the shortest TTL of all these replies.
 async fn resolve_srv(name_servers: &NameServers, name: &Name) -> Result<Lookup, SourceError> {
     let records = name_servers.resolve(name, RecordType::SRV).await?;
     let selected_records = srv::select_targets(records.data.iter().filter_map(|data| match data {

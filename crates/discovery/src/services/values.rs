@@ -9,10 +9,11 @@ use crate::etcd::servers::{excerpt, parse_address};
 const MAX_DOMAIN_BYTES: usize = 253;
 
 const MAX_PATH_BYTES: usize = 255;
+// Limits on the argument of a `balance` algorithm, as in `uri depth <n>` and `hdr(<name>)`.
 const MAX_BALANCE_NUMBER_DIGITS: usize = 4;
 const MAX_BALANCE_NAME_BYTES: usize = 64;
 
-/// The maximum length of a service name. Certificate and frontend names are derived from it, and need extra room.
+/// The maximum length of a service name. It leaves room for the longer certificate and frontend names derived from it.
 const MAX_NAME_BYTES: usize = 110;
 
 /// The algorithms that need neither an argument nor an HTTP request (Configuration Manual, section 4.2, `balance`).

@@ -1,5 +1,6 @@
 //! A leader's state for each DNS name: the observed ownership record, the leader's own writes, and the provider's
-//! rejections. The *ownership record* is a TXT record that identifies the name's last writer.
+//! rejections. The *ownership record* is a TXT record that identifies the name's last writer. *Record sets* are the
+//! name's other records. Every *write* updates the ownership record, but need not change the record sets.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,8 +18,8 @@ const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
 /// manages the records.
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
-/// Controls which changes to a name may share a batch with other names. One invalid change fails the whole batch, so
-/// every name in a rejected batch moves to the next stricter level.
+/// Controls which of a name's updates may be sent in the same provider request (*batch*) as those of other names. One
+/// invalid update fails the whole batch, so every name in a rejected batch moves to the next stricter level.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Isolation {
     #[default]
@@ -65,12 +66,11 @@ pub(super) struct NameState {
     /// The record sets after this leader's last write.
     written_sets: Option<Vec<RecordSet>>,
     rejections: Vec<Rejection>,
-    /// The times at which external modifications were reverted.
     repairs: Vec<Instant>,
     /// The end of the backoff for writes that change only the ownership record. Set when such a write is rejected.
     ownership_writes_suspended_until: Option<Instant>,
     pub(super) isolation: Isolation,
-    /// This leader's last change to the records. The ID is `Some` only while the change's propagation is being polled.
+    /// This leader's last change to the record sets. The ID is `Some` only while its propagation is being polled.
     last_change: Option<(Option<ChangeId>, LastChange)>,
 }
 
@@ -125,7 +125,7 @@ impl NameState {
     /// Records a successful write.
     ///
     /// - `next` is the new ownership record, or `None` if the write deleted that record.
-    /// - `sets` are the resulting record sets, or `None` if the write left outdated record sets unchanged.
+    /// - `sets` are the resulting record sets. It is `None` if they are outdated and the write did not update them.
     pub(super) fn record_write(
         &mut self,
         next: Option<Ownership>,
@@ -152,7 +152,7 @@ impl NameState {
             .retain(|at| now.saturating_duration_since(*at) < REPAIR_WINDOW);
     }
 
-    /// Returns how often external modifications were reverted in the last hour, if that is often enough to report.
+    /// Returns the number of repairs within `REPAIR_WINDOW`, if it is at least `CONTESTED_REPAIR_COUNT`.
     pub(super) fn repeated_repairs(&self, now: Instant) -> Option<usize> {
         let repairs = self.repairs.iter();
         let recent = repairs.filter(|at| now.saturating_duration_since(**at) < REPAIR_WINDOW);
@@ -180,7 +180,6 @@ impl NameState {
         }
     }
 
-    /// Returns whether the propagation of the change `id` is still being polled.
     pub(super) fn is_polling_change(&self, id: &ChangeId) -> bool {
         matches!(&self.last_change, Some((Some(polled_id), _)) if polled_id == id)
     }
@@ -228,7 +227,7 @@ impl NameState {
         self.isolation != Isolation::ShareAll || self.has_rejection(now)
     }
 
-    /// Returns whether any rejection has not reached its `retry_at` yet.
+    /// Returns whether a rejection is still in effect, which it is until its `retry_at`.
     pub(super) fn has_rejection(&self, now: Instant) -> bool {
         self.rejections
             .iter()
@@ -243,13 +242,12 @@ impl NameState {
         }
     }
 
-    /// Returns when the last writer's *lease* on the name expires, which is after the ownership record has been
+    /// Returns when the last writer's *lease* on the name expires. The lease expires once the ownership record has been
     /// unchanged for `lease_ttl`. The caller must confirm the expiry by reading the zone.
     pub(super) fn lease_expiry(&self, lease_ttl: Duration) -> Option<Instant> {
         self.observed_since.map(|since| since + lease_ttl)
     }
 
-    /// Returns whether `ownership` is from this leader's last write.
     pub(super) fn is_last_write(&self, ownership: Option<&Ownership>) -> bool {
         matches!((&self.last_write, ownership), (Some((written, _)), Some(observed)) if written == observed)
     }

@@ -28,7 +28,6 @@ const MIN_WORKER_UPTIME: Duration = Duration::from_millis(500);
 #[serde(tag = "process", rename_all = "lowercase")]
 pub enum ProcessChange {
     Kept,
-    /// HAProxy was not running and has been started.
     Started {
         pid: u32,
     },
@@ -76,8 +75,8 @@ pub(super) async fn reload(
     })
 }
 
-/// Returns the processes that serve traffic for a service. Normally these are the workers of `main_process`. If no
-/// such workers are found, searches all processes that use `config`.
+/// Returns the HAProxy processes that serve traffic under a service manager. Normally these are the workers of
+/// `main_process`. If no such workers are found, searches all processes that use `config`.
 fn service_workers(
     main_process: Option<ProcessId>,
     binary: &Path,
@@ -215,9 +214,9 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
 
 /// Returns the number of failed reloads that `master` reports in its environment.
 ///
-/// Up to HAProxy 3.0, the master re-executes itself in wait mode after a failed reload. The new environment lists all
-/// HAProxy processes, and the master's entry (`type=m`) has the count. Later versions record a failure only at the next
-/// reload, so this function returns 0 for them.
+/// Up to HAProxy 3.0, the master re-executes itself in wait mode after a failed reload. Its environment then lists all
+/// HAProxy processes, and the master's entry (`type=m`) has the count. Later versions do not update the count until the
+/// next reload. This function returns 0 for those versions.
 fn failed_reloads(master: ProcessId) -> u32 {
     let bytes = fs::read(format!("/proc/{}/environ", master.pid)).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);

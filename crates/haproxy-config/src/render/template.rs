@@ -1,14 +1,14 @@
-//! Expands the spec's `template`: a complete configuration in Jinja, with these variables.
+//! Expands the spec's `template`, a Jinja template for the whole HAProxy configuration. It can use these variables:
 //!
 //! | Variable | Value |
 //! |---|---|
 //! | `node.id`, `node.address`, `node.zone`, `node.certificate_dir` | the node being rendered; `zone` may be none |
 //! | `fleet` | the fleet's name |
-//! | `global`, `defaults`, `frontends`, `backends` | the corresponding parts of the spec, as written |
+//! | `global`, `defaults`, `frontends`, `backends` | the spec's sections of the same name, as written |
 //! | `vars` | user-defined values |
-//! | `certificate(name)` | the path of the fleet certificate `name`, or else of a file in the node's certificate directory |
+//! | `certificate(name)` | the path of the fleet certificate `name`; if there is none, of `name` in `certificate_dir` |
 //! | `acme` | the frontend rules that respond to ACME challenges |
-//! | `blocks` | the rule that rejects blocked clients in mode http |
+//! | `blocks` | the rule that rejects clients on the blocklist, for `mode http` |
 //! | `capture_ring`, `capture` | the ring section and the frontend rules for traffic capture |
 //!
 //! Fields that the spec omits are undefined. Test them with `is defined`, or use the `default` filter.

@@ -73,7 +73,7 @@ pub struct AppliedConfig {
     /// The digest of each map and list attached to the spec, by name.
     #[serde(rename = "given", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) attachment_digests: BTreeMap<String, Digest>,
-    /// The raw servers that can be changed at runtime.
+    /// The backends whose raw servers can be changed at runtime, with those servers.
     #[serde(
         rename = "text",
         default,
@@ -163,7 +163,8 @@ impl AppliedConfig {
             .collect()
     }
 
-    /// Returns whether a raw server's `server` line is the same in `desired`. Only `raw_backends` is compared.
+    /// Returns whether a raw server's `server` line is the same in `desired`. Only lines that can be changed at runtime
+    /// are compared, so any other server counts as unchanged.
     pub(crate) fn has_same_line(
         &self,
         desired: &RenderedConfig,
@@ -199,7 +200,6 @@ impl AppliedConfig {
         self.admin.get(&target.to_string()).copied()
     }
 
-    /// Returns the admin state that was requested for a spec server. The default is `ready`.
     pub(crate) fn requested_admin_state(&self, server: &RenderedServer) -> AdminState {
         // Avoid building the key in the common case.
         if self.admin.is_empty() {
@@ -238,7 +238,8 @@ impl AppliedConfig {
         servers: impl Iterator<Item = &'s ServerRef>,
     ) {
         self.leaving_backends.clone_from(backends);
-        // The template is in `backends` if this update removed the backend, and otherwise in `leaving_templates`.
+        // A backend's template is in `previous.backends` if this update removed the backend. It is in
+        // `previous.leaving_templates` if an earlier update did.
         copy_entries(&previous.backends, &mut self.leaving_templates, backends);
         copy_entries(
             &previous.leaving_templates,
@@ -257,8 +258,8 @@ impl AppliedConfig {
         }
     }
 
-    /// Lets the next plan reuse any of `servers` that already exist in HAProxy, instead of reloading. The planner
-    /// reuses only leaving servers, so each server that this summary lacks is recorded as leaving.
+    /// Marks `servers` as reusable, because an interrupted apply may already have added them to HAProxy. The planner
+    /// reuses only leaving servers. Each server that is missing from this summary is therefore recorded as leaving.
     pub(crate) fn allow_reuse<'s>(&mut self, servers: impl Iterator<Item = &'s RenderedServer>) {
         let mut forms_by_backend = BTreeMap::new();
         for server in servers {

@@ -1,7 +1,7 @@
 //! Applies a configuration so that a failure at any step leaves HAProxy serving.
 //!
-//! `runtime_apply` updates the running process, and `replace` starts a new one. This module chooses between them and
-//! maintains what both need: the configuration file and the applied state (`applied.json`).
+//! The module `runtime_apply` updates the running process, and the module `replace` starts a new process. This module
+//! chooses between them. It also maintains the configuration file and the applied state (`applied.json`) for both.
 //!
 //! The *current* (or *active*) process accepts new connections, and *old* processes only drain. A `RenderedConfig` is a
 //! complete configuration. An `AppliedConfig` is the summary of it that is stored in the applied state.
@@ -34,7 +34,7 @@ pub struct ApplyOutcome {
     pub change: ApplyMethod,
     pub plan: Plan,
     pub duration: Duration,
-    /// The handover strategy and the reason for it, or `None` if no process was replaced.
+    /// The strategy for passing the ports to the new process, and the reason for it. `None` if nothing was replaced.
     pub handover: Option<String>,
     pub pid: u32,
 }
@@ -43,7 +43,7 @@ impl Proxy {
     /// Returns the least disruptive plan for applying `rendered`. First cleans up after any interrupted apply.
     ///
     /// # Errors
-    /// Fails if HAProxy is running but does not respond, or if the directory cannot be used.
+    /// Fails if HAProxy is running but does not respond, or if the directory with its files cannot be used.
     pub async fn plan(&mut self, rendered: &RenderedConfig) -> Result<Plan, ApplyError> {
         let plan = self.plan_from_runtime_state(rendered).await?;
         let plan = self.revert_file_drift(plan, rendered).await;
@@ -87,7 +87,7 @@ impl Proxy {
     async fn map_ids(&self, rendered: &RenderedConfig) -> BTreeMap<String, u32> {
         let have_maps_changed = match &*self.inspector.shared.last_applied.lock() {
             Some((_, previous)) => previous.maps() != rendered.maps(),
-            // Without a previous rendering there is no incremental plan, so the IDs are not needed.
+            // The IDs are needed only for an incremental plan, which requires a previous `RenderedConfig`.
             None => false,
         };
         if !have_maps_changed {
@@ -111,7 +111,8 @@ impl Proxy {
         let current = self.inspector.live_process()?;
         let last_applied = self.inspector.shared.last_applied.lock();
         let (last_applied_to, previous) = last_applied.as_ref()?;
-        // Pending removals, unfinished slow starts and parts omitted at startup all need a query of the process.
+        // The process must also be queried if it has pending removals or unfinished slow starts, or if it was started
+        // with some of its configuration omitted.
         let is_state_known = self.is_in_sync
             && !self.needs_recovery
             && current.process == *last_applied_to
@@ -202,7 +203,7 @@ impl Proxy {
         revision: Revision,
     ) -> Result<Option<String>, ApplyError> {
         self.stopwatch.start("read the servers' state");
-        // These are independent and mostly wait for I/O, so run them concurrently.
+        // These two calls are independent and mostly wait for I/O, so run them concurrently.
         let (carried_state, binary_check) =
             tokio::join!(self.save_server_state(rendered), self.check_binary());
         let replace_result = match binary_check {
@@ -280,7 +281,7 @@ impl Proxy {
         Ok(files.write_maps(rendered, previous_dir_and_files.as_ref())?)
     }
 
-    /// Removes the sockets and PID files of exited processes. Here, a generation is the number of an HAProxy process.
+    /// Removes the sockets and PID files of exited processes. Here, a generation is a process's sequence number.
     pub(super) fn remove_stale_files(&self) {
         let mut generations_in_use: Vec<_> = self.old.generations().collect();
         generations_in_use.extend(

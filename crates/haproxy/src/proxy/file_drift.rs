@@ -21,7 +21,8 @@ use crate::runtime::{LoadedPatterns, PatternRef, RuntimeError, RuntimeSocket};
 
 /// Files up to this size are read in every drift check.
 const SMALL_FILE_BYTES: usize = 256 * 1024;
-/// The average rate at which a larger file is read. A change of its counters triggers a read immediately.
+/// Sets the interval between reads of a larger file: the interval is the file's size divided by this rate. If the
+/// file's counters change, the next drift check reads it anyway.
 const READ_BYTES_PER_SECOND: u64 = 32 * 1024;
 /// Files with longer lines are not compared. HAProxy splits lines that exceed its buffer (`tune.bufsize`), so the
 /// loaded entries would never match the file.
@@ -29,7 +30,7 @@ const MAX_COMPARABLE_LINE_BYTES: usize = 8 * 1024;
 /// The size limit for a dump. It fits the largest file that a spec may have, plus the ID before each entry.
 const MAX_DUMP_BYTES: usize = 2 * RuntimeSocket::MAX_REPLY;
 
-/// The last read of each file that found no drift, by file name.
+/// The last read of each file, by file name. A file has no entry if its last read found drift.
 #[derive(Debug, Default)]
 pub(super) struct FileReads(BTreeMap<String, FileRead>);
 
@@ -41,7 +42,7 @@ struct FileRead {
 }
 
 impl FileRead {
-    /// Returns whether the `next` read can be skipped because of this one. `size` is the file's size in bytes.
+    /// Returns whether this earlier read makes the `next` read unnecessary. `size` is the file's size in bytes.
     fn is_still_valid(&self, next: &Self, size: usize) -> bool {
         let interval = Duration::from_secs(size as u64 / READ_BYTES_PER_SECOND);
         size > SMALL_FILE_BYTES
@@ -114,19 +115,20 @@ impl Proxy {
                 message: "the file is not loaded".to_owned(),
             });
         };
-        let valid_read = self
+        let matching_read = self
             .file_reads
             .0
             .remove(name)
             .filter(|read| read.process == process && read.counters == counters);
-        // Traffic or an operator may already have added the keys that `edit` adds, so delete those keys first. A valid
-        // read rules this out. The deletion is then skipped, because it is slow for large maps before HAProxy 2.9.
-        if valid_read.is_none() {
+        // Traffic or an operator may already have added the keys that `edit` adds, so delete those keys first. Skip the
+        // deletion if the counters have not changed since the last read, because no keys were added in that case.
+        // Deleting is slow for large maps before HAProxy 2.9.
+        if matching_read.is_none() {
             socket.delete_added_keys(&patterns, edit).await?;
         }
         socket.edit_patterns(&patterns, edit).await?;
         // Record the new counters, so that the agent's own edit does not trigger another read.
-        if let Some(mut read) = valid_read
+        if let Some(mut read) = matching_read
             && let Some((_, counters)) = self.find_file(&socket.loaded_patterns().await?, name)
         {
             counters.clone_into(&mut read.counters);

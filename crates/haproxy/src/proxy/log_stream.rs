@@ -1,8 +1,8 @@
 //! Streams HAProxy's log from its in-memory ring buffer through the runtime socket (`show events`; Management Guide,
 //! section 9.3).
 //!
-//! No other program can read or write this log. Streaming works whatever user or `chroot` HAProxy has. The buffer also
-//! gives a restarted agent the lines that were logged while it was down.
+//! No other program can read or write this log. Streaming works regardless of HAProxy's `user` and `chroot` settings.
+//! The buffer also gives a restarted agent the lines that were logged while the agent was down.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,7 +17,6 @@ use super::adopt::ActiveProcess;
 use super::ring::{POLL_INTERVAL, RingReader};
 use crate::process::ProcessId;
 
-/// One line of HAProxy's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEvent {
     /// The timestamp in HAProxy's fixed-width format, which can be compared as a string.
@@ -42,7 +41,7 @@ impl Inspector {
     /// `last_timestamp` are skipped; an empty string skips nothing.
     ///
     /// After a reload, the old process's log is followed until its last client disconnects. The open log connection
-    /// delays that process's exit by a few seconds, during which it keeps its idle server connections.
+    /// delays that process's exit by a few seconds. Its idle server connections stay open during that time.
     pub async fn follow_logs(&self, mut last_timestamp: String, lines: mpsc::Sender<LogEvent>) {
         let mut active = self.watch_active();
         let mut newest_followed = None;
@@ -57,7 +56,7 @@ impl Inspector {
                     process: current.process,
                     socket: current.socket,
                     active: self.watch_active(),
-                    // Only the first follower gets the timestamp. No lines of later processes have been delivered yet.
+                    // Only the first follower skips lines. Later followers read new processes, whose lines are all new.
                     last_timestamp: std::mem::take(&mut last_timestamp),
                     lines: lines.clone(),
                 };
@@ -72,11 +71,10 @@ impl Inspector {
     }
 }
 
-/// Forwards the log of one HAProxy process.
 struct LogFollower {
     process: ProcessId,
     socket: PathBuf,
-    /// The process that accepts new connections. It shows when `process` has been replaced.
+    /// The process that accepts new connections. If it differs from `process`, a reload has replaced `process`.
     active: watch::Receiver<Option<ActiveProcess>>,
     /// The timestamp of the last line delivered.
     last_timestamp: String,
@@ -102,9 +100,9 @@ impl LogFollower {
         // With `-w`, `show events` waits for new lines after it has sent the buffered ones.
         let mut ring = RingReader::follow(stream, "buf0 -w", self.process, active).await?;
         // HAProxy first replays its buffer, so skip the lines that were already delivered. After the replay, stop
-        // comparing timestamps. A new line can have an older one, because threads log out of order and clocks change.
+        // comparing timestamps, because new lines can be out of order: threads log concurrently, and clocks change.
         let mut is_replaying = !self.last_timestamp.is_empty();
-        // The replay ends at the first new line, or at this deadline.
+        // The replay ends at the first line that is newer than `last_timestamp`, or at this deadline.
         let replay_deadline = Instant::now() + POLL_INTERVAL;
         while let Some(chunk) = ring.next_lines().await? {
             is_replaying &= Instant::now() < replay_deadline;

@@ -10,14 +10,14 @@ use crate::process::{ProcessId, client_connection_counts};
 /// disconnects or `hard-stop-after` expires.
 const WARNING_THRESHOLD: usize = 10;
 
-/// How long a process may outlive `hard-stop-after` before it gets SIGTERM. SIGKILL follows after the same delay.
+/// How long a process may outlive `hard-stop-after` before it gets SIGTERM. SIGKILL follows one grace period later.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A soft-stopped process that still has connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OldProcess {
     pub pid: u32,
-    /// The time since this agent soft-stopped the process. The age restarts at zero when a new agent adopts it.
+    /// The time since the soft stop. After an agent restart, the age counts from when the new agent found the process.
     pub age: Duration,
     /// The number of established client TCP connections.
     pub connections: u32,
@@ -25,8 +25,8 @@ pub struct OldProcess {
 
 /// The internal record of an [`OldProcess`].
 #[derive(Debug, Clone, Copy)]
-struct RetiredProcess {
-    /// The sequence number of the HAProxy process.
+struct TrackedProcess {
+    /// The sequence number of the HAProxy process. It is unrelated to the agent's generation.
     generation: u64,
     process: ProcessId,
     stopped_at: Instant,
@@ -36,7 +36,7 @@ struct RetiredProcess {
 /// The old processes, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct OldProcesses {
-    processes: Vec<RetiredProcess>,
+    processes: Vec<TrackedProcess>,
 }
 
 impl OldProcesses {
@@ -50,7 +50,7 @@ impl OldProcesses {
         if self.contains(process) {
             return;
         }
-        self.processes.push(RetiredProcess {
+        self.processes.push(TrackedProcess {
             generation,
             process,
             stopped_at: Instant::now(),
@@ -119,9 +119,8 @@ impl OldProcesses {
         self.processes.iter().map(|old| old.generation)
     }
 
-    /// Waits for all processes to exit, and kills those that remain after `grace`.
-    pub(super) async fn shut_down(&mut self, grace: Duration) {
-        if tokio::time::timeout(grace, self.wait_for_exit())
+    pub(super) async fn shut_down(&mut self, drain_timeout: Duration) {
+        if tokio::time::timeout(drain_timeout, self.wait_for_exit())
             .await
             .is_ok()
         {

@@ -1,7 +1,8 @@
 //! The loaded entries of the spec's maps and lists match their files, except for entries that traffic writes.
 //!
 //! *Drift* is a change made directly through the Runtime API. Every call of `apply` checks for drift and reverts it.
-//! The specs put their lookup results in the response body. `served_by` returns that body, or an error's status code.
+//! The specs put their lookup results in the response body. `served_by` returns that body, or the status code if the
+//! response is an error.
 
 use std::net::SocketAddr;
 
@@ -96,8 +97,8 @@ fn manual_entries_are_reverted_and_never_override_a_file() {
             assert_eq!(repaired.pid, first.pid);
         }
 
-        // A file update must overwrite a manual entry even without a drift check, which `plan_fast` skips. The first
-        // update sets `b` to `three`, and the second sets it to an empty value.
+        // `plan_fast` does not check for drift, but a file update must still overwrite a manual entry. The first update
+        // sets `b` to `three`, and the second sets it to an empty value.
         let path = loaded_path(&socket, "hosts.map").await;
         run_command(&socket, &format!("add map {path} b manual")).await;
         for (content, expected) in [("a one\nb three\n", "[three]"), ("a one\nb\n", "[]")] {
@@ -119,7 +120,7 @@ fn state_created_by_traffic_is_kept_and_causes_no_reload() {
             core.set_map(os.getenv('HAFLEET_MAPS') .. '/files/lua.map', txn.f:req_hdr('host'), 'lua') end)";
         let mut files =
             json!({"script.lua": script, "lua.map": "", "rule.map": "b 1\nc 1\n", "rule.lst": ""});
-        // A response has three values for its host: from `rule.map`, from `lua.map` and from the stick table.
+        // A response has three values for the request's host: from `rule.map`, `lua.map` and the stick table.
         let lookup = format!(
             "{RETURN} %[req.hdr(host),map(rule.map,-)],%[req.hdr(host),map(lua.map,-)],%[req.hdr(host),table_http_req_cnt(app)]"
         );
@@ -168,7 +169,8 @@ fn filling_an_empty_list_invalidates_cached_misses() {
         let spec_with = |list: &str| spec(&json!({"bots.lst": list}), &[&listed, &unlisted]);
         let others: String = (0..1_200).map(|number| format!("bot{number}\n")).collect();
         let first = apply(&mut proxy, &spec_with(""), 1).await;
-        // The clients keep looking up their host, `x`. A lookup just before HAProxy commits the new list caches a miss.
+        // The clients send requests for the host `x` continuously. If HAProxy looks up `x` just before it commits the
+        // new list, it caches a miss. That miss must not survive the update.
         let traffic = Traffic::start_keep_alive(web(), 16);
         for round in 0..20 {
             traffic.wait_for_responses(16).await;

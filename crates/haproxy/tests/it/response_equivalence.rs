@@ -1,7 +1,8 @@
 //! After any sequence of changes, clients get the same responses as from an HAProxy started with the last spec.
 //!
-//! The test applies each generated spec to one long-running HAProxy. Between specs, it edits maps manually and holds
-//! connections open. After each spec, it starts a second HAProxy from that spec and sends both the same requests.
+//! The test applies generated specs to one long-running HAProxy. Each spec is a *case*. Between cases, the test edits
+//! maps manually and holds connections open. For each case, it starts a second HAProxy from the same spec, and sends
+//! the same requests to both processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -51,7 +52,7 @@ const SCRIPT: &str =
     "local text = io.open(os.getenv('HAFLEET_MAPS') .. '/files/motd.map'):read('a')
 core.register_fetches('motd', function() return text:match('%d+') end)";
 
-/// Starts the server that all backends use. Requests for `/hold` stay open. Requests for `/together` get a response
+/// Starts the HTTP server behind all backends. Requests for `/hold` stay open. Requests for `/together` get a response
 /// once [`CONCURRENT_REQUESTS`] of them have arrived.
 async fn spawn_server() {
     let listener = TcpListener::bind(LIVE_SERVER).await.unwrap();
@@ -96,8 +97,10 @@ fn any_map(values: Vec<&'static str>) -> impl Strategy<Value = String> {
     prop::collection::vec(line, 0..4).prop_map(|lines| lines.concat())
 }
 
-/// Generates a spec without binds for test case number `case`. A reload would make the comparison pass trivially, so
-/// settings that may need a reload change rarely. For example, a setting derived from `case / 4` changes every 4 cases.
+/// Generates the spec for `case`, without binds.
+///
+/// A reload would make the comparison pass trivially. Therefore, if changing a setting may need a reload, the setting
+/// stays the same for several cases. For example, a value derived from `case / 4` changes only every 4 cases.
 fn any_spec(case: u64) -> impl Strategy<Value = Value> {
     let optional_backend = ["blue", "green"][usize::from(case / 4 % 2 == 1)];
     let targets = vec!["plain", "sticky", optional_backend];
@@ -118,7 +121,8 @@ fn any_spec(case: u64) -> impl Strategy<Value = Value> {
         let (plain, sticky, optional) = servers;
         let (tenants, tags, denied) = files;
         let check = json!({"type": "tcp", "interval": "50ms", "fall": 2});
-        // If slow start lowered the `maxconn` of this server, the concurrent requests would queue and time out.
+        // This server detects an unwanted slow start. That would lower its `maxconn`, and the requests for `/together`
+        // would time out in the queue.
         let limited = json!({"name": format!("s{}", case / 10), "address": "127.0.0.1", "port": LIVE_SERVER.port(), "maxconn": 50});
         let routes = [("routed", routed), ("sticky", "sticky"), ("optional", optional_backend), ("limited", "limited")];
         let routes = routes.map(|(host, backend)| json!({"host": format!("{host}.com"), "backend": backend}));
@@ -227,7 +231,8 @@ fn changed_haproxy_responds_like_a_freshly_started_one() {
             let strategy = (any_spec(case), any_manual_edit());
             let (spec, manual_edit) = strategy.new_tree(&mut runner).unwrap().current();
             let text = with_port(&spec, CHANGED_PORT);
-            // Follow the agent's two steps: apply a plan made without querying HAProxy, then revert drift with `apply`.
+            // Apply the spec in two steps, as the agent does. `plan_fast` plans without querying HAProxy. `apply` then
+            // queries HAProxy and reverts any drift.
             let desired = render_spec(&proxy, &text);
             let plan = proxy.plan_fast(&desired).await.unwrap();
             let applied = proxy
@@ -255,13 +260,13 @@ fn changed_haproxy_responds_like_a_freshly_started_one() {
             }
             fresh.stop(Duration::ZERO).await;
 
-            // In every seven cases, hold connections open across two changes.
+            // Keep connections open while cases 2 and 3 are applied, and again every seven cases.
             match case % 7 {
                 1 => held_connections = hold_connections().await,
                 3 => held_connections.clear(),
                 _ => {}
             }
-            // The next case must revert this drift.
+            // This manual edit is drift, which the next case must revert.
             edit_manually(&socket, &manual_edit).await;
         }
         assert!(

@@ -1,7 +1,8 @@
 //! Tests of revocation, and of merging certificate revocation lists (CRLs).
 //!
 //! Revoking a certificate *holder* (a node, user or CA) sets a *cutoff* time. The holder's certificates are revoked if
-//! their `held_since` is before the cutoff. `held_since` is the start of validity, which a renewal can inherit.
+//! their `held_since` is before the cutoff. `held_since` is normally the start of the certificate's validity, but a
+//! renewed certificate can inherit the value from its predecessor.
 //!
 //! `shop` is the fleet's root CA, `ada` is an admin user, and `local` is the node that installs the CRLs.
 
@@ -70,7 +71,7 @@ fn holder_revocation_covers_only_certificates_from_before_the_cutoff() {
         now + 6 * MINUTE
     )));
 
-    // If the CA knows the cutoff, the new certificate's validity starts at the cutoff, so it is not revoked.
+    // If the CA knows the cutoff, it backdates a new certificate only as far as the cutoff. That certificate is valid.
     let cutoff = revocations.revoked_before(&lb3_holder());
     assert!(cutoff.is_some());
     let reissued = IssueRequest {
@@ -79,7 +80,7 @@ fn holder_revocation_covers_only_certificates_from_before_the_cutoff() {
     };
     assert!(!is_revoked(&issue_details(&shop, &reissued, now)));
 
-    // A CA without the CRL may renew the old certificate. The renewal inherits `held_since`, so it stays revoked.
+    // A CA that lacks the CRL might renew the revoked certificate. The renewal inherits `held_since`, so it is revoked.
     let old = issue_details(&shop, &request, now - MINUTE);
     let renewed = IssueRequest {
         held_since: Some(old.held_since),
@@ -132,7 +133,8 @@ fn per_node_ca_is_revoked_by_node_id() {
     local.add_crl(crl.as_bytes()).unwrap();
     let revocations = local.revocations();
 
-    // A new CA for lb3 is backdated to before the cutoff and is thus revoked, unless the root CA is given the cutoff.
+    // A new intermediate CA for lb3 is normally backdated to before the cutoff, and is therefore revoked. It is valid
+    // if the root CA knows the cutoff.
     assert!(revocations.is_revoked(&issue_ca(&lb3_id, None)));
     assert!(!revocations.is_revoked(&issue_ca(&lb3_id, revocations.revoked_before(&holder))));
 
@@ -172,7 +174,7 @@ fn crls_accumulate_in_any_order() {
     );
     let revocations = local.revocations();
 
-    // `second` and `third` both stay installed, because neither covers the other. The highest CRL number is 2.
+    // `second` and `third` both stay installed, because each has an entry that the other lacks. `third` has number 2.
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
     assert!(revocations.revoked_before(&lb3_holder()).is_some());
@@ -248,7 +250,7 @@ fn extension_oids(certificate_pem: &str) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Issues a certificate that renews one from an hour ago.
+/// Issues a renewal of a certificate that was issued an hour ago.
 fn renewed_pem(shop: &RootCa, principal: Principal) -> String {
     let now = SystemTime::now();
     let request = IssueRequest::new(principal);
@@ -292,7 +294,8 @@ fn certificate_oid_arcs_fit_in_31_bits() {
     }
 }
 
-/// hafleet 0.3.0 reads `held_since` only under this OID. Without the OID, it could accept a revoked user's renewal.
+/// hafleet 0.3.0 reads `held_since` only from the extension with the legacy OID. Without that extension, it could
+/// accept the renewed certificate of a revoked user.
 #[test]
 fn renewed_user_certificate_keeps_the_legacy_oid() {
     let legacy_oid_der = vec![

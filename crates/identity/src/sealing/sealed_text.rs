@@ -1,5 +1,5 @@
-//! The stored form of an encrypted document: versioned JSON with the ciphertext, and with a copy of the symmetric fleet
-//! key for each node. Each copy is *sealed* to its node, that is, encrypted with the node's public key.
+//! The stored form of an encrypted document, as versioned JSON. The text is encrypted with the symmetric *fleet key*.
+//! The JSON also has a copy of that key for each node, *sealed* to the node: encrypted with the node's public key.
 
 use std::collections::BTreeMap;
 
@@ -109,7 +109,7 @@ impl SealedText {
         self.nodes.keys().map(String::as_str)
     }
 
-    /// Decrypts the fleet key, or returns `None` if `node_key` is not among the recipients.
+    /// Decrypts and returns the fleet key. Returns `None` if no copy was sealed to `node_key`.
     ///
     /// # Errors
     /// Fails if this node's copy of the key cannot be decrypted or has the wrong ID.

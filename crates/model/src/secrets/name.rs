@@ -3,7 +3,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// The maximum length of a name, in bytes.
 const MAX_LEN: usize = 128;
 
 const MAX_CHARS_IN_ERROR: usize = 80;
@@ -21,14 +20,12 @@ pub struct CertificateNameError {
     found: String,
 }
 
-/// The name of a certificate in the fleet's secrets. The same rules apply as to the names of certificate files, because
-/// a bind refers to both kinds of certificate in the same way.
+/// The name of a certificate in the fleet's secrets. It follows the rules for certificate file names, because a bind
+/// refers to fleet certificates and certificate files in the same way.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CertificateName(String);
 
 impl CertificateName {
-    /// Validates `text` as a name.
-    ///
     /// # Errors
     /// Fails if `text` is empty, is too long, or has an invalid character or a reserved extension.
     pub fn new(text: impl Into<String>) -> Result<Self, CertificateNameError> {

@@ -5,7 +5,7 @@ use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::GatheredParts;
 use crate::v1::NodePart;
 
-/// Computes the check's result. Each node's response (`part`) is evaluated to a status and a message (`verdict`).
+/// Computes the check's result. A `part` is one node's response, and a `verdict` is that node's status and message.
 pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     let newest = &gathered.newest_revision;
     if newest.is_empty() {
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_without_applied_revision_is_reported_as_not_running_the_latest_yet() {
+    fn node_without_applied_revision_gets_a_warning() {
         let expected = (CheckStatus::Warning, "not running 1.4 yet".to_owned());
         assert_eq!(evaluate(&NodePart::default(), "1.4", ""), expected);
     }

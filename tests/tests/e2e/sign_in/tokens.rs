@@ -19,8 +19,8 @@ use crate::{EXIT_INVALID, EXIT_REFUSED};
 const GITHUB: &str = "https://token.actions.githubusercontent.com";
 const GITLAB: &str = "https://gitlab.com";
 
-/// Returns a spec with the real issuer URLs of GitHub and GitLab. The spec embeds the key of the fake `issuer` for
-/// both, so the agent fetches no keys.
+/// Returns a spec with the real issuer URLs of GitHub and GitLab. Both providers use the public key of the fake
+/// `issuer`. The spec embeds that key, so the agent fetches no keys.
 fn spec_with_github_and_gitlab(
     fleet: &Fleet,
     issuer: &FakeIssuer,
@@ -87,7 +87,7 @@ fn github_and_gitlab_jobs_sign_in_and_are_audited() {
     job.apply(&part, &[]).expect_code(0);
     job.run(&["node", "reload", "n1"]).expect_code(EXIT_REFUSED);
 
-    // GitLab issues the token when the job starts, which may be long before the login.
+    // GitLab issues the token when the job starts, which may be long before the login. This token is 30 minutes old.
     let gitlab_token = issuer.token(json!({
         "iss": GITLAB, "aud": AUDIENCE, "sub": "project_path:acme/infra:ref_type:branch:ref:main", "project_id": "42",
         "ref": "main", "ref_protected": "true", "job_id": "302", "iat": Timestamp::now().as_second() - 1800,
@@ -179,7 +179,7 @@ fn invalid_tokens_are_rejected_with_the_reason() {
     }
     assert!(!job.identity.as_ref().unwrap().join("cert.pem").exists());
 
-    // A slightly fast clock at the provider and an additional audience are tolerated.
+    // A token is accepted if the provider's clock is slightly fast, and if the token has an additional audience.
     let soon = Timestamp::now().as_second() + 15;
     let from_fast_clock = token(json!({"iat": soon, "nbf": soon, "aud": ["other", AUDIENCE]}));
     login("ci", &from_fast_clock).expect_code(0);
@@ -187,7 +187,7 @@ fn invalid_tokens_are_rejected_with_the_reason() {
 
 #[test]
 #[ignore = "needs root"]
-fn login_never_overwrites_an_admin_issued_identity_and_requires_the_fleets_ca() {
+fn login_keeps_admin_issued_identity_and_verifies_the_node() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     let admin = fleet.client();
     let token = issuer.token(job_claims());
@@ -198,7 +198,8 @@ fn login_never_overwrites_an_admin_issued_identity_and_requires_the_fleets_ca() 
     login.expect_failure(EXIT_INVALID, &["not created by `hafleet login`"]);
     assert_eq!(read_key(), key);
 
-    // `login` sends the token only to a node that it has verified with the root CA in `--ca`.
+    // `login` sends the token only to a node that it has verified with the root CA in `--ca`. A node that received the
+    // token would fetch `/keys` from the issuer.
     let foreign = hafleet_tests::ca::TestCa::create("shop", fleet.scratch().directory("foreign"));
     let foreign_ca = foreign.issue_user("eve", "viewer").join("ca.pem");
     let token_file = fleet.scratch().file("token", &token);
@@ -215,7 +216,7 @@ fn login_never_overwrites_an_admin_issued_identity_and_requires_the_fleets_ca() 
 
 #[test]
 #[ignore = "needs root"]
-fn plan_apply_and_rollback_list_rule_changes() {
+fn rule_changes_are_shown_by_plan_apply_and_rollback() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     let (admin, job) = (fleet.client(), fleet.client_as("job", &[1]));
     let login = || fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[]);
@@ -227,7 +228,7 @@ fn plan_apply_and_rollback_list_rule_changes() {
         );
     };
 
-    // Replace the rule for project 42. Both `plan` and `apply` list that change.
+    // Replace the rule for project 42 with a rule for project 43. Both `plan` and `apply` list the removal.
     let first_revision = fleet.spec_revision(1);
     let other_project = json!({"rules": [{"claims": {"project_id": 43}}]});
     let provider = merge(ci_provider(&issuer), other_project);

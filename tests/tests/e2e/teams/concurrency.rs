@@ -1,7 +1,8 @@
 //! Teams and admins change the fleet concurrently, and none of them undoes or blocks another's change.
 //!
 //! A [`TeamFleet`] starts with the parts `shop/cart` and `blog/posts`, whose servers are on `OLD_PORT`. Teams change a
-//! part by moving its server to `NEW_PORT`. `assert_ports` checks the ports of these two parts, in that order.
+//! part by moving its server to `NEW_PORT`. `assert_ports` takes the expected ports of `shop/cart` and `blog/posts`.
+//! "first" and "second" are markers in the responses, which show which of the admin's specs a node runs.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
@@ -38,7 +39,7 @@ fn admin_apply_and_rollback_keep_the_newest_parts() {
     teams.deploy(&teams.cart, NEW_PORT);
     teams.deploy(&search, NEW_PORT);
 
-    // The admin's `--expect` ignores those part changes, and the admin's apply keeps them.
+    // The admin applies an edited copy. The part changes do not make `--expect` fail, and the apply keeps them.
     let edited = stale_spec.replace(" first\n", " second\n");
     let applied = admin.apply(&edited, &["--expect", &stale_revision]);
     applied.expect_code(0);
@@ -52,7 +53,7 @@ fn admin_apply_and_rollback_keep_the_newest_parts() {
     teams.assert_ports(NEW_PORT, NEW_PORT);
     assert!(search.is_served(fleet, NEW_PORT));
 
-    // Only a change to the same part conflicts with a team's `--expect`.
+    // A team's `--expect` fails only if the part that it applies has changed since that revision.
     let shop = fleet.member_of("shop");
     let expect_args = ["--expect", &stale_revision];
     let outdated = shop.apply(&teams.cart.part(fleet, OLD_PORT), &expect_args);
@@ -95,8 +96,7 @@ fn team_neither_ends_a_rollout_nor_blocks_an_emergency_change() {
     fleet.wait_served("second");
     teams.assert_ports(NEW_PORT, OLD_PORT);
 
-    // The admin routes the team's host to another backend. The apply succeeds, although it breaks the team's routing
-    // test.
+    // The admin routes the team's host to another backend. This breaks the team's routing test, but is accepted.
     let divert = "    routes: [{host: shop.test, backend: app}]\n    default_backend:";
     let emergency = spec("second").replace("    default_backend:", divert);
     fleet.apply_and_wait(1, &emergency);
@@ -104,7 +104,7 @@ fn team_neither_ends_a_rollout_nor_blocks_an_emergency_change() {
     let failure = teams.wait_problem("route-tests-fail", "shop/cart");
     assert_contains(&failure.sentence, &["http://shop.test:8080/cart/"]);
 
-    // The failing test blocks only its own team.
+    // The failing test blocks changes by the team `shop`, but not by the team `blog`.
     teams.deploy(&teams.posts, NEW_PORT);
     let rejected = shop.apply(&store, &[]);
     rejected.expect_failure(EXIT_INVALID, &["http://shop.test:8080/"]);

@@ -1,5 +1,5 @@
-//! The record of `hafleet adopt`, which puts an existing HAProxy under hafleet's management. The record lists what was
-//! changed and where the original files are backed up, so that `--undo` can revert the adoption.
+//! `hafleet adopt` puts an existing HAProxy under hafleet's management. This module records what the command changed
+//! and where it backed up the original files, so that `--undo` can revert the adoption.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _};
@@ -42,7 +42,7 @@ impl AdoptionRecord {
         data_dir.join("adopted.json")
     }
 
-    /// Reads the record, or returns `None` if nothing was adopted.
+    /// Returns `None` if nothing was adopted.
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = Self::path(data_dir);
         let text = match fs::read_to_string(&path) {
@@ -65,7 +65,6 @@ impl AdoptionRecord {
         file::remove(&path).with_context(|| path.display().to_string())
     }
 
-    /// Backs up the configuration file `path`, and adds it to `files`. A symlink is also added to `config_symlinks`.
     pub(super) fn back_up(&mut self, path: &Path) -> anyhow::Result<()> {
         if let Ok(link_target) = fs::read_link(path) {
             self.config_symlinks.push((path.to_owned(), link_target));
@@ -77,8 +76,8 @@ impl AdoptionRecord {
     /// Restores the original files, and keeps the backups. If a file was a symlink, only the symlink is recreated,
     /// because its target was never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
-        // The order matters. After `join_files`, the first file holds the content of all files. If another file were
-        // restored before it, HAProxy could load that file's content twice.
+        // Restore the first file first. After `join_files`, it also holds the content of the other files. Restoring
+        // another file earlier would duplicate that file's content, and HAProxy could load both copies.
         for (path, backup) in &self.files {
             let mut symlinks = self.config_symlinks.iter();
             if let Some((_, link_target)) = symlinks.find(|(symlink, _)| symlink == path) {

@@ -1,8 +1,8 @@
 //! Handles *staged* rollouts (rollouts with waves) for `hafleet apply`. The command waits for any earlier rollout to
 //! end, requests its own rollout, and shows the progress.
 //!
-//! A rollout's `digest` identifies its candidate spec, and `waits` is the reason why it is not advancing. The *verdict*
-//! is the result of the leader's traffic analysis.
+//! In a `v1::Rollout`, `digest` identifies the candidate spec, and `waits` explains why the rollout is not advancing.
+//! The *verdict* is the result of the leader's traffic analysis. The *outcome* is either a promotion or a rollback.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ impl WavesArgs {
     }
 }
 
-/// Sends `request`. If another rollout is in progress, *queues*: waits up to `wait` for that rollout, then retries.
+/// Sends `request`. If another rollout is in progress, the command *queues*: it waits up to `wait`, and then retries.
 ///
 /// `base_revision` is the revision that was current before queuing. A retry sends it as `seen_revision`. The leader
 /// then rejects the spec if it would undo a change that was made in the meantime.
@@ -260,10 +260,10 @@ async fn report_ended(
     verdict::report(&analysis, write)
 }
 
-/// Returns the verdict of the finished rollout with `digest`. Records from before `started_at` are ignored.
+/// Returns the verdict of the finished rollout with `digest`. Ignores outcomes recorded before `started_at`.
 ///
 /// # Errors
-/// Fails unless there is evidence that the rollout's spec was promoted.
+/// Fails if the rollout was rolled back, or if its outcome is still unknown after [`OUTCOME_TIMEOUT`].
 async fn wait_for_outcome(
     client: &mut Client,
     digest: &str,
@@ -272,7 +272,8 @@ async fn wait_for_outcome(
     let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
         // The leader normally records the outcome before it stops reporting the rollout. The record can be missing if a
-        // different spec replaced the rollout. Without a record, the candidate counts as promoted if it is the spec.
+        // different spec replaced the rollout. In that case, the candidate counts as promoted if the fleet's current
+        // spec has the candidate's digest.
         let request = client.request(v1::GetSpecRequest::default());
         let latest = into_message(client.admin.get_spec(request).await).ok();
         let is_current_spec = latest
@@ -296,8 +297,8 @@ async fn wait_for_outcome(
     Err(Failure::new(Exit::Unreachable, message))
 }
 
-/// Returns the leader's record of the rollout with `digest`: the verdict if it was promoted, or an error if it was
-/// rolled back. Returns `None` if there is no record since `started_at`.
+/// Returns the outcome that the leader recorded for the rollout with `digest`. A promotion gives the verdict, and a
+/// rollback gives an error. Returns `None` if the leader has recorded no outcome since `started_at`.
 fn recorded_outcome(
     response: &v1::GetRolloutResponse,
     digest: &str,
@@ -315,8 +316,8 @@ fn recorded_outcome(
 
 /// Waits for the verdict on a *guarded* revision. Returns `None` if no verdict is known or expected.
 ///
-/// A single-node fleet has no canary. If its spec has `rollout`, the leader guards each new revision instead: it
-/// applies the revision directly, analyses the traffic, and rolls back on failure.
+/// A single-node fleet cannot use a canary. If its spec has `rollout`, the leader guards each new revision: it applies
+/// the revision directly, analyses the traffic, and rolls back on failure.
 ///
 /// # Errors
 /// Fails if the revision is rolled back or replaced.
@@ -380,14 +381,13 @@ pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutCompari
     format!("{wave}: {}{wait_reason}", traffic_line.unwrap_or(names))
 }
 
-/// Prints a hint about staged rollouts if the spec has no `rollout` section. The hint appears only on a terminal, and
-/// only for a new fleet with at least three nodes.
 pub(crate) fn suggest_rollouts(has_rollout: bool, response: &v1::WriteSpecResponse) {
     let revision = response.revision.clone().unwrap_or_default().revision;
     let sequence = revision.rsplit_once('.').map(|(_, sequence)| sequence);
     // A revision is `TERM.SEQUENCE`. Show the hint only for the second and third revisions, so that it does not nag.
-    let is_new_fleet = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
-    if !has_rollout && response.known_nodes >= 3 && is_new_fleet && print::stderr_is_terminal() {
+    let is_early_revision = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
+    if !has_rollout && response.known_nodes >= 3 && is_early_revision && print::stderr_is_terminal()
+    {
         print::note(
             "add `rollout: {}` to the spec to test each change on one load balancer first, with automatic rollback",
         );

@@ -70,7 +70,7 @@ pub(super) async fn collect(
 }
 
 /// Adds the spec's history, the current spec and the timings (*traces*) of recent changes to `bundle`. Also passes each
-/// listed revision to `redactor`, which remembers its secrets in order to remove them from other files.
+/// revision to `redactor`, which learns the revision's secrets in order to remove them from the bundle's other files.
 async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle: &mut Bundle) {
     let request = client.request(v1::ListSpecHistoryRequest {
         limit: MAX_REVISIONS,
@@ -88,7 +88,7 @@ async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle:
             revision: revision.clone(),
         });
         let spec = into_message(client.admin.get_spec(request).await);
-        // Earlier revisions are scanned too, because the log may quote their secrets.
+        // Redact earlier revisions too, although the bundle omits them. The log may quote their secrets.
         let spec = spec.map_err(|failure| failure.to_string());
         let spec = spec.and_then(|response| redactor.redact_spec(&response.spec));
         // The history is sorted newest first.

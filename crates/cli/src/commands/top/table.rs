@@ -16,7 +16,6 @@ pub(super) enum View {
     Servers,
 }
 
-/// The node, backend or server that a row represents.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Node(String),
@@ -82,7 +81,7 @@ const SERVER_COLUMNS: [Column; 9] = [
 ];
 
 impl View {
-    /// All views, in the order of their number keys.
+    /// All views, in the order of the keys `1`, `2` and `3` that select them.
     pub(super) const ALL: [Self; 3] = [Self::Nodes, Self::Backends, Self::Servers];
 
     pub(super) fn title(self) -> &'static str {
@@ -117,7 +116,7 @@ impl View {
         let mut remaining = width;
         let mut visible = Vec::new();
         for position in ranked {
-            // The first column needs no separator, and is shown even if it does not fit.
+            // The column with rank 0 comes first. It needs no separator, and is shown even if it does not fit.
             let is_first = visible.is_empty();
             let separator_width = if is_first { 0 } else { 1 };
             let width_with_separator = columns[position].width + separator_width;

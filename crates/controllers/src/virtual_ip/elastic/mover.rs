@@ -19,8 +19,8 @@ pub(super) enum MoveOutcome {
 
 /// Moves an address. If another EC2 client associates the address between the two calls, that client keeps it.
 ///
-/// If the second call fails and `may_revert` resolves to true, moves the address back to `revert_to`. The caller passes
-/// `None` if the address was not reachable at its previous target, because reverting would then not help.
+/// If the second call fails and `may_revert` resolves to true, moves the address back to `revert_to`, its previous
+/// target. `revert_to` is `None` if the address was unreachable there, because reverting would then not help.
 pub(super) async fn move_address(
     ec2: &dyn ElasticIpApi,
     planned: &Move,

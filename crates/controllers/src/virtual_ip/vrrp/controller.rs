@@ -31,11 +31,11 @@ use super::keepalived::{
 use super::peers::{PeerSelector, Peers};
 use crate::virtual_ip::status::holders_of;
 
-/// The loop's polling interval bounds the delay before a VIP move is reported.
+/// The loop polls often, because it notices and reports a VIP move only at its next poll.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
 /// How long the supervisor must run without a crash before rebalancing may move VIPs to this node.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
-/// For this long after a VIP has moved here, the reported cause of the move is updated as more gossip arrives.
+/// How long the reported cause of a VIP's move to this node may still change. Later gossip can reveal the real cause.
 const CAUSE_CORRECTION_WINDOW_MS: i64 = 10_000;
 /// How long a joining node waits before it starts unicast VRRP. The VIP's holder must first add the new node to its
 /// peers. Otherwise the new node would receive no advertisements, and would claim the VIP.
@@ -76,9 +76,9 @@ pub struct VrrpController {
     held: BTreeMap<IpAddr, VipOwnership>,
     /// For each unicast VIP, the VRRP source addresses of the participating nodes, including this node.
     unicast_peers: BTreeMap<IpAddr, Peers>,
-    /// The VIPs that were just added to a running keepalived, with the last time at which each had no holder. These
-    /// VIPs are planned as unassigned for `ADDED_VIP_SETTLE_TIME`. Otherwise their temporary holder would look
-    /// overloaded, and other VIPs would be moved away from it.
+    /// The VIPs that were just added to a running keepalived, with the last time at which each had no holder. The
+    /// planner treats these VIPs as unassigned for `ADDED_VIP_SETTLE_TIME`. Otherwise their temporary holder would look
+    /// overloaded, and other VIPs would be moved away from that node.
     added_vips: BTreeMap<IpAddr, Instant>,
 }
 
@@ -104,7 +104,7 @@ impl VrrpController {
         }
     }
 
-    /// Returns the VIPs of `spec` that this machine can hold, and updates `unicast_peers`.
+    /// Returns a VRRP instance for each VIP of `spec` that this machine can hold. Also updates `unicast_peers`.
     fn select_instances(&mut self, spec: &Spec, view: &View) -> Vec<VrrpInstance> {
         let networks = Networks::read();
         let previous = std::mem::take(&mut self.unicast_peers);
@@ -256,7 +256,7 @@ impl VrrpController {
             let since_ms = acquired_ms.get(&vip.address).copied();
             let since_ms = since_ms.or(recorded.map(|recorded| recorded.since_ms));
             let since_ms = since_ms.unwrap_or(now_ms);
-            // Discard the record from an earlier round if its time differs, because it then describes an earlier move.
+            // `recorded` is this function's previous result. If its time differs, it describes an earlier move.
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
             let is_cause_final = now_ms.saturating_sub(since_ms) > CAUSE_CORRECTION_WINDOW_MS;
             let cause = if is_cause_final && let Some(recorded) = recorded {
@@ -266,7 +266,7 @@ impl VrrpController {
             } else if let Some(recorded) = recorded {
                 recorded.cause.clone()
             } else if since_ms >= self.started_ms {
-                // No previous holder is known. A VIP that arrived while this agent was running had no holder.
+                // This agent was running before the VIP arrived, and saw no other holder. The VIP was thus unassigned.
                 MoveReason::Unassigned.to_string()
             } else {
                 // The VIP arrived before this agent started, so the cause is unknown.
@@ -277,8 +277,8 @@ impl VrrpController {
         held.collect()
     }
 
-    /// Gossips the VIPs that this node holds or can hold, and saves the causes of moves. The node offers to hold
-    /// further VIPs only once its supervisor has run for [`MIN_UPTIME_FOR_REBALANCE`].
+    /// Gossips the VIPs that this node holds or can hold, and saves the causes of moves. The node does not offer to
+    /// hold further VIPs until its supervisor has run for [`MIN_UPTIME_FOR_REBALANCE`].
     fn update_report(&self, vips: &[VrrpInstance]) {
         let is_stable = self
             .supervised_since
@@ -305,7 +305,7 @@ impl VrrpController {
         }
     }
 
-    /// Returns the holder of each VIP that has exactly one, except for `added_vips`.
+    /// Returns the holder of each VIP that has exactly one holder. Omits the VIPs in `added_vips`.
     fn sole_holders(&self, vips: &[VrrpInstance], view: &View) -> BTreeMap<IpAddr, NodeId> {
         let mut holders = BTreeMap::new();
         for vip in vips {
@@ -325,8 +325,10 @@ impl VrrpController {
         holders
     }
 
-    /// Writes this node's rank for each VIP, and updates `remote_vips`. While a VIP has no holder or several, its rank
-    /// is left unchanged so that VRRP can settle. The VIPs in `added_vips` are exempt from that rule.
+    /// Writes this node's rank for each VIP, and updates `remote_vips`.
+    ///
+    /// While a VIP has no holder or several holders, the rank is left unchanged so that VRRP can settle. The VIPs in
+    /// `added_vips` are exempt from that rule. Rebalancing is postponed until all VIPs have settled.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
@@ -394,16 +396,15 @@ impl Reconcile for VrrpController {
         let Some(loaded) = self.fleet.specs.newest() else {
             return Outcome::Idle("there is no spec");
         };
-        // A restored fleet is *on hold*, and must not claim VIPs. The hold is stored in the overrides, so this node may
-        // be unaware of a hold while its overrides are out of date.
-        let may_miss_hold = self.fleet.is_behind(DocumentKind::Overrides);
+        // A fleet that was restored from a backup is *on hold*, and must not claim VIPs. That state is stored in the
+        // overrides. If this node's overrides are out of date, the node cannot tell whether the fleet is on hold.
+        let may_be_on_hold = self.fleet.is_behind(DocumentKind::Overrides);
         let first_spec_at = *self.first_spec_at.get_or_insert_with(Instant::now);
-        // On hold, an empty spec takes the place of the real one.
         let empty_spec = self.fleet.is_on_hold().then(Spec::default);
         let spec = empty_spec.as_ref().unwrap_or(&loaded.spec);
 
         let has_vips = spec.virtual_routers().next().is_some();
-        // After the last VIP is removed, become idle only once `sync_vips` has removed keepalived's configuration.
+        // When the last VIP is removed, stay active until `sync_vips` has removed keepalived's configuration.
         self.is_idle = !has_vips && (self.is_idle || !self.files.configuration().exists());
         if self.is_idle {
             return Outcome::defer(
@@ -415,7 +416,7 @@ impl Reconcile for VrrpController {
         let is_joining_unicast = first_spec_at.elapsed() < UNICAST_JOIN_DELAY
             && spec.addresses.iter().any(|vip| vip.unicast);
         // Delay only the first configuration of keepalived. An existing configuration is always kept up to date.
-        if (is_joining_unicast || may_miss_hold) && !self.files.configuration().exists() {
+        if (is_joining_unicast || may_be_on_hold) && !self.files.configuration().exists() {
             self.view.mark_unchanged();
             return Outcome::Done;
         }
@@ -449,7 +450,6 @@ fn move_cause(
     }
 }
 
-/// Returns each member's eligibility and the VIPs that it reports being able to hold.
 fn failover_hosts(
     view: &View,
     drained: &BTreeSet<NodeId>,
@@ -462,7 +462,7 @@ fn failover_hosts(
         } else if !member.liveness.is_live() {
             Eligibility::Unreachable
         } else if report.data_plane.health == DataPlaneHealth::Down {
-            // Only `Down` is a failure, because an agent that has just started has not reported HAProxy's health yet.
+            // `Idle` is not a failure, because an agent that has just started reports it until it has checked HAProxy.
             Eligibility::Failing
         } else {
             Eligibility::InService

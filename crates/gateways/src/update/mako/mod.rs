@@ -1,7 +1,7 @@
 //! Translates the Mako templates of haproxy-autoscale to the syntax of hafleet's template engine (Jinja).
 //!
-//! No Python is executed: [`lexer`] and [`expression`] parse the small subset that templates use, and the translation
-//! runs in the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion.
+//! No Python is executed. [`lexer`] and [`expression`] parse the small subset of Python that templates use, and the
+//! sandboxed engine runs the resulting Jinja template. Unsupported syntax fails with a line number and a suggestion.
 //!
 //! The translation preserves line numbers, so that the engine's errors point to the right line of the Mako template.
 //! For that reason, comments and other input that renders as nothing become empty `{% if true %}` blocks. In the
@@ -28,8 +28,8 @@ const CONTROL_KEYWORDS: [&str; 12] = [
 
 /// Returns whether `text` is a Mako template rather than a Jinja template or a plain HAProxy configuration.
 ///
-/// A control line such as `% for` always indicates Mako. In a text without Jinja tags, so does a `<%` tag or a `${…}`
-/// that is not an environment variable.
+/// A control line such as `% for` always indicates Mako. `<%` and `${…}` indicate Mako only if the text has no Jinja
+/// tags. A `${…}` that looks like an environment variable does not count.
 pub(super) fn is_mako(text: &str) -> bool {
     if text.lines().any(is_control_line) {
         return true;
@@ -89,7 +89,7 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Translate
     }
 }
 
-/// A `% for` or `% if` block that has not been closed yet.
+/// A Mako `% for` or `% if` block that has not been closed yet.
 struct Block {
     keyword: &'static str,
     line: usize,
@@ -108,7 +108,7 @@ struct Translator<'a> {
     variables: Vec<(String, ValueType)>,
 }
 
-/// The delimiters that end a run of literal text.
+/// The Mako delimiters that end a run of literal text.
 const DELIMITERS: [&str; 4] = ["${", "<%", "</%", "\\\n"];
 
 impl<'a> Translator<'a> {
@@ -125,8 +125,8 @@ impl<'a> Translator<'a> {
             } else if rest.starts_with("<%") || rest.starts_with("</%") {
                 self.translate_tag()?;
             } else if rest.starts_with("\\\n") {
-                // A trailing backslash joins two lines. The engine trims the newline after a block tag, so an empty
-                // block has the same effect.
+                // In Mako, a trailing backslash joins two lines. An empty Jinja block has the same effect, because the
+                // engine trims the newline after a `{% … %}` tag.
                 self.output.push_str("{%+ if true %}{% endif %}\n");
                 self.advance(2);
                 is_line_start = true;
@@ -158,7 +158,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Emits a block that renders as nothing and spans as many lines as `source`, which preserves line numbers.
+    /// Emits an empty Jinja block that spans as many lines as `source`, so that line numbers are preserved.
     fn emit_empty_block(&mut self, source: &str) {
         let newlines = "\n".repeat(source.matches('\n').count());
         self.output
@@ -189,7 +189,7 @@ impl<'a> Translator<'a> {
             false => self.control_statement(&logical_line.replace("\\\n", " "))?,
         };
         // To preserve line numbers, emit as many newlines as the input had. The engine trims only one newline after a
-        // block tag, so the other newlines go inside the tag, where they produce no output.
+        // `{% … %}` tag, so the other newlines go inside the tag, where they produce no output.
         let newlines = logical_line.matches('\n').count();
         let (newlines_in_tag, newlines_after_tag) = (newlines.saturating_sub(1), newlines.min(1));
         self.output.push_str(tag.trim_end_matches(" %}"));
@@ -208,7 +208,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Translates the `text` after the `%` of a control line to Jinja tags, and opens or closes its block.
+    /// Translates the `text` after the `%` of a control line to Jinja tags, and updates `open_blocks`.
     fn control_statement(&mut self, text: &str) -> Result<String, String> {
         let text = text.trim();
         let end = text
@@ -265,7 +265,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Checks that the innermost open block is of the kind `expected`. The statement `keyword` requires such a block.
+    /// Checks that the statement `keyword`, such as `endif`, is directly inside an `expected` block, such as `if`.
     fn expect_open(&self, expected: &str, keyword: &str) -> Result<(), String> {
         match self.open_blocks.last() {
             Some(block) if block.keyword == expected => Ok(()),
@@ -349,7 +349,7 @@ impl<'a> Translator<'a> {
         let Expr { mut text, .. } = expression::parse(&tokens, &self.scope())?;
         match terminator {
             Some("}") => {}
-            // The terminator is `|`, so a list of filters comes next. Only the filter `trim` changes the output.
+            // The terminator is `|`, so filters come next. Of the supported filters, only `trim` changes the output.
             Some(_) => {
                 let close = inner[length..].find('}').ok_or("`${` has no closing }")?;
                 let mut has_trim = false;
@@ -377,7 +377,7 @@ impl<'a> Translator<'a> {
         Ok(())
     }
 
-    /// Translates `<%doc>`, `<%text>` or `<% name = value %>`, and rejects all other tags.
+    /// Translates `<%doc>`, `<%text>` or `<% name = value %>`, and rejects all other Mako tags.
     fn translate_tag(&mut self) -> Result<(), String> {
         let rest = self.remaining_input;
         for (begin, end) in [("<%doc>", "</%doc>"), ("<%text>", "</%text>")] {
@@ -394,7 +394,7 @@ impl<'a> Translator<'a> {
             self.advance(begin.len() + length + end.len());
             return Ok(());
         }
-        // A Python block starts with `<%` and whitespace, or with `<%!`. Anything else is a named tag.
+        // Python code starts with `<%` and whitespace, or with `<%!`. Anything else is a named tag, such as `<%def>`.
         let is_python = |rest: &str| rest.starts_with(|c: char| c.is_whitespace() || c == '!');
         let Some(inner) = rest.strip_prefix("<%").filter(|inner| is_python(inner)) else {
             let name = rest.split(['>', ' ', '\n']).next().unwrap_or_default();
@@ -415,7 +415,6 @@ impl<'a> Translator<'a> {
         Ok(())
     }
 
-    /// Translates `name = value`, the only supported Python statement.
     fn assignment(&mut self, statement: &str) -> Result<String, String> {
         let unsupported = || {
             format!(

@@ -58,7 +58,8 @@ pub(super) struct Tap {
     pub(super) socket: PathBuf,
     pub(super) one_in: watch::Receiver<u32>,
     pub(super) events: mpsc::Sender<TapEvent>,
-    /// The time until which requests are captured, normally the lease's expiry. Any time after it counts as a gap.
+    /// The time until which requests are known to be captured. Normally this is the lease's expiry. The time from then
+    /// until the next renewal is a gap.
     /// `None` means that the capture is just starting, so there is no gap to report.
     pub(super) covered_until: Option<Instant>,
 }
@@ -134,8 +135,8 @@ impl Tap {
 
     async fn forward(&self, lines: &[u8], is_first_read: bool) {
         let (records, lost) = parse_lines(lines);
-        // HAProxy reports dropped records only when it writes the next one. Drops in the first read may therefore
-        // belong to an earlier capture.
+        // HAProxy reports dropped records only when it writes the next record. Ignore the drops in the first read,
+        // because they may belong to an earlier capture.
         let lost = if is_first_read { 0 } else { lost };
         self.send(TapEvent::Records { records, lost }).await;
         if lines.len() < READ_SIZE / 2 {
@@ -143,7 +144,7 @@ impl Tap {
         }
     }
 
-    /// Renews the lease with the current sampling rate, and returns the time of the next renewal.
+    /// Returns the time of the next renewal.
     async fn renew(&mut self, lease: &mut Lease) -> Result<Instant, TapError> {
         let one_in = *self.one_in.borrow_and_update();
         lease.renew(one_in).await?;
@@ -151,7 +152,8 @@ impl Tap {
         Ok(Instant::now() + RENEWAL_INTERVAL)
     }
 
-    /// Reports a gap if `covered_until` has passed. Then sets `covered_until` to `lease_duration` from now.
+    /// Reports a gap if `covered_until` has passed. Then sets `covered_until` to `lease_duration` from now. After an
+    /// error, `lease_duration` is zero, so that the next gap starts immediately.
     async fn report_gap(&mut self, lease_duration: Duration) {
         let now = Instant::now();
         let expiry = self.covered_until.replace(now + lease_duration);
@@ -171,13 +173,13 @@ impl Tap {
     }
 
     async fn send(&self, event: TapEvent) {
-        // The caller's loop notices a closed channel.
+        // Ignore the error. `run` and `capture` exit once the channel is closed.
         let _ = self.events.send(event).await;
     }
 }
 
-/// The map entry that enables the capture rules. The lease keeps a Runtime API session open, because a process accepts
-/// no new connections after a reload has replaced it.
+/// The map entry that enables the capture rules. All renewals use one Runtime API session. A new session could not be
+/// opened after a reload, because the old process then accepts no new connections.
 struct Lease {
     session: Session,
     /// The map's ID, such as `#3`.
@@ -207,7 +209,7 @@ impl Lease {
     async fn renew(&mut self, one_in: u32) -> Result<(), TapError> {
         let previous = self.key.take();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        // The period has a start as well, so that setting the clock back cannot extend the lease indefinitely.
+        // The lease has a start time as well as an end time. If the clock is set far back, the lease becomes invalid.
         let (from, to) = (now.saturating_sub(LEASE_DURATION), now + LEASE_DURATION);
         let key = format!("{}:{}", from.as_micros(), to.as_micros());
         let add = Command::new(&["add", "map", &self.map, &key, &one_in.to_string()])?;

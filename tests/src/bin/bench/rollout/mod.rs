@@ -22,9 +22,7 @@ use clients::Clients;
 use markers::MarkerRecorder;
 use shop::Shop;
 
-/// The spec section that enables rollouts with default settings.
 const ROLLOUT_SECTION: &str = "rollout: {}\n";
-/// How long a fleet serves traffic before the first change.
 const WARM_UP: Duration = Duration::from_secs(25);
 const TOPOLOGIES: [Topology; 2] = [
     Topology {
@@ -45,10 +43,10 @@ struct Topology {
 }
 
 /// Runs the benchmarks that `filter` selects: `bad`, `good`, `replay`, `waves` or `cost`. `filter` is a comma-separated
-/// list of substrings of these names. `scale` reduces counts and durations in a quick run.
+/// list of substrings of these names. `scale` reduces counts and durations in quick mode.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
     let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
-    // Even a quick run applies every bad change once, because each kind of impact has its own result.
+    // Even quick mode applies every bad change once, because the results are reported for each `Impact` separately.
     let bad_runs = scale(3) * BAD.len() as u32;
     let good_runs = scale(10);
     let replays = scale(4_000);
@@ -61,7 +59,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
             threads.push(scope.spawn(|| measure_bad_changes(bad_runs)));
         }
         if is_selected("good") {
-            // A full run has only ten good changes per topology, so a quick run does not reduce them.
+            // Use ten good changes per topology even in quick mode, because ten is already a small sample.
             threads.push(scope.spawn(|| measure_good_changes(good_runs.max(10))));
         }
         if is_selected("replay") {
@@ -112,13 +110,14 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
     })
 }
 
+/// The result of applying one bad change.
 struct BadRun {
     name: String,
     impact: Impact,
     /// Whether `hafleet apply` exited with status 1, and clients were then served again.
     was_rolled_back: bool,
-    /// The longest time that any node ran the bad spec before it was first rolled back. If no node ran the spec, this
-    /// is the duration of `hafleet apply`.
+    /// The longest time that any node ran the bad spec before the first rollback. If no node ran the bad spec, this is
+    /// the duration of `hafleet apply`.
     exposure: Duration,
     /// Requests lost on all nodes.
     lost: u64,
@@ -202,10 +201,10 @@ fn run_bad_change(
         .client()
         .apply(&(edit(&unedited) + ROLLOUT_SECTION), options);
 
-    // Requests that started under the bad spec may fail only when they time out, so wait for them.
+    // Some requests that started under the bad spec do not fail until they time out, so wait for them.
     sleep_for(Duration::from_secs(5));
     let losses = clients.take_losses();
-    // After a rollback, no further requests may be lost.
+    // The rollback counts only if no requests are lost in the following seconds.
     sleep_for(Duration::from_secs(3));
     let later_losses = clients.take_losses();
     let was_rolled_back = applied.code == Some(1) && later_losses.is_empty();
@@ -277,7 +276,7 @@ fn measure_good_changes(run_count: u32) -> Vec<Measurement> {
                 .as_ref()
                 .map(Clients::take_losses)
                 .unwrap_or_default();
-            // Older binaries print "until a retry".
+            // The leader retries a candidate after a suspected regression. Older binaries print "until a retry".
             let was_retried = ["pending a retry", "until a retry"]
                 .iter()
                 .any(|text| applied.stderr.contains(text));
