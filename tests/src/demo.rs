@@ -104,7 +104,6 @@ impl Demo {
         fs::read_to_string(&self.output_path).unwrap_or_default()
     }
 
-    /// Waits for the line `fleet ready`.
     pub fn wait_ready(&self) {
         wait_for("the demo is ready", DEMO_TIMEOUT, || {
             let output = self.output();
@@ -116,7 +115,6 @@ impl Demo {
         });
     }
 
-    /// Asserts that the load balancer on `127.0.0.<last_octet>` responds.
     pub fn assert_serves(&self, last_octet: u8) {
         let address = SocketAddr::from(([127, 0, 0, last_octet], TRAFFIC_PORT));
         let response = http_get_from(&self.namespace, address, Duration::from_secs(5));

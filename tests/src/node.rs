@@ -76,7 +76,6 @@ impl Node {
         self.start_agent_with(&settings);
     }
 
-    /// Starts the agent with `settings` instead of the node's own.
     pub fn start_agent_with(&self, settings: &AgentSettings) {
         let agent = Agent::start(&self.namespace, settings);
         *self.agent() = Some(agent);

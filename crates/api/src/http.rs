@@ -44,7 +44,8 @@ pub async fn serve(mut listener: HttpIncoming, router: Router, stop: Cancellatio
 /// Closes the connection after a 401 or 403 response.
 ///
 /// This slows down credential guessing: each retry needs a new connection, and connections are rate-limited per
-/// address. The gRPC port has the same rate limit, but rejects unauthenticated clients during the TLS handshake.
+/// address. The gRPC port has the same rate limit. It needs no such step, because it rejects an unauthenticated client
+/// during the TLS handshake.
 async fn close_on_auth_failure(mut response: Response) -> Response {
     if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status()) {
         let close = HeaderValue::from_static("close");

@@ -26,7 +26,7 @@ pub struct OverrideWrite {
 /// A change to the overrides. An override without a duration lasts until it is reverted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OverrideChange {
-    /// Removes the node from DNS.
+    /// Takes the node out of service, which removes it from DNS.
     Drain {
         node: NodeId,
         duration: Option<Duration>,
@@ -147,9 +147,9 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // Only the endpoints are *observed*: they record what discovery has found, so they never have conflicts.
+        // `is_observed` is true only for the endpoints. They record what discovery has found, and never have conflicts.
         let can_have_conflicts = !kind.is_observed();
-        // Dismissals are stored in the overrides. An unknown kind would stop older agents from parsing that document.
+        // A dismissal is stored in the overrides. Older agents cannot parse overrides that name a newer document kind.
         let is_known_to_all_agents = DocumentKind::LEGACY.contains(&kind);
         if !can_have_conflicts || !is_known_to_all_agents {
             return Err(Failure::invalid(
@@ -183,7 +183,6 @@ fn server_path(backend: &str, server: &str) -> Result<ServerPath, Failure> {
     required("server", &format!("{backend}/{server}"))
 }
 
-/// Validates the optional duration of an override, which must be between a millisecond and 366 days.
 pub fn parse_duration(
     duration: Option<pbjson_types::Duration>,
 ) -> Result<Option<Duration>, Failure> {

@@ -41,7 +41,7 @@ pub trait Connector: Send + Sync + 'static {
         false
     }
 
-    /// Returns the reason that the user has lost access, such as a revoked certificate.
+    /// Returns why the user has lost access, such as a revoked certificate, or `None` if the user still has access.
     fn denial_reason(&self) -> Option<String> {
         None
     }
@@ -57,7 +57,6 @@ pub struct DashboardUser {
 }
 
 impl DashboardUser {
-    /// Returns the user that `identity` describes, or `None` if it describes a node.
     pub fn from_identity(identity: &Identity) -> Option<Self> {
         let Principal::User { name, role } = &identity.principal else {
             return None;

@@ -19,9 +19,9 @@ const NO_COUNT: u32 = 0;
 pub struct SharedLimits {
     view: watch::Receiver<Arc<View>>,
     overrides: OverridesCache,
-    /// The last count taken while the fleet had a leader, or `NO_COUNT` if this agent has not seen a leader yet.
+    /// The number of load balancers when the fleet last had a leader, or `NO_COUNT` if this agent has seen no leader.
     count_with_leader: Arc<AtomicU32>,
-    /// The count when [`Self::changed`] last returned.
+    /// The number of load balancers when [`Self::changed`] last returned.
     notified_count: u32,
 }
 
@@ -71,7 +71,7 @@ impl SharedLimits {
     /// Warns about limits in `spec` that are lower than the number of load balancers.
     pub fn warnings(&self, spec: &Spec) -> Vec<Diagnostic> {
         let share_count = self.share_count();
-        // Only a `split` limit is divided among the load balancers.
+        // `limit.fleet` is the fleet-wide limit. With `split: false`, it is not divided and cannot be too low.
         let too_low = spec
             .shared_limits()
             .filter(|(_, limit)| limit.split && limit.fleet < share_count);
@@ -102,11 +102,11 @@ fn count_and_remember(
     current
 }
 
-/// Counts this node and the other load balancers in service. Witnesses are skipped, because they run no HAProxy.
+/// Counts this node and the other load balancers in service. Skips *witnesses*, which only vote and run no HAProxy.
 ///
 /// Without a leader, the view is unreliable, so the `previous` count is returned. An agent that has just started has no
-/// previous count, and must not claim the whole limit. That agent counts every load balancer it knows, plus the *seeds*
-/// (peer addresses in `agent.toml`) that it has not reached yet.
+/// previous count, and must not take a whole limit for itself. That agent counts every known load balancer, live or
+/// not. It also counts the unreached *seeds* (peer addresses in `agent.toml`).
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let load_balancers = view
         .members
@@ -177,6 +177,7 @@ mod tests {
         };
         let none_drained = |_: &NodeId| false;
         let with_leader = Some("n1");
+        // With a leader, only the live members count. The last argument is the previous count.
         assert_eq!(
             count_in_service(&view(with_leader, &all_live), none_drained, NO_COUNT),
             4

@@ -142,7 +142,6 @@ impl Ec2Client {
         Ok(cache.client(target, &self.settings).await)
     }
 
-    /// Returns a client for each combination of region and role in `query`.
     async fn clients(&self, query: &InstanceQuery) -> Result<Vec<Arc<RegionClient>>, SourceError> {
         let settings = &self.settings;
         let mut cache = self.cache.lock().await;
@@ -173,8 +172,8 @@ impl ClientCache {
         if let Some(client) = self.clients.get(&target) {
             return Arc::clone(client);
         }
-        // Credential providers call the AWS Security Token Service in `home_region`, preferably the agent's own region.
-        // A static key needs no credential provider, so there is no need to detect the agent's region.
+        // `home_region` is where credential providers call the AWS Security Token Service. Prefer the default region.
+        // A static key needs no credential provider, so skip the region detection in that case.
         let home_region = match &settings.key {
             Some(_) => None,
             None => self.default_region(settings).await.ok(),

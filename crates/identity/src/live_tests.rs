@@ -48,7 +48,7 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
     server.replace(&issue(&shop, node("lb1"))).unwrap();
     client.replace(&issue(&shop, node("lb2"))).unwrap();
     assert_ne!(server.certificate_details().serial, old_server_serial);
-    // Revoke both old certificates, so that a successful handshake proves that a renewed certificate was used.
+    // Sign a CRL for both old certificates. A peer that installs it accepts only the renewed certificates.
     let crl = sign_crl(
         &shop,
         None,
@@ -65,8 +65,8 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
         .await
         .unwrap();
 
-    // The server now rejects the client's old certificate. The lazy channel predates the renewal, but must present the
-    // new certificate.
+    // With the CRL, the server rejects the client's old certificate. `lazy_channel` was created before the renewal and
+    // connects only now, so it must present the new certificate.
     assert!(server.add_crl(crl.as_bytes()).unwrap());
     assert!(request_succeeds(&mut HealthClient::new(lazy_channel)).await);
     connect(&client, &target, ExpectedPeer::AnyNode)
@@ -154,6 +154,7 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
 
 #[test]
 fn crl_is_installed_only_if_signed_and_newer() {
+    // `foreign_ca` has the same fleet name, but a different key.
     let (shop, foreign_ca) = (root_ca("shop"), root_ca("shop"));
     let local = issue(&shop, node("lb1"));
     let [lb2, lb3] = [issue(&shop, node("lb2")), issue(&shop, node("lb3"))];
@@ -195,7 +196,7 @@ fn crl_is_installed_only_if_signed_and_newer() {
     );
     assert!(revocations.is_revoked(&lb3.certificate_details().revocation_key()));
     assert!(!revocations.is_revoked(&local.certificate_details().revocation_key()));
-    // The newest installed CRL has the number 2.
+    // CRLs are numbered from 1, so this is the number of `second_crl`.
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
 }
 
@@ -287,7 +288,7 @@ fn temporary_certificate_is_never_renewed() {
     };
     let issued = root_ca("shop").issue(&request).unwrap();
     let details = crate::certificate::parse_pem(&issued.certificate_pem).unwrap();
-    // Agents before 0.4.0 would renew a temporary certificate. The path segment `temporary` makes them reject it.
+    // Agents before 0.4.0 renew any certificate that they accept. They reject a URI with the segment `temporary`.
     assert_eq!(details.sans, ["URI:spiffe://shop/temporary/admin/ada"]);
     assert_eq!(details.identity.as_ref().unwrap().principal, ada());
     assert!(IssueRequest::renewal_of(&details, CERTIFICATE_VALIDITY).is_err());

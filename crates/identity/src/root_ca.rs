@@ -44,13 +44,13 @@ pub(crate) const NAME_PREFIX: &str = "hafleet ";
 /// A failure to create, store, load or use a root or intermediate CA.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// Saving would overwrite a root CA. Also returned for any other file that appears while saving is in progress.
+    /// Saving would overwrite a root CA. Also returned if another process creates any destination file during a save.
     #[error(
         "{path} already exists, and replacing the root CA would lock out every node; use another \
          directory or move the file away"
     )]
     Exists { path: PathBuf },
-    /// Saving would overwrite an identity or an intermediate CA.
+    /// Saving would overwrite the certificate or key files of a node, a user or an intermediate CA.
     #[error("{path} already exists; use another directory or move the file away")]
     IdentityExists { path: PathBuf },
     #[error("{path}: {source}")]
@@ -92,7 +92,7 @@ pub enum CaError {
     CutoffInFuture { holder: Holder, before: Timestamp },
     #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
-    /// Adding a private extension failed.
+    /// Adding one of hafleet's own X.509 extensions failed.
     #[error("cannot generate a certificate: {0}")]
     Extend(#[from] extension::AddExtensionError),
 }
@@ -110,7 +110,8 @@ pub struct IssueRequest {
     /// The holder's revocation cutoff, if any ([`crate::Revocations::revoked_before`]). The new certificate's validity
     /// starts at or after the cutoff, so that the revocation does not cover the new certificate.
     pub revoked_before: Option<Timestamp>,
-    /// For a renewal, the time at which the original certificate became valid ([`CertificateDetails::held_since`]).
+    /// For a renewal, the time at which the original certificate became valid. Cutoffs are compared with this time, so
+    /// that a renewal cannot evade a revocation.
     pub held_since: Option<Timestamp>,
     /// Whether the certificate must never be renewed. Applies only to users.
     pub is_temporary: bool,
@@ -175,7 +176,7 @@ pub struct IssuedCertificate {
 }
 
 impl IssuedCertificate {
-    /// Writes a complete identity to `ca.pem`, `cert.pem` and `key.pem` (mode 0600) in an existing directory.
+    /// Writes `ca.pem`, `cert.pem` and `key.pem` (mode 0600) to an existing directory.
     ///
     /// # Errors
     /// Fails if any of the files exists or cannot be written.
@@ -306,7 +307,8 @@ impl RootCa {
                 path: certificate_path.clone(),
                 source,
             })?;
-        // This also rejects an intermediate CA: its subject has `<fleet> issuer <name>`, which is not a fleet name.
+        // Read the fleet name from the subject, `CN=hafleet <fleet>`. An intermediate CA is rejected here, because its
+        // subject continues with `issuer <name>`.
         let name_in_subject = details
             .subject
             .strip_prefix("CN=")
@@ -450,7 +452,7 @@ pub(crate) fn start_after_cutoff(
     Ok(())
 }
 
-/// Adds hafleet's private extensions for `request` to a newly signed certificate, re-signs it, and returns it as PEM.
+/// Adds hafleet's own X.509 extensions for `request` to a signed certificate, re-signs it, and returns it as PEM.
 pub(crate) fn to_pem_with_extensions(
     certificate: &Certificate,
     request: &IssueRequest,
@@ -460,10 +462,10 @@ pub(crate) fn to_pem_with_extensions(
     if let Some(since) = request.held_since {
         let write_held_since = |writer: DERWriter<'_>| extension::write_time(since, writer);
         let kind = match request.principal {
-            // The two extensions differ only in their OID. Go clients such as Prometheus connect to nodes, and Go's
-            // certificate parser rejects the OID of `HeldSince` as too large.
+            // `PortableHeldSince` is `HeldSince` with a different OID. Nodes need it for Go clients such as Prometheus,
+            // because Go's certificate parser rejects the OID of `HeldSince` as too large.
             Principal::Node(_) => Extension::PortableHeldSince,
-            // hafleet 0.3.0 reads only `HeldSince`. Without that extension, it could accept a revoked user's renewal.
+            // Users keep `HeldSince`, because hafleet 0.3.0 needs it to recognize a revoked user's renewed certificate.
             Principal::User { .. } => Extension::HeldSince,
         };
         der = extension::add(&der, kind, write_held_since, ca_key)?;
@@ -514,7 +516,6 @@ fn alternative_names(identity: &Identity, request: &IssueRequest) -> Result<Vec<
     Ok(names)
 }
 
-/// Sets the validity period from [`CLOCK_SKEW`] before `now` until `valid_for` after `now`.
 pub(crate) fn set_validity(params: &mut CertificateParams, now: SystemTime, valid_for: Duration) {
     let now = since_epoch(now);
     let epoch = rcgen::date_time_ymd(1970, 1, 1);

@@ -1,10 +1,10 @@
-//! Labels that mark a spec revision as a feed update or a part change. Rolling back the spec undoes neither kind.
+//! Labels that mark a spec revision as a feed update or a part change. A rollback of the spec keeps such changes.
 //!
 //! A *feed* is a job that regularly replaces one of the spec's files, such as a deny list. A *part change* is a team's
 //! change to one of its parts.
 //!
-//! The label is a prefix of the revision's comment, as in `[feed blocklist.txt] …` or `[part shop/cart] …`. It is not
-//! a header field, because older agents would drop an unknown field. All agents replicate and show comments.
+//! The label is a prefix of the revision's comment, as in `[feed blocklist.txt] …` or `[part shop/cart] …`. Agents of
+//! all versions replicate and show comments, whereas older agents would drop a new field of the revision's `Header`.
 
 use crate::Header;
 
@@ -20,7 +20,6 @@ pub enum RevisionLabel<'a> {
 }
 
 impl Header {
-    /// Returns the name of the replaced file if the revision is a feed update.
     pub fn feed_file(&self) -> Option<&str> {
         self.label(FEED_PREFIX)
     }
@@ -36,7 +35,6 @@ impl Header {
     }
 }
 
-/// Returns the comment to store for a spec revision with `label`.
 pub fn stored_comment(comment: &str, label: Option<RevisionLabel<'_>>) -> String {
     match label {
         Some(RevisionLabel::Feed(name)) => format!("{FEED_PREFIX}{name}] {comment}"),

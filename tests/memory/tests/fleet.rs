@@ -13,6 +13,7 @@ use hafleet_model::NodeId;
 use tokio::runtime::{Builder, Handle};
 
 const SIZE: usize = 30;
+/// The side of the network partition to which the minority moves. All nodes start on side 0.
 const MINORITY_SIDE: usize = 1;
 /// Generous, because other tests may be loading the machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

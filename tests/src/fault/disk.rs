@@ -1,4 +1,4 @@
-//! Disk faults. They require a fleet built with `FleetBuilder::breakable_machines`.
+//! Disk faults. `FullDisk` and `ReadOnlyDisk` require a fleet built with `FleetBuilder::breakable_machines`.
 
 use std::fmt;
 
@@ -37,7 +37,7 @@ impl Fault for FullDisk {
     }
 }
 
-/// Makes a node's disk read-only. The running agent must report the error. After a restart, it must log it and exit.
+/// Makes a node's disk read-only. A running agent must report the error. A restarted agent must log the error and exit.
 #[derive(Debug)]
 pub struct ReadOnlyDisk {
     node: usize,

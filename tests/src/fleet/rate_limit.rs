@@ -8,7 +8,6 @@ use crate::request::RequestError;
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The number of requests that were served before rate limiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServedCounts {
     /// Requests served before the first rejection.

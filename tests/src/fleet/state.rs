@@ -38,7 +38,6 @@ impl Fleet {
         })
     }
 
-    /// Waits for a leader, and returns the number of another node.
     pub fn wait_follower(&self) -> usize {
         let leader = self.wait_leader();
         self.node_numbers()
@@ -141,12 +140,11 @@ impl Fleet {
         )
     }
 
-    /// Waits until every node serves the spec that [`Fleet::spec`] returned for `marker`.
+    /// Waits until every node serves the spec from [`Fleet::spec`] that adds `marker` to each response, as a header.
     pub fn wait_served(&self, marker: &str) {
         self.wait_served_by(&self.node_numbers(), marker);
     }
 
-    /// Waits until each of the nodes `numbers` serves the spec with `marker`.
     pub fn wait_served_by(&self, numbers: &[usize], marker: &str) {
         for number in numbers {
             wait_for("the node serves the spec", FLEET_TIMEOUT, || {
@@ -158,7 +156,6 @@ impl Fleet {
         }
     }
 
-    /// Asserts that node `number` currently serves the spec with `marker`.
     #[track_caller]
     pub fn assert_serves(&self, number: usize, marker: &str) {
         let response = self.http_get(number);

@@ -100,7 +100,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
         Terminal::run_with_confirmation(&client, &args, prompt, ANSWER_NO),
         Some(EXIT_REFUSED)
     );
-    // `--force` permits the removal, but does not skip the prompt.
+    // `--force` is required to remove a certificate that is in use, but it does not skip the prompt.
     let args = ["certificate", "remove", "www.pem", "--force"];
     let prompt = "www.pem and its private key will be permanently deleted; it is used by web";
     assert_eq!(
@@ -129,7 +129,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     let again = upload(&fleet, follower, &[bundle.display().to_string()]);
     assert!(again.unchanged && again.revision == written.revision);
 
-    // A restarted agent installs the certificate that it missed, without reloading HAProxy.
+    // A certificate is uploaded while an agent is down. That agent installs it at startup, without reloading HAProxy.
     fleet.kill_agent(follower);
     fs::remove_file(certificate_path(&fleet, follower)).unwrap();
     let third = generate_certificate(&fleet, "three", "three.example.com", "ec:prime256v1");
@@ -175,7 +175,7 @@ fn concurrent_uploads_are_all_stored() {
 
 #[test]
 #[ignore = "needs root"]
-fn local_certificate_files_keep_working() {
+fn local_certificate_file_is_served_unless_an_upload_overrides_it() {
     let fleet = Fleet::builder().start();
     let local = generate_certificate(&fleet, "own", "file.example.com", "ec:prime256v1");
     for number in fleet.node_numbers() {

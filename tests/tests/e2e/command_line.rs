@@ -380,8 +380,8 @@ fn import_includes_referenced_files() {
         "haproxy.cfg:6: frontend web: `bind :443` is kept as a raw line: /etc/ssl/shop.pem is not in",
         "haproxy.cfg:10: key.pem was not imported and must exist on each node: the file contains a private key",
     ]);
-    // Two files are called `blocked`, so the second gets the name of its directory, `conf`, as a suffix. Small files
-    // are inlined, but the spec refers to the large map by path.
+    // `lists/blocked` and `blocked` have the same file name, so the latter gets its directory, `conf`, as a suffix.
+    // Small files are inlined, but the spec refers to the large map by path.
     let files = &spec["files"];
     assert_eq!(files["blocked.lst"], "192.0.2.1\n");
     assert_eq!(files["blocked-conf.lst"], "192.0.2.2\n");

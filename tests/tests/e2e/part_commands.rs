@@ -53,7 +53,7 @@ fn member_plans_applies_removes_and_rolls_back_a_part() {
     let ungranted = new_part.replace("{host: shop", "{host: blog");
     (shop.apply(&ungranted, &[])).expect_failure(EXIT_INVALID, &["spec.yaml:4:", "blog.test"]);
 
-    // `--expect` ignores the changes of other teams.
+    // `--expect` fails only if this part has changed since the given revision. Other teams' changes do not matter.
     blog.apply(&posts.part(&fleet, 8101), &[]).expect_code(0);
     shop.apply(&new_part, &["--expect", &first_revision])
         .expect_code(0);
@@ -88,8 +88,8 @@ fn failed_part_is_rolled_back_unless_already_replaced() {
     let get_stored_part = || shop.run(&["part", "get", "shop/cart"]);
     let broken = health_checked_part(DEAD_PORT);
 
-    // Rolling back a new part removes it. The second attempt must also be rolled back, even if `hafleet status` still
-    // reports the outage from the first attempt.
+    // Rolling back a new part removes it. Apply the broken part twice. The second apply must also be rolled back, even
+    // if `hafleet status` still reports the outage that the first apply caused.
     for _ in 0..2 {
         let output = shop.apply(&broken, &ROLLBACK_ON_FAILURE);
         output.expect_failure(EXIT_FAILED, &["rolled back part shop/cart"]);
@@ -102,8 +102,9 @@ fn failed_part_is_rolled_back_unless_already_replaced() {
         (fleet.status_of(1)).is_ok_and(|status| status.problems.iter().all(is_unrelated_to_cart))
     });
 
-    // The command watches the slow health check for long enough that two more changes arrive. First `blog` applies a
-    // broken part, which must not affect the command. Then `shop` replaces its part, which must prevent the rollback.
+    // With `--rollback-on-failure`, `command` keeps running while it watches the slow health check. Two changes arrive
+    // during that time. First `blog` applies a broken part, which must not affect `command`. Then `shop` replaces its
+    // own part with a broken one. `command` must report that failure, but must not roll back the newer part.
     let slowly_checked_part = with_health_check(&cart.part(&fleet, 8102), "20s");
     thread::scope(|scope| {
         let command = scope.spawn(|| shop.apply(&slowly_checked_part, &ROLLBACK_ON_FAILURE));
@@ -132,7 +133,8 @@ fn outage_that_a_stalled_agent_reports_late_is_rolled_back() {
     thread::scope(|scope| {
         let command = scope.spawn(|| shop.apply(&part, &ROLLBACK_ON_FAILURE));
         cart.wait_served(&fleet, 8101);
-        // The command watches the health checks for 2.6 s. The stall starts early in that period and outlasts it.
+        // The command watches the health checks for 2.6 s. The agent stalls from 0.7 s to 3.3 s, so it can report the
+        // outage only after that period. The command must wait for that report.
         thread::sleep(Duration::from_millis(700));
         fleet.suspend_agent(stalled);
         // Make the backend server unreachable from the stalled node only.

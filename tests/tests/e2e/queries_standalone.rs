@@ -157,7 +157,7 @@ fn stats_page_sockets_and_files_give_the_same_results() {
         check(&["restart-impact", "s1", "s2"]).expect_code(CHECK_OK);
         check(&["restart-impact", "s1", "s2", "s3"]).expect_code(CHECK_CRITICAL);
         let result = check(&["connections", "--crit", "100"]).expect_code(CHECK_OK);
-        // Nagios performance data follows the `|`, and includes the threshold.
+        // Nagios performance data follows the `|`. Its format is `value;warn;crit;min`.
         assert!(
             result.stdout.contains("|") && result.stdout.contains(";;100;0"),
             "{result}"
@@ -167,7 +167,7 @@ fn stats_page_sockets_and_files_give_the_same_results() {
         check(&["certificates"]).expect_code(CHECK_UNKNOWN);
     }
 
-    // Each source counts as one load balancer, and can be named.
+    // Each `--stats` source counts as one load balancer. The prefix `NAME=` sets its ID.
     let query_two_sources = [
         "query",
         "lbs.map(lb, lb.id)",
@@ -280,7 +280,7 @@ fn unreadable_or_stale_statistics_make_the_result_unknown() {
     file.set_modified(modified_at)
         .expect("the modification time is set");
     let result = check(&[&stale], &[]).expect_code(CHECK_UNKNOWN);
-    // The age is 120 s or slightly more, so only its first two digits are matched.
+    // The reported age is 120 s or slightly more, so match only its first two digits.
     assert!(
         result.stdout.contains("the data is 12") && result.stdout.contains("--max-age (10 s)"),
         "{result}"

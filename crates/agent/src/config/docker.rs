@@ -18,7 +18,7 @@ pub struct DockerConfig {
 }
 
 impl DockerConfig {
-    /// Fails if the endpoint is invalid, if an https endpoint lacks a TLS file, or if any other endpoint has TLS files.
+    /// Returns the configured engine. An https endpoint requires all three TLS files, and other endpoints allow none.
     pub fn engine(&self) -> Result<Option<DockerEngine>, String> {
         // Lists the TLS settings that are set (`true`) or unset (`false`), for error messages.
         let list_tls_settings = |is_set: bool| {

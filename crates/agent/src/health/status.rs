@@ -102,7 +102,7 @@ pub(crate) async fn node(
 }
 
 /// Lists the HAProxy processes that reloads have replaced, oldest first. `observed` comes from the data plane's last
-/// poll, and `counters` is newer. A process that appears only in `counters` was just replaced, so its age is zero.
+/// poll. `counters` was read after that poll, so a process that only `counters` lists was just replaced and has age 0.
 fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec<v1::OldProcess> {
     let current_connections = |pid: u32| {
         counters
@@ -164,7 +164,7 @@ impl StatusSource {
             .borrow()
             .clone();
         let loaded = self.fleet.specs.newest();
-        // A restored fleet assigns no VIPs while it is on hold. Leave the list empty, so that no VIP is reported.
+        // A restored fleet assigns no VIPs while it is on hold. Leave `vips` empty, so that no VIP problem is reported.
         let mut vips: Vec<IpAddr> = Vec::new();
         if let Some(loaded) = &loaded
             && !self.fleet.is_on_hold()
@@ -219,8 +219,8 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.canary.is_some() && !is_designated_canary {
-                // The node still reports a candidate but is no longer a canary. Hide the candidate, so that API clients
-                // keep waiting until the node runs the fleet's spec again.
+                // This former canary still reports a candidate. API clients do not wait for a node that shows a
+                // candidate. Hide the candidate, so that they wait until the node runs the fleet's spec again.
                 status.own_configuration = None;
                 status.tries.clear();
             }

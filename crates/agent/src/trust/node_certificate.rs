@@ -1,8 +1,11 @@
 //! Loads and validates the certificate that this node presents to peers and clients.
 //!
 //! There can be two certificates: one in the files that `agent.toml` names, and one that [`super::renewal`] wrote to
-//! the data directory. The newer one is used. The configured files may therefore be read-only, unless the fleet has only
-//! per-node CAs: a renewal by another node replaces the files that are in use.
+//! the data directory. The newer one is used.
+//!
+//! A node that renews its own certificate writes only to the data directory, so the configured files may be read-only.
+//! In a fleet without a shared intermediate CA, another node issues the renewal. That renewal overwrites the files that
+//! are in use, so those files must be writable.
 
 use std::net::IpAddr;
 

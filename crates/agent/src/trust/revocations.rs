@@ -21,13 +21,13 @@ use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The loop also wakes on every change of the membership view, so the interval can be long.
+/// The schedule of [`RevocationLoop`]. The interval can be long, because every membership change also wakes the loop.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 const STARTUP_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node that publishes a CRL waits for its peers to receive the CRL.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of peer digests that are remembered as already merged.
+/// The maximum size of `RevocationLoop::merged_digests`.
 const MAX_MERGED_DIGESTS: usize = 1_000;
 const CRL_SUFFIX: &str = ".crl";
 /// A CRL's file name includes this many hex digits of its digest, to distinguish several CRLs from one CA.
@@ -113,8 +113,8 @@ impl RevocationStore {
         }
     }
 
-    /// Persists and applies the CRL `list`, unless it is redundant. A CRL is redundant if it is not newer than its CA's
-    /// stored CRLs and adds no revocation. Returns the parsed CRL and whether it was applied.
+    /// Persists and applies the CRL `list` if it adds a revocation or is newer than the stored CRLs of its CA. Returns
+    /// the parsed CRL and whether it was applied.
     ///
     /// # Errors
     /// Fails if the CRL is invalid or cannot be written.
@@ -142,8 +142,8 @@ impl RevocationStore {
     /// Replaces the CRL files of `authority` with `lists`, which are ordered newest first.
     ///
     /// The newest CRL goes to `AUTHORITY.crl`, the only file that older agents read. Every other CRL goes to
-    /// `AUTHORITY-DIGEST.crl`. `AUTHORITY.crl` is overwritten last, so that a crash loses nothing. If the CRL that it
-    /// held is still needed, that CRL has by then been written to a file of its own.
+    /// `AUTHORITY-DIGEST.crl`. The previous content of `AUTHORITY.crl` may be one of those other CRLs. They are
+    /// therefore written first, so that a crash loses nothing.
     fn persist(&self, authority: &CaId, lists: &[Arc<RevocationList>]) -> Result<(), AddCrlError> {
         let path_of = |name: String| self.directory.join(name);
         let mut current_paths = Vec::new();
@@ -245,7 +245,7 @@ pub(crate) struct RevocationLoop {
     view: watch::Receiver<Arc<View>>,
     /// Tracks which peers have responded to the startup check, and how long to wait for the others.
     startup_query: RevocationQuery,
-    /// The digests of peers' CRL sets that have already been merged into the store.
+    /// The digests that peers gossiped for CRLs that this node has already fetched. These CRLs are not fetched again.
     merged_digests: BTreeSet<Digest>,
 }
 
@@ -265,7 +265,6 @@ impl RevocationLoop {
         }
     }
 
-    /// Fetches and adds all CRLs of `authority` that `node` has.
     async fn fetch(&self, node: &NodeId, authority: &str) -> Result<(), String> {
         let peer = Peer::new(&self.cluster, node).map_err(|error| error.to_string())?;
         for list in peer.revocations(authority).await? {
@@ -300,8 +299,8 @@ impl RevocationLoop {
                 self.startup_query.record_response(node, now);
             }
         }
-        // This node accepts no documents yet. If it has a spec, it either stored the spec in an earlier run or has just
-        // written the spec itself. It may then be the fleet's only node, so it must not wait forever for a peer.
+        // A node that has a spec may be the fleet's only node, so it must not wait forever for a peer. The spec cannot
+        // have come from a peer during this check: the node stored it in an earlier run, or has just written it.
         if self.cluster.document(DocumentKind::Spec).borrow().is_some() {
             self.startup_query.start_timeout(now);
         }
@@ -356,8 +355,8 @@ pub(crate) struct CrlSource {
 
 /// Returns the peers to fetch CRLs from. An empty result means that this node is up to date.
 ///
-/// A peer qualifies if it has a higher CRL number than this node (`local`). If the numbers are equal, the peer
-/// qualifies if its digest differs from this node's and is not in `merged`.
+/// A peer qualifies if it has a higher CRL number than this node (`local`). A peer with the same number qualifies if
+/// its digest differs from this node's. The exception is a digest in `merged`, whose CRLs were already fetched.
 pub(crate) fn crl_sources(
     view: &View,
     local: &Revocations,

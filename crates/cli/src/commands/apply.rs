@@ -16,8 +16,8 @@ use crate::options::{Target, WriteArgs};
 use crate::print::{self, Printer};
 use crate::spec_file::{SpecFile, with_file_contents};
 
-/// Applies a spec, a part or a haproxy.cfg. A haproxy.cfg cannot express some settings, such as DNS, so it inherits
-/// them from the current spec. In that case, the write fails if the current spec changes in the meantime.
+/// Applies a spec, a part or a haproxy.cfg. A haproxy.cfg cannot express some settings, such as DNS, and inherits them
+/// from the current spec. The write then fails if that spec is replaced before the write completes.
 pub(crate) async fn apply(
     args: &ApplyArgs,
     target: &Target,
@@ -79,8 +79,8 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    // The write may have to wait for a rollout in progress, and the spec may change during that wait. `base_revision`
-    // is the revision from before the wait. If it is set, the leader rejects a write that would undo a later change.
+    // The write may have to wait for a rollout in progress. `base_revision` is the spec's revision before that wait.
+    // The leader uses it to reject a write that would undo a change made during the wait.
     let base_revision = match &watcher {
         Some(watcher) if !args.waves.overwrite => Some(watcher.base_revision.as_str()),
         _ => None,
@@ -101,7 +101,6 @@ pub(super) fn apply_failure(file: &SpecFile, status: &Status) -> Failure {
     with_skip_tests_hint(file.rpc_failure(status), status)
 }
 
-/// Suggests `--without-tests` if `status` reports a failed routing test.
 pub(super) fn with_skip_tests_hint(failure: Failure, status: &Status) -> Failure {
     // A failed test has the path `tests[N]`. A longer path means an invalid field, and `--without-tests` cannot help.
     let is_failed_test =
@@ -154,8 +153,8 @@ pub(crate) async fn finish(
         return Err(failure);
     }
 
-    // The leader may *guard* a change: it analyses the traffic, and rolls the change back on failure. If the leader has
-    // already rolled it back, `wait_for_guard` returns an error. The deadline is now, so the call does not wait.
+    // The leader's *guard* analyses the traffic after a change, and may already have rolled this write back. In that
+    // case, `wait_for_guard` returns an error. The call does not wait, because its deadline is the current time.
     let revision = response.revision.clone().unwrap_or_default();
     waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
     if write.rollback_on_failure {

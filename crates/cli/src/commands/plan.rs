@@ -33,8 +33,8 @@ pub(crate) async fn run(
 
 /// Reads the files in `args`, and requests a plan for them from the fleet.
 ///
-/// The caller's role may forbid passing some of the spec to HAProxy, such as changed `raw` text. That is an error,
-/// unless `allow_unvalidated` is set; see [`v1::PlanSpecRequest::allow_unvalidated`].
+/// Only an admin may submit certain content to HAProxy for validation, such as changed `raw` text. For other users,
+/// such content fails the request, unless `allow_unvalidated` is set.
 pub(super) async fn request_plan(
     args: &PlanArgs,
     target: &Target,
@@ -50,7 +50,7 @@ pub(super) async fn request_plan(
     let files = file.read_referenced_files(&loaded)?;
     let mut client = Client::connect(target).await?;
     if file.inherit_fleet_settings(&mut client).await?.is_some() {
-        // The file is a haproxy.cfg. The call added settings from the fleet's spec to its text, so parse it again.
+        // The file is a haproxy.cfg, and its text now includes settings from the fleet's spec. Parse the text again.
         loaded = file.load()?;
     }
     let parts_warning = directory_parts::compare(&mut client, &mut file).await?;
@@ -78,7 +78,6 @@ pub(super) async fn request_plan(
     Ok((file, plan))
 }
 
-/// Creates a warning with an empty field path.
 fn whole_spec_warning(message: String) -> v1::Finding {
     Diagnostic::new("", message).into()
 }
@@ -152,8 +151,8 @@ pub(super) fn format_steps(plan: &v1::PlanSpecResponse) -> String {
     steps.collect::<Vec<_>>().join("\n")
 }
 
-/// Summarises the plan in one line. Spec changes and node changes are reported separately, because they can differ.
-/// A new YAML comment changes the spec but no node. An identical spec can still change a node that has drifted.
+/// Summarises in one line whether the spec changes and which nodes change. The two are independent: a new YAML comment
+/// changes the spec but no node, and an identical spec still changes a node that has drifted.
 fn summary(plan: &v1::PlanSpecResponse) -> String {
     let spec = match (plan.base_revision.as_str(), plan.diff.is_empty()) {
         ("", _) => "the fleet has no spec yet".to_owned(),

@@ -82,7 +82,8 @@ pub(super) async fn wait(
         let leader_verdict = match client.admin.get_rollout(request).await {
             Ok(response) => match response.into_inner().analysis {
                 Some(analysis) if analysis.verdict() == Verdict::Unspecified => None,
-                // Legacy agents cannot overturn a failure, and a fleet with parts has no legacy agents.
+                // Skip the legacy check below in two cases. A failed verdict is final, and a fleet with parts has no
+                // legacy agents.
                 Some(analysis) if analysis.verdict() == Verdict::Failed || part.is_some() => {
                     return Ok(analysis);
                 }
@@ -140,7 +141,8 @@ async fn legacy_analysis(
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
         is_live && !node.witness && node.own_configuration.is_none()
     });
-    // `answers` holds a node's request outcomes. `began_with` is the revision at which a proxy started to fail.
+    // The API field `answers` lists a node's proxies with unanswered requests. `began_with` is the revision that had
+    // just changed such a proxy when its failures started.
     let mut request_outcomes = nodes.filter_map(|node| node.answers.as_ref());
     let unanswered = request_outcomes
         .clone()

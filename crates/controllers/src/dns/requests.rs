@@ -1,4 +1,5 @@
-//! Requests from RPC handlers to the DNS controller.
+//! Requests from RPC handlers to the DNS controller. Its *publisher* updates the records of the DNS names that the
+//! fleet owns.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ pub enum DnsRequest {
     Adopt(String, Reply<()>),
     /// Gives up ownership of the listed names, or of all names if the list is empty.
     Release(Vec<String>, Reply<Vec<String>>),
-    /// After a restore, takes ownership of the spec's names from the original fleet that made the backup.
+    /// After a restore from a backup, takes over the spec's names from the fleet that made the backup.
     TakeOver(Reply<Vec<String>>),
 }
 
@@ -36,7 +37,6 @@ pub enum DnsRequestError {
 }
 
 impl TaskHandle<DnsRequest, v1::ListDnsResponse> {
-    /// Reads all zones and returns the changes that the publisher would make.
     pub(crate) async fn plan(&self) -> Result<Vec<NamePlan>, DnsRequestError> {
         let plan = self.call(DnsRequest::Plan).await;
         plan.unwrap_or(Err(DnsRequestError::NotLeader))
@@ -53,7 +53,7 @@ impl TaskHandle<DnsRequest, v1::ListDnsResponse> {
         taken.unwrap_or(Err(DnsRequestError::NotLeader))
     }
 
-    /// Gives up ownership of `names`, or of all names if it is empty. Returns the released names.
+    /// Returns the names that were released.
     pub(crate) async fn release(&self, names: Vec<String>) -> Result<Vec<String>, DnsRequestError> {
         let released = self.call(|reply| DnsRequest::Release(names, reply)).await;
         released.unwrap_or(Err(DnsRequestError::NotLeader))

@@ -40,7 +40,6 @@ impl Access {
         Ok(access)
     }
 
-    /// Checks the caller's certificate and grants again.
     pub(super) fn refresh(&mut self) -> Result<(), Status> {
         let verified = self
             .credentials
@@ -77,7 +76,6 @@ impl Access {
         Ok(())
     }
 
-    /// Returns whether the caller may see a request that was routed to `backend`.
     pub(super) fn allows(&self, backend: Option<&str>) -> bool {
         let is_owned = |owned: &HashSet<String>| backend.is_some_and(|name| owned.contains(name));
         self.backends.as_ref().is_none_or(is_owned)

@@ -1,10 +1,9 @@
 //! Counts one node's most frequent *keys* (clients, paths or hosts) over the last minute, in bounded memory.
 //!
-//! The minute consists of six slices. Each slice uses the Space-Saving algorithm (Metwally et al., 2005), but evicts
-//! half of its keys at a time. A key's count is too low by at most `2 / KEYS_PER_SLICE` of all requests.
-//!
-//! An evicted key loses its count. If the key is added again, `max_uncounted` is an upper bound on the lost count. The
-//! true count is then between `requests` and `requests + max_uncounted`.
+//! The minute consists of six 10 s *slices*. Each slice uses the Space-Saving algorithm (Metwally et al., 2005), but
+//! evicts half of its keys at a time. An evicted key loses its count. If the key is added again, its true count is
+//! between its fields `requests` and `requests + max_uncounted`. The error is at most `2 / KEYS_PER_SLICE` of all
+//! requests.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -62,7 +61,7 @@ impl TopKeys {
 
         let mut ranked: Vec<_> = requests_by_key.into_iter().collect();
         ranked.sort_unstable_by_key(|(key, requests)| (std::cmp::Reverse(*requests), *key));
-        // Only the top `MAX_ROWS` keys are listed. The count of the next key is an upper bound for all omitted keys.
+        // Only the top `MAX_ROWS` keys are listed. No omitted key has a higher count than the first omitted key.
         summary.max_unlisted += ranked.get(MAX_ROWS).map_or(0, |(_, requests)| *requests);
         let listed = ranked.into_iter().take(MAX_ROWS);
         summary.keys = listed
@@ -117,12 +116,12 @@ impl Slice {
         self.is_sampled |= request.one_in > 1;
     }
 
-    /// Evicts the keys whose highest possible count is at most the median.
+    /// Evicts the less frequent half of the keys, ranked by their highest possible count.
     fn evict_rare_keys(&mut self) {
         let upper_bound = |counts: &v1::TrafficCounts| counts.requests + counts.max_uncounted;
         let mut bounds: Vec<_> = self.keys.values().map(upper_bound).collect();
         let (_, &mut median, _) = bounds.select_nth_unstable(KEYS_PER_SLICE / 2);
-        // Rebuild the table, because removing entries in place would eventually make it grow.
+        // Build a new `HashMap`. Removing entries in place leaves tombstones, which would eventually make the map grow.
         let frequent = self
             .keys
             .drain()
@@ -151,7 +150,7 @@ mod tests {
         let (start, request) = (Instant::now(), request(200, 1.0, 1));
         let mut top = TopKeys::new(start);
         for index in 0..100_000 {
-            // The frequent keys first appear when the table is already full of rare ones.
+            // Ten frequent keys first appear halfway through, when the slice is already full of rare keys.
             let is_frequent = index >= 50_000 && index % 50 < 10;
             let key = if is_frequent {
                 format!("frequent{}", index % 50)
@@ -186,7 +185,7 @@ mod tests {
     #[test]
     fn ranking_weights_requests_by_their_sampling_rate() {
         let start = Instant::now();
-        // Each node captures one sampled request. Together they represent 98 fast successes and 2 slow failures.
+        // Two nodes each capture one sampled request. One represents 98 fast successes, and the other 2 slow failures.
         let [busy, slow] = [request(200, 10.0, 98), request(503, 2000.0, 2)].map(|request| {
             let mut top = TopKeys::new(start);
             top.add("key".to_owned(), &request);

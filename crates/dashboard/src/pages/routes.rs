@@ -30,11 +30,11 @@ struct Rule<'f> {
     pattern: String,
     conditions: Vec<String>,
     backend: Option<&'f str>,
-    /// What else happens to the request, such as a redirect.
+    /// The text that follows the backend in the Destination column, such as `301 redirect to HTTPS`.
     effect: String,
 }
 
-/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
+/// Returns the page's title and HTML. Elements that pass through `fragments.live` keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -262,7 +262,7 @@ impl<'f> Rule<'f> {
         }
     }
 
-    /// Returns whether any of the rule's texts contains `substring`, which must be lowercase.
+    /// Searches the rule's texts case-insensitively. `substring` must already be lowercase.
     fn contains(&self, substring: &str) -> bool {
         let texts = [&self.frontend.name, &self.pattern, &self.effect]
             .into_iter()

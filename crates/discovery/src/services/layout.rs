@@ -1,5 +1,5 @@
-//! Groups etcd keys of the form `<prefix><section>/<name>/<field>` by *service*. A service is a backend that is defined
-//! in etcd. The parent module lists the keys.
+//! Groups etcd keys of the form `<prefix><section>/<service>/<field>` by service. A *service* is a backend that is
+//! defined in etcd, and its *upstreams* are its servers. The parent module documents each field.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::etcd::Keys;
 use crate::etcd::servers::excerpt;
 use crate::response::SkippedItem;
 
-/// The subtree that holds a service. `Http` sorts first, so the HTTP service wins if both subtrees use a name.
+/// The etcd subtree that holds a service. If both sections use the same service name, `Http` sorts first and wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Section {
     /// HTTP services, which are routed by host and path.
@@ -45,7 +45,7 @@ pub(super) struct RawService<'a> {
     pub(super) name: &'a str,
     /// The values by field name, such as `port`.
     fields: BTreeMap<&'a str, &'a str>,
-    /// The addresses of the service's servers. Each etcd key `upstreams/<name>` is stored under `<name>`.
+    /// The address of each server, from the fields `upstreams/<server>`. The map's key is `<server>`.
     pub(super) upstreams: BTreeMap<&'a str, &'a str>,
 }
 
@@ -120,8 +120,8 @@ fn insert_field<'a>(
     let valid_fields = raw.section.fields();
     let value = value.map_err(|_| "value is not valid UTF-8".to_owned());
     match field.strip_prefix("upstreams/") {
-        // Keep an invalid upstream as a placeholder. If it were dropped, the service might appear to have no upstreams,
-        // and its name would be resolved in DNS instead.
+        // A service without upstreams gets its servers by resolving the service's name in DNS. Store a placeholder for
+        // an invalid value, so that it does not trigger that fallback.
         Some(upstream) => raw
             .upstreams
             .insert(upstream, value.unwrap_or("<invalid UTF-8>")),

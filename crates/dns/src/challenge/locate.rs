@@ -1,5 +1,5 @@
-//! Determines where the TXT record of an ACME DNS-01 challenge belongs. Performs no I/O: if a decision depends on names
-//! that have not been read yet, those names are returned, and the caller reads them and tries again.
+//! Determines where the TXT record of an ACME DNS-01 challenge belongs. Performs no I/O. If a method needs the records
+//! of further DNS names, it returns those names. The caller reads their records and calls the method again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,6 @@ pub(super) struct ZoneView {
     sets: BTreeMap<RecordKey, RecordSet>,
     /// The names that have been read, including those without records.
     read_names: BTreeSet<String>,
-    /// Whether the entire zone has been read.
     is_complete: bool,
     /// The zone apex. Every read includes the apex, so it is the shortest name in `sets`.
     apex: String,
@@ -83,8 +82,8 @@ impl ZoneView {
     /// # Errors
     /// Fails if the record would shadow a wildcard, or if `name` is in a delegated zone.
     pub(super) fn check_shadowing(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
-        // Walk up to the closest existing ancestor. The record would make every name on the way exist. Of those names,
-        // `hidden` is the closest to the apex.
+        // Walk up from `name` to the closest existing ancestor. A wildcard below that ancestor would stop matching the
+        // names in between. `hidden` becomes the shortest of those names.
         let mut ancestor = name;
         let mut hidden = None;
         loop {
@@ -105,7 +104,7 @@ impl ZoneView {
             let Some((_, parent)) = ancestor.split_once('.') else {
                 break;
             };
-            // `name` itself does not count as hidden, because the record is meant to override the wildcard there.
+            // Skip `name` itself, because the challenge record is meant to override the wildcard at that name.
             if ancestor != name {
                 hidden = Some(ancestor);
             }
@@ -162,7 +161,6 @@ impl ZoneView {
     }
 }
 
-/// Returns whether `set` is a TXT set with simple routing and literal values.
 pub(super) fn is_simple_txt(set: &RecordSet) -> bool {
     set.key.record_type == RecordType::Txt
         && set.policy == RoutingPolicy::Simple

@@ -29,8 +29,8 @@ pub(super) fn ec2_ids(ids: impl IntoIterator<Item = String>) -> BTreeSet<String>
         .collect()
 }
 
-/// Checks that the instances being registered exist in EC2. If EC2 does not respond, the instances are accepted, and
-/// `hafleet status` later reports any failure to discover them.
+/// Checks that the instances being registered exist in EC2. If EC2 does not respond, the check passes. If discovery
+/// later cannot find an instance, `hafleet status` reports it.
 pub(super) async fn check_exist_in_ec2(
     agent: &dyn Elb,
     fleet: &FleetSnapshot,
@@ -75,8 +75,8 @@ pub(super) fn register(
             return Err(invalid_instance(id));
         }
     }
-    // To re-register a member of the Auto Scaling group, only remove it from `except_instances`. If it were added to
-    // `instances`, it would stay registered after leaving the group.
+    // A deregistered member of the Auto Scaling group is in `except_instances`. Re-register it by removing it from that
+    // list. Do not add it to `instances`, because it would then stay registered after it leaves the group.
     let group_members = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
     let (restored, still_excluded): (Vec<String>, Vec<String>) =

@@ -87,8 +87,8 @@ impl ElbError {
             "<ErrorResponse xmlns=\"{NAMESPACE}\"><Error><Type>{faulty_party}</Type><Code>{code}</Code><Message>{message}</Message></Error><RequestId>{id}</RequestId></ErrorResponse>"
         );
         let mut response = xml_response(self.status, text, &id);
-        // Every authentication failure must close the connection. The HTTP server closes it after a 401 or 403, but
-        // these two error codes have status 400.
+        // Every authentication failure must close the connection, to slow down credential guessing. The HTTP server
+        // does that only after a 401 or 403, and these two authentication errors have status 400.
         if ["IncompleteSignature", "RequestExpired"].contains(&code) {
             let close = header::HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);

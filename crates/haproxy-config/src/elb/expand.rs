@@ -113,8 +113,8 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
 
 /// Returns an error if the TLS listeners at `positions`, which share a port, have no cipher in common.
 fn cipher_conflict(spec: &Spec, positions: &[ListenerPosition]) -> Option<Diagnostic> {
-    // A spec with a template or `haproxy_cfg` might not use the generated bind, so it can work despite the conflict.
-    // Such a spec may already be stored, and must still load.
+    // Skip this check for a spec with a template or `haproxy_cfg`, which might not use the generated bind. A fleet may
+    // already run such a spec despite the conflict, and that spec must still load.
     if spec.template.is_some() || spec.haproxy_cfg.is_some() {
         return None;
     }
@@ -156,7 +156,7 @@ impl ListenerPosition {
         (balancer, &balancer.listeners[self.listener_index])
     }
 
-    /// Returns why this listener cannot share a port with `others`.
+    /// Returns why this listener cannot share a port with `others`, or `None` if it can.
     fn port_conflict(self, spec: &Spec, others: &[Self]) -> Option<String> {
         let (balancer, listener) = self.resolve(spec);
         let (first_balancer, first_listener) = others.first()?.resolve(spec);
@@ -275,7 +275,6 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
     }
 }
 
-/// Returns the first server called `name` in any of the spec's backends.
 pub(super) fn find_static_server<'a>(spec: &'a Spec, name: &str) -> Option<&'a Server> {
     let mut servers = spec.backends.iter().flat_map(|backend| &backend.servers);
     servers.find(|server| server.name == name).map(Arc::as_ref)
@@ -315,8 +314,8 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             Some(Instance::Address(address)) => {
                 servers.push(Arc::new(static_server(instance, address)));
             }
-            // This instance is the name of a server in another backend. Only static servers are found here.
-            // `instances::sync_instances` handles discovered servers.
+            // `name` refers to a server in another backend. If that server is static, copy its address. If it is a
+            // discovered server, `instances::sync_instances` handles it instead.
             Some(Instance::Named(name)) => {
                 let existing = find_static_server(spec, name);
                 servers.extend(
@@ -358,7 +357,6 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
     }
 }
 
-/// Returns whether a policy enables the PROXY protocol for the listener's instance port.
 fn uses_proxy_protocol(balancer: &LoadBalancer, listener: &Listener) -> bool {
     let mut entries = balancer.instance_policies.iter();
     let port_entry = entries.find(|entry| entry.instance_port == listener.instance_port);
@@ -375,7 +373,7 @@ fn ec2_sources(
     listener: &Listener,
     mut ec2_ids: Vec<String>,
 ) -> Vec<Source> {
-    // Returns `source` with the instance port set. If the load balancer has `except_subnets`, adds an extra source.
+    // Returns `source` with the instance port set, preceded by an extra source if there are `except_subnets`.
     let sources_for = |source: Ec2Source| {
         let source = Ec2Source {
             port: Some(listener.instance_port),
@@ -420,7 +418,7 @@ fn ec2_sources(
 fn build_health_check(balancer: &LoadBalancer, listener: &Listener) -> Option<HealthCheck> {
     let check = balancer.effective_health_check();
     let (check_protocol, port, path) = check.target()?;
-    // By default, a check uses TLS if the server does and the check goes to the server's port. `tls` overrides that.
+    // HAProxy's check uses TLS by default if it goes to the port of a TLS server. Set `tls` only to override that.
     let is_tls_by_default = listener.instance_protocol().is_tls() && port == listener.instance_port;
     Some(HealthCheck {
         check_type: match check_protocol.is_http() {

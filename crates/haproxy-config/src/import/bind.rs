@@ -14,7 +14,8 @@ const DEFAULT_MIN_VERSION: &str = "TLSv1.2";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ParsedBind {
-    /// Each socket as `ADDRESS PORT`. A dual-stack socket has two entries. Unparsable addresses are kept as written.
+    /// The sockets, each as `ADDRESS PORT`. A dual-stack socket has two entries. If any address cannot be parsed, the
+    /// only entry is the line's original address list.
     pub(super) endpoints: BTreeSet<String>,
     /// The options and their values, as written.
     pub(super) options: Vec<String>,
@@ -76,7 +77,8 @@ impl ParsedBind {
     }
 }
 
-/// Returns the options without `name NAME`, and that name. A bind's name only labels statistics, and has no spec field.
+/// Splits off the option `name NAME`. Returns the other options and `NAME`. The name only labels statistics, so the
+/// spec has no field for it.
 pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     let mut options = options.to_vec();
     let Some(index) = options.windows(2).position(|pair| pair[0] == "name") else {
@@ -145,7 +147,6 @@ pub(super) fn to_spec(
     binds.collect()
 }
 
-/// Converts a bind's TLS options to its `tls` field. Fails if the spec cannot express them.
 fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
     let mut certificates = Vec::new();
     let mut protocols = Vec::new();

@@ -29,7 +29,7 @@ struct StickyCounter {
     /// The counter's name. A raw line that contains it is assumed to use the counter.
     name: &'static str,
     track_action: &'static str,
-    /// Matches if the counter's request rate exceeds this node's allowance, which is in `txn.hafleet_most`.
+    /// Matches if the counter's request rate exceeds `txn.hafleet_most`, the number of requests that this node allows.
     over_limit_condition: &'static str,
 }
 
@@ -98,8 +98,8 @@ pub(super) fn write_rules(
         .filter(|counter| !raw_lines.clone().any(|line| line.contains(counter.name)));
 
     let mut limits: Vec<_> = frontend.rate_limits.iter().enumerate().collect();
-    // The first matching deny rule sets `Retry-After`, so put the longest wait first. Keep the spec's order if a limit
-    // sets `count_rejected`. Such a limit misses requests that earlier limits deny, so sorting would change its count.
+    // The first matching deny rule sets `Retry-After`, so sort the limits by longest wait. Do not sort if a limit sets
+    // `count_rejected`. That limit counts only the requests that pass the earlier limits, so its position matters.
     if !limits.iter().any(|(_, limit)| limit.count_rejected) {
         limits.sort_by_key(|(_, limit)| Reverse(retry_after_seconds(limit)));
     }
@@ -197,12 +197,13 @@ impl LimitRules<'_> {
             ..
         } = *self;
         let mut line = lines.line(&self.path, "http-request deny deny_status 429 if");
-        // With `count_rejected`, the preceding track rule already checks the scope. Other requests have no counter.
+        // With `count_rejected`, the preceding track rule already checks the host, path and client network. A request
+        // that it did not track has no sticky counter, and cannot match this rule.
         if !limit.count_rejected {
             line = self.append_scope(line);
         }
 
-        // The converters that compute `hafleet_most` from the limit, which is looked up in a map.
+        // HAProxy looks up the allowed number of requests in a map. `converters` derives `hafleet_most` from it.
         let mut converters = ",set-var(txn.hafleet_most)";
         if let Some(shared) = SharedRateLimit::for_limit(frontend, index, limit) {
             let peer_count = format!(
@@ -243,7 +244,7 @@ impl LimitRules<'_> {
     }
 }
 
-/// Returns the `Retry-After` value for a rejected client, which is normally one period.
+/// Returns the `Retry-After` value for a rejected client, which is normally one period (`limit.per`).
 ///
 /// One period is too short if the client's rate is far above the limit. That can happen with `count_rejected`, or if
 /// several nodes admit a burst before they exchange counts. The client must then wait until its table entries expire.
@@ -286,7 +287,8 @@ pub(super) fn write_tables(lines: &mut Lines, path: &str, frontend: &Frontend) {
     }
 }
 
-/// Returns how long stick table entries live. This is normally two periods, because HAProxy's rates span two periods.
+/// Returns how long stick table entries live. This is normally two periods (`limit.per`), because HAProxy computes a
+/// rate from the current and the previous period.
 fn entry_expiry(limit: &RateLimit) -> TimeSpan {
     // After a single request, HAProxy reports a rate of 1 until the end of the next period. A limit of 1 would
     // therefore admit only one request per two periods. To avoid that, expire the entry after one period.

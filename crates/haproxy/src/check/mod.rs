@@ -1,8 +1,10 @@
 //! Validates a configuration with `haproxy -c`, and maps HAProxy's messages back to spec paths.
 //!
 //! Even during a check, HAProxy reads files and runs Lua scripts, so the check runs in a [`crate::sandbox`]. The
-//! sandbox has no network, so the agent resolves hostnames for HAProxy. If the user may not apply a spec, a `Grant`
-//! limits what HAProxy can read, and file contents are redacted from HAProxy's messages.
+//! sandbox has no network, so the agent resolves hostnames for HAProxy.
+//!
+//! Some users may only preview a spec, and not apply it. For those users, a `Grant` limits what HAProxy can read, and
+//! file contents are redacted from HAProxy's messages.
 
 mod grant;
 mod hostnames;
@@ -29,7 +31,7 @@ pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use message::{Severity, parse_diagnostics};
 pub(crate) use redact::redact_diagnostics;
 
-/// The maximum number of `haproxy -c` rounds. Between rounds, the agent replaces rejected hostnames with addresses.
+/// The maximum number of `haproxy -c` rounds. If HAProxy rejects a hostname, the next round uses its address instead.
 const MAX_ROUNDS: usize = 3;
 
 // Arguments of `CheckInvocation::run`: how HAProxy treats server hostnames that it cannot resolve.
@@ -65,7 +67,7 @@ pub enum CheckError {
     Tool(#[from] ToolError),
 }
 
-/// Runs HAProxy on a *candidate*. In this module, that means any configuration that has not been applied yet.
+/// Runs HAProxy on a *candidate*. In this module, a candidate is any configuration to check, and needs no rollout.
 #[derive(Debug, Clone, Copy)]
 pub struct Checker<'a> {
     pub binary: &'a Binary,
@@ -86,7 +88,8 @@ impl Checker<'_> {
     /// Validates `rendered` for a user with `permission`, and returns HAProxy's warnings.
     ///
     /// # Errors
-    /// Fails if the check cannot be run, or if HAProxy rejects the configuration. Each alert then has its spec path.
+    /// Fails if the check cannot be run, or if HAProxy rejects the configuration. A rejection lists HAProxy's alerts,
+    /// each with its spec path.
     pub async fn check(
         &self,
         rendered: &RenderedConfig,
@@ -128,7 +131,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns the files and variables that HAProxy may read. `None` means unrestricted: the user may apply the spec.
+    /// Returns the files and variables that HAProxy may read, or `None` (no restriction) if the user may apply specs.
     pub(crate) fn grant(
         &self,
         rendered: &RenderedConfig,
@@ -197,9 +200,9 @@ impl Checker<'_> {
         };
         let all_resolved = resolver.resolve_servers(&output.stderr).await;
         let failure = output.failure();
-        // The runs above used `-dr`, which ignores unresolvable servers. If the agent cannot resolve a server either,
-        // run again without `-dr` to learn whether HAProxy would start. Use only the messages of that run. Its exit
-        // status is meaningless, because the sandbox has no network, so valid hostnames also fail to resolve.
+        // The runs above ignored unresolvable servers (`-dr`). If the agent cannot resolve a server either, a *strict*
+        // run without `-dr` shows whether that server would stop HAProxy from starting. Ignore the strict run's exit
+        // status and use only its messages, because even valid hostnames fail to resolve in the sandbox.
         let needs_strict_run = failure.is_none() && !all_resolved;
         let stderr = match needs_strict_run {
             true => invocation.run(REPORT_UNRESOLVED).await?.stderr,

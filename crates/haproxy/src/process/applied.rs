@@ -18,14 +18,15 @@ use crate::runtime::AdminState;
 /// The last applied configuration, as stored in `applied.json`. The serialized field names are part of that format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedState {
+    /// The version of the file format.
     pub(crate) version: u32,
     pub(crate) revision: Revision,
     /// A summary of the configuration that the process runs.
     #[serde(rename = "known")]
     pub(crate) config: Arc<AppliedConfig>,
-    /// The digest of the whole `haproxy.cfg`, including the prelude that the agent prepends.
+    /// The digest of the whole `haproxy.cfg`, including the lines that the agent prepends.
     pub(crate) file_digest: Digest,
-    /// Incremented each time a process is started.
+    /// A counter of HAProxy starts. It is unrelated to the agent's generation.
     pub(crate) generation: u64,
     pub(crate) socket: PathBuf,
     pub(crate) process: ProcessId,
@@ -36,7 +37,7 @@ pub(crate) struct AppliedState {
     /// The listening sockets when the process started serving. `None` if the agent did not record them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sockets: Option<Vec<ListeningSocket>>,
-    /// One line for each part of the configuration that was omitted at startup, with the reason.
+    /// The items that were omitted from the configuration when HAProxy started. Each entry includes the reason.
     #[serde(rename = "left_out", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) omissions: Vec<String>,
     /// The servers that were taken out of service outside hafleet, by `BACKEND/SERVER`.

@@ -98,7 +98,7 @@ impl Blocker {
         Self { inspector }
     }
 
-    /// Returns the most recent *active* process (the one that accepts new connections). It may have exited since.
+    /// Returns the *active* process, which is the HAProxy that accepts new connections. It may have exited meanwhile.
     pub fn process(&self) -> Option<ProcessId> {
         let active = self.inspector.watch_active();
         active.borrow().as_ref().map(|current| current.process)
@@ -117,7 +117,7 @@ impl Blocker {
         }
     }
 
-    /// Replaces the blocklist of the running and all future processes. It applies from each client's next request.
+    /// Replaces the blocklist of the active process and all future processes. A block affects a client's next request.
     ///
     /// # Errors
     /// Fails if the running process or the map file could not be updated.

@@ -1,8 +1,10 @@
 //! Preserves the state of servers that an operator took out of service before the agent took over HAProxy.
 //!
 //! A running agent reverts changes that were made directly in HAProxy. A starting agent, however, cannot know why a
-//! server is drained or disabled, so it imports that state as a *manual state*. This phase is the *takeover*, and it
-//! ends with the first apply at the latest. A server keeps its manual state until an operator changes the state again.
+//! server is drained or disabled, so it imports that state as a *manual state*. The server keeps its manual state until
+//! an operator changes the state again.
+//!
+//! The *takeover* is the startup phase in which the agent imports states. It ends at the latest with the first apply.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -85,7 +87,6 @@ impl Proxy {
         });
     }
 
-    /// Records the state of each out-of-service server as a manual state.
     async fn import_manual_states(&mut self) {
         let imported = match self.inspector.live_process() {
             Some(current) => self.manual_states_of_managed(&current).await,
@@ -111,8 +112,8 @@ impl Proxy {
         }
     }
 
-    /// Ends the takeover, and drops the manual states that are no longer needed. A state is not needed if `rendered`
-    /// lacks the server, or if the server's user-written `server` line already disables it.
+    /// Ends the takeover, and drops the manual states of servers that are not in `rendered`. Also drops the state of a
+    /// server that is already disabled by its user-written `server` line.
     pub(super) fn prune_manual_states(&mut self, rendered: &RenderedConfig) {
         self.has_taken_over = true;
         let manual_states = self.inspector.manual_states();
@@ -196,7 +197,7 @@ impl Proxy {
     /// Returns the configuration text and a responsive runtime socket of an HAProxy that hafleet does not manage yet.
     pub(super) async fn unmanaged_haproxy(&self) -> Option<(String, RuntimeSocket)> {
         let config = self.unmanaged_config()?;
-        // Despite its name, `managed_processes` here returns the processes that the service manager runs.
+        // Here, `managed_processes` returns the service manager's processes, although hafleet has not adopted them.
         let service_processes = self.managed_processes();
         if service_processes.is_empty() {
             return None;
@@ -206,7 +207,7 @@ impl Proxy {
             shares_network: !self.inspector.is_in_another_network(),
             resolve_path: |path: &Path| self.inspector.host_path(path),
         };
-        // Use only the operator's sockets. Skip the *prelude*, the lines that hafleet adds at the top of the file.
+        // Use only the sockets that the operator configured. The *prelude* holds hafleet's own lines, so skip it.
         let body = Prelude::split_file(&config).map_or(config.as_str(), |(_, body)| body);
         let socket = first_responsive(locator.sockets(body)).await?;
         Some((config, socket))

@@ -146,7 +146,7 @@ fn files_are_found_in_structured_verbatim_and_template_specs() {
 }
 
 #[test]
-fn path_fields_can_name_files_included_in_the_spec() {
+fn structured_fields_can_refer_to_included_files() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let ca = home.write_certificate("a.pem", "a");
@@ -207,7 +207,7 @@ struct FileChange {
     expected_body: &'static str,
 }
 
-/// Changes that need no reload: map and ACL entries are added, changed, removed and inserted before others.
+/// Changes that need no reload. They add, change, remove and prepend entries of maps and ACL lists.
 const RUNTIME_CHANGES: [FileChange; 5] = [
     FileChange {
         file: "hosts.map",
@@ -228,12 +228,14 @@ const RUNTIME_CHANGES: [FileChange; 5] = [
         expected_body: "ahead",
     },
     FileChange {
+        // This list denies `/map`. The request for `/end` only verifies that other paths still work.
         file: "paths.lst",
         new_content: "/no;\\ne\n/map\n",
         request_path: "/end",
         expected_body: "none",
     },
     FileChange {
+        // `/kept` is not in the file. The test makes HAProxy add that entry before the changes.
         file: "seen.map",
         new_content: "/more yes\n/seen yes\n",
         request_path: "/kept",
@@ -278,7 +280,7 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
             request_on(&mut connection, "c.example", "/map").await,
             "none"
         );
-        // This makes HAProxy add `/kept` to `seen.map`. That entry must survive updates of the file.
+        // This request makes HAProxy add `/kept` to its copy of `seen.map`. The entry must survive updates of the file.
         request_on(&mut connection, "x", "/set").await;
         for (sequence, change) in (2..).zip(RUNTIME_CHANGES) {
             let applied = apply(
@@ -453,7 +455,7 @@ fn one_entry_in_large_map_changes_at_runtime() {
     });
 }
 
-/// Generates map entries, including duplicate keys, equivalent spellings and comments.
+/// Generates map entries, including duplicate keys, comments, and different spellings of the same network.
 fn any_map_content() -> impl Strategy<Value = String> {
     let key = prop::sample::select(vec![
         "a",
@@ -501,7 +503,6 @@ fn lookup_spec(file_contents: &[String]) -> String {
     minimal_spec(&files, &lines)
 }
 
-/// Returns the result of looking up each sample host in each file.
 async fn lookup_results() -> Vec<String> {
     let mut responses = Vec::new();
     for path in CONVERTERS.iter().chain(&["list"]) {
@@ -538,6 +539,7 @@ fn map_updated_at_runtime_equals_fresh_start() {
             apply(&mut fresh, &desired, 1).await;
             assert_eq!(after_runtime_update, lookup_results().await, "{desired}");
             fresh.stop(Duration::ZERO).await;
+            // Start the original HAProxy again, so that the next case has a process to update.
             proxy = home.open().await;
             previous_apply = apply(&mut proxy, &desired, case + 2).await;
         }

@@ -99,7 +99,7 @@ fn draining_server_or_backend_is_readded_without_reload() {
             apply(&mut proxy, reduced, 2).await;
             assert_eq!(served_by(web(), "chat.com", "/").await, "503");
 
-            // Restart the agent and add the server again. The agent must reuse the draining server.
+            // Reopen `Proxy`, as a restarted agent would, and add the server again. The draining server must be reused.
             drop(proxy);
             proxy = home.open().await;
             apply(&mut proxy, reduced, 2).await;

@@ -97,7 +97,7 @@ fn redirects_have_configured_status_and_location() {
             ("x", "/secure/y", 308, "https://x/secure/y"),
         ];
         for (host, path, status, location) in cases {
-            // HAProxy must not expand `%[path]` or `$HOME` in a location.
+            // `%[path]` and `$HOME` must appear literally in the `Location` header.
             let response = http_get(web(), host, path, "").await.unwrap();
             assert_eq!(response.status, status);
             assert_eq!(response.headers["location"], location);
@@ -128,7 +128,7 @@ fn cookie_makes_sessions_sticky() {
             cookie.starts_with(&format!("SRV={}", first.body)) && cookie.contains("HttpOnly"),
             "{cookie}"
         );
-        // The order is irregular, so that round robin cannot match it by chance.
+        // The cookie selects the server. The sequence is irregular, so that round robin cannot produce it by chance.
         for server in ["a", "b", "a", "a", "b"] {
             let response = http_get(web(), "x", "/", &format!("Cookie: SRV={server}\r\n"))
                 .await

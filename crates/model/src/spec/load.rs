@@ -23,7 +23,7 @@ const MAX_DEPTH: usize = 64;
 /// The maximum total size of a spec's scalars after its aliases are expanded.
 const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
-/// Room in the event limit for the YAML parser's events that mark the start and end of the stream and the document.
+/// A margin in `Budget::max_events` for the parser events that start and end the YAML stream and document.
 const FRAMING_EVENTS: usize = 8;
 
 /// A valid spec together with its source text, which is used to locate diagnostics.
@@ -67,7 +67,7 @@ impl LoadedSpec {
     }
 }
 
-/// Indexes the source positions in `text`. Call it lazily: it costs as much as loading the spec, and is rarely needed.
+/// Indexes the source positions in `text`. This costs as much as loading the spec, so call it only to locate an error.
 pub(super) fn index_positions(text: &str) -> Positions {
     let lines: Vec<_> = text.lines().collect();
     parse_with_positions(text, MAX_SPEC_VALUES).map_or_else(
@@ -112,7 +112,7 @@ pub(super) trait DocumentSchema: DeserializeOwned {
         unknown_field::intended_field(path, name, valid.iter().copied())
     }
 
-    /// Returns advice for the unknown field `name`. `parent` is the path of its mapping, which allows `valid`.
+    /// Returns advice for the unknown field `name`. `parent` is the enclosing mapping's path; `valid` lists its fields.
     fn unknown_field_remedy(parent: &str, name: &str, valid: &[&str]) -> String;
 }
 
@@ -248,7 +248,7 @@ fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, 
 fn budget(max_values: usize) -> Budget {
     let mut budget = Budget::default();
     budget.max_nodes = max_values;
-    // A node produces at most two events, for the start and end of a list or mapping. Three leave a margin.
+    // A node produces at most two parser events: the start and end of a list or mapping. Allow three, as a margin.
     budget.max_events = 3 * max_values + FRAMING_EVENTS;
     budget.max_depth = MAX_DEPTH;
     budget.max_total_scalar_bytes = MAX_EXPANDED_BYTES;
@@ -268,7 +268,7 @@ fn deserialize<T: DeserializeOwned>(
     let options = serde_saphyr::options! {
         strict_booleans: true,
         with_snippet: false,
-        // If the parser emitted comments, it would limit the number of consecutive comment lines.
+        // With `emit_comments`, the parser limits the number of consecutive comment lines. A spec has no such limit.
         emit_comments: false,
         budget: Some(budget),
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: replayed_events },

@@ -217,14 +217,14 @@ const RAW_EQUIVALENTS: [Suggestion; 34] = [
 
 const SECTIONS_WITH_RAW: [&str; 4] = ["frontends", "backends", "global", "defaults"];
 
-/// Returns the valid field that the user probably meant by the unknown field `name`. `path` includes `name`.
+/// Returns the valid field that the user probably meant by the unknown field `name`. `field_path` ends with `name`.
 pub(super) fn intended_field<'a>(
-    path: &str,
+    field_path: &str,
     name: &str,
     fields: impl Iterator<Item = &'a str>,
 ) -> Option<&'a str> {
     let fields: Vec<_> = fields.collect();
-    let context = FieldContext::from_path(path.strip_suffix(name).unwrap_or(path));
+    let context = FieldContext::from_path(field_path.strip_suffix(name).unwrap_or(field_path));
     let normalized = normalize(name);
     match context.lookup(&SYNONYMS, &normalized) {
         Some(synonym) if fields.contains(&synonym) => Some(synonym),
@@ -234,9 +234,9 @@ pub(super) fn intended_field<'a>(
     }
 }
 
-/// Returns advice for the unknown field `name`. `path` is the enclosing section, and `fields` are its valid fields.
-pub(super) fn remedy(path: &str, name: &str, fields: &[&str]) -> String {
-    let context = FieldContext::from_path(path);
+/// Returns advice for the unknown field `name`. `fields` are the valid fields of the enclosing section.
+pub(super) fn remedy(section_path: &str, name: &str, fields: &[&str]) -> String {
+    let context = FieldContext::from_path(section_path);
     let normalized = normalize(name);
     let synonym = context.lookup(&SYNONYMS, &normalized);
     if let Some(field) = synonym.filter(|field| fields.contains(field)) {

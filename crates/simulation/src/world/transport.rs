@@ -68,7 +68,8 @@ impl World<'_> {
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, packet: Packet) -> StepResult {
         let now = self.now();
-        // Record that a round trip works. The invariant checker derives from this whether a leader had a quorum.
+        // Record the time if packets flow in both directions. The invariant checker uses these times to decide whether
+        // a leader could reach a quorum.
         if matches!(packet, Packet::Reply { .. }) || self.network.is_connected(from, to) {
             self.last_contact[to][from] = now;
         }
@@ -89,7 +90,7 @@ impl World<'_> {
                         process.effects.push(Effect::Send { to: from, packet });
                     }
                 })?;
-                // The receiver may have learned of another process that uses its node ID.
+                // The gossip may show that a process with a newer generation uses the receiver's node ID.
                 match newer_generation {
                     Some(generation) => self.on_newer_generation(to, generation),
                     None => Ok(()),

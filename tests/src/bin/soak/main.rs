@@ -1,8 +1,8 @@
 //! The soak test: injects random faults into a fleet under client load and spec writes, for a given duration.
 //!
 //! Each fault is printed with its lost requests and the fleet's recovery time. After an invariant violation, the run
-//! continues as long as the fleet is usable, and finally exits with status 1. A seed reproduces the sequence of faults,
-//! but not their timing or effects.
+//! continues as long as the fleet is usable, and finally exits with status 1. The same `--seed` reproduces the sequence
+//! of faults, but not their timing or effects.
 
 #![allow(
     clippy::expect_used,

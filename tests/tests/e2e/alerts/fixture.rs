@@ -15,7 +15,7 @@ use hafleet_tests::request::http_get_from;
 use hafleet_tests::{CliClient, Fleet, is_long_run, wait_for};
 use serde_json::Value;
 
-/// The default time within which a problem must be reported. If a problem takes longer, the manual says why.
+/// The default time within which a problem must be reported. The manual must explain any longer timeout.
 pub(crate) const DEFAULT_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Removes the cause of a problem.
@@ -153,7 +153,7 @@ impl<'f> Fixture<'f> {
         let mut pending: BTreeSet<_> = scenarios.iter().flat_map(all_channels).collect();
         let mut levels = BTreeMap::new();
         let timeout = scenarios.iter().map(|scenario| scenario.timeout).max();
-        // Except in `make test-long`, other tests compete for the CPU, so double the timeout.
+        // Double the timeout, because other tests compete for the CPU. `make test-long` checks the exact timeout.
         let report_timeout =
             timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
         wait_for("every channel reports the problems", report_timeout, || {
@@ -231,7 +231,7 @@ impl<'f> Fixture<'f> {
         let status = self.client().status()?;
         let problems = status.problems.into_iter();
         let problems = problems.map(|problem| {
-            // `check health` prints this text in the Nagios plugin format, where `|` starts the performance data.
+            // `check health` prints `next_step` in the Nagios plugin format, where `|` starts the performance data.
             assert!(!problem.next_step.contains('|'), "{problem:?}");
             let level = problem.level();
             let message = problem.sentence;
@@ -351,7 +351,7 @@ impl<'f> Fixture<'f> {
             .extend(extra_sections.unwrap_or_default());
         node.terminate_agent();
         node.start_agent_with(&settings);
-        // Wait before any further restart: an agent that has only just started cannot announce a graceful shutdown.
+        // A test may restart the agent again. Wait first, because a starting agent cannot announce its shutdown.
         self.fleet.wait_formed();
     }
 

@@ -32,7 +32,7 @@ fn find_node(client: &CliClient<'_>, id: &str) -> Option<v1::NodeStatus> {
     status.nodes.into_iter().find(|node| node.id == id)
 }
 
-/// Returns the certificate that node `number` reports as in use. The field `ending` is set if it expires soon.
+/// Returns the certificate that node `number` reports as in use. Its field `ending` means "expires soon".
 fn wait_for_certificate(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     let id = fleet.node(number).id().to_owned();
     wait_for("the agent reports its certificate", FLEET_TIMEOUT, || {
@@ -75,7 +75,7 @@ fn certificates_are_renewed_without_a_restart() {
         let expires_soon = wait_for_certificate(&fleet, number).ending;
         assert!(!expires_soon);
     }
-    // Revoke the old certificates. This would lock out any node that still used one, even on an open connection.
+    // Revoke the old certificates. The fleet keeps working only if no connection still uses an old certificate.
     let serial_args: Vec<_> = old_serials
         .iter()
         .flat_map(|serial| ["--serial", serial])
@@ -331,8 +331,8 @@ fn roles_are_enforced_and_denials_are_audited() {
         .expect_code(0)
         .json();
     let is_denied = |record: &&v1::AuditRecord| record.outcome() == audit_record::Outcome::Denied;
-    // If team members may call a method, the node forwards the call and the leader denies it. Both nodes record the
-    // denial. Count each call once, by skipping the leader's record, which has `via` set.
+    // Some denials have two records. For a method that team members may call, the receiving node forwards the call to
+    // the leader, and both record its denial. Skip the leader's record, whose `via` field names the forwarding node.
     let direct = audit.records.iter().filter(|record| record.via.is_empty());
     assert_eq!(direct.filter(is_denied).count(), denied_count);
     let applied: Vec<_> = audit

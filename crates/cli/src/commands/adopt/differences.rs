@@ -1,7 +1,7 @@
 //! Merges the nodes' similar haproxy.cfg files into one Jinja template, for `hafleet adopt --merge`.
 //!
-//! All texts are compared with the most common one, the *base text*. Whitespace is ignored, as it is by HAProxy. Each
-//! range of lines on which the nodes disagree is a *difference*, and becomes a conditional on the node ID:
+//! Each node's file is compared with the most common file, the *base text*. The comparison ignores whitespace, as
+//! HAProxy does. A *difference* is a range of lines on which the nodes disagree. It becomes a conditional:
 //!
 //! ```text
 //! defaults
@@ -194,7 +194,7 @@ impl MergedTemplate {
                 };
                 output.push_str(&format_variant(variant, &node_names));
             }
-            // The lines of a difference may include a section header.
+            // If this difference contains a section header, the following differences belong to that section.
             let last_header = variants
                 .last()
                 .and_then(|variant| last_section(&variant.text));
@@ -230,7 +230,6 @@ fn parse_variants_until_endif<'t>(
     variants
 }
 
-/// Formats the non-blank lines of `variant`, and labels the first one with `node_names`.
 fn format_variant(variant: &Variant, node_names: &str) -> String {
     let mut output = String::new();
     let lines: Vec<_> = variant
@@ -256,7 +255,7 @@ fn format_variant(variant: &Variant, node_names: &str) -> String {
 /// One node's text and its diff against the base text.
 struct LineDiff<'t> {
     lines: Vec<&'t str>,
-    /// Pairs of a line range in the base text and the range that replaces it in this text.
+    /// The changes, as pairs of line ranges. The first range is in the base text; the second, in `lines`, replaces it.
     changes: Vec<(Range<usize>, Range<usize>)>,
 }
 
@@ -298,11 +297,11 @@ fn join_lines(lines: &[&str], range: Range<usize>) -> String {
     lines.get(range).unwrap_or_default().concat()
 }
 
-/// Splits `text` into lines. Blank lines are attached to the preceding line, so that the diff ignores them. Blank lines
-/// at the start of the text are attached to the first line.
+/// Splits `text` into the units that the diff compares. Each unit is one non-blank line with the blank lines after it,
+/// so the diff ignores blank lines. The first unit also includes any blank lines before it.
 fn split_lines(text: &str) -> Vec<&str> {
     let mut lines = Vec::new();
-    // The byte range of the line that is being collected, including its blank lines.
+    // The byte range of the current unit.
     let (mut start, mut end) = (0, 0);
     let mut has_content = false;
     for line in text.split_inclusive('\n') {
@@ -506,7 +505,6 @@ mod tests {
             ("lb5", BASE.to_owned()),
         ]);
         let merged = MergedTemplate::merge(&texts);
-        // Only the timeout is a difference.
         assert_eq!(merged.difference_count(), 1, "{merged:?}");
         let template = merged.to_template();
         let without_tabs = |node: &str| expand(&template, node).replace('\t', "  ");

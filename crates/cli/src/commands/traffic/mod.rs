@@ -33,7 +33,7 @@ struct Watch<'a> {
     deadline: Option<Instant>,
     interrupt: Signal,
     terminate: Signal,
-    /// Whether any node has been capturing requests. If not, the output is empty even if there was traffic.
+    /// Whether any node has reported that its capture is on. If none has, empty output does not mean "no traffic".
     has_captured: bool,
 }
 
@@ -129,7 +129,7 @@ impl Connection<'_> {
                 Ok(stream) => return Ok(stream),
                 Err(failure) => failure,
             };
-            // Failures such as a rejected or expired certificate are final.
+            // Do not retry a permanent failure, such as a rejected or expired certificate.
             let is_retryable = matches!(failure.exit, Exit::Unreachable | Exit::Failed);
             if !is_retryable || Instant::now() >= deadline {
                 return Err(failure);
@@ -143,7 +143,7 @@ async fn open_stream(
     request: &v1::WatchTrafficRequest,
 ) -> Result<Streaming<v1::TrafficUpdate>, Failure> {
     let mut client = Client::connect(target).await?;
-    // `request` sets a timeout. It applies only to the response headers, so it does not end the stream.
+    // `Client::request` sets a timeout. The timeout applies only to the response headers, and does not end the stream.
     let request = client.request(request.clone());
     match client.admin.watch_traffic(request).await {
         Ok(response) => Ok(response.into_inner()),

@@ -62,7 +62,7 @@ pub(super) struct Scope<'a> {
     pub(super) groups: &'a [&'a str],
 }
 
-/// The prefix of translated variable names, which prevents collisions with the engine's own names.
+/// The prefix of translated variable names. It prevents collisions with the template engine's own variables.
 pub(super) const VARIABLE_PREFIX: &str = "m_";
 
 /// Translates `tokens`, which must form exactly one expression.
@@ -151,7 +151,6 @@ impl Parser<'_> {
         })
     }
 
-    /// Parses a full expression, including the conditional `a if b else c`.
     fn expression(&mut self) -> Result<Expr, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
@@ -314,7 +313,6 @@ impl Parser<'_> {
         self.postfix()
     }
 
-    /// Parses an atom and any attribute accesses, method calls and subscripts after it.
     fn postfix(&mut self) -> Result<Expr, String> {
         let mut expr = self.atom()?;
         loop {
@@ -356,8 +354,8 @@ impl Parser<'_> {
         Ok(Expr::new(format!("{}[{}]", base.text, index.text), kind))
     }
 
-    /// Checks that the group in `instances['GROUP']` was given on the command line. Only string literals can be
-    /// checked. `index` is already translated, so a string literal is in JSON syntax (see [`quoted`]).
+    /// Checks that the security group in `instances['GROUP']` was given on the command line. The check applies only if
+    /// `index` is a string literal. Translated string literals are in JSON syntax (see [`quoted`]).
     fn check_group(&self, index: &str) -> Result<(), String> {
         let Ok(name) = serde_json::from_str::<String>(index) else {
             return Ok(());

@@ -68,7 +68,7 @@ pub fn is_part(text: &str) -> bool {
     };
     let lines = text.trim_start_matches('\u{feff}').lines();
     let mut lines = lines.filter(is_content).peekable();
-    // In JSON, flow style and indented files, top-level keys do not start a line, so the text has to be parsed.
+    // Parse the text if it is JSON, flow-style YAML or indented YAML, because top-level keys then do not start a line.
     let needs_parsing = lines
         .peek()
         .is_some_and(|line| line.starts_with(['{', ' ', '-']));
@@ -108,7 +108,7 @@ impl DocumentSchema for Part {
     fn validate(&self) -> Vec<Diagnostic> {
         let mut errors = host_errors(self);
         errors.extend(backend_errors(self));
-        // Report each field only once. If a part-specific check has reported a field, drop that field's general errors.
+        // Add the errors from the rules for all specs, except for fields that already have a part-specific error.
         let reported: BTreeSet<_> = errors.iter().map(|error| error.path.clone()).collect();
         let general = spec_errors(self).filter(|error| !reported.contains(&error.path));
         errors.extend(general);
@@ -191,8 +191,8 @@ fn backend_errors(part: &Part) -> Vec<Diagnostic> {
 
 /// Validates `part` with the general rules for specs, by wrapping it in a minimal spec.
 ///
-/// The wrapper has placeholders for the files and the other parts' backends that `part` refers to. Those references are
-/// checked later, during the merge. Certificates are also checked then, because they depend on the team's ACME CAs.
+/// `part` may refer to files, and to backends of other parts. The wrapper has placeholders for them, and the merge
+/// checks these references later. The merge also checks certificates, because they depend on the team's ACME CAs.
 fn spec_errors(part: &Part) -> impl Iterator<Item = Diagnostic> {
     let spec = wrap_in_spec(part);
     // Keep only the errors in the part's own fields, not those in the wrapper or the placeholders.

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 const HAPROXY_BINARY: &str = "/usr/sbin/haproxy";
 
-/// A fleet whose leader publishes [`DNS_NAME`] through a proxy that records each *batch* of Route 53 changes.
+/// A fleet whose leader publishes [`DNS_NAME`] in Route 53. A proxy records each *batch*, which is one change request.
 pub(crate) struct DnsFixture {
     pub(crate) dns: DnsFleet,
 }
@@ -97,7 +97,8 @@ impl DnsFixture {
 
     /// Sends SIGKILL to the HAProxy of node `number`, and returns the time of the signal.
     ///
-    /// The binary is removed first, so that the agent cannot restart HAProxy until [`Self::restore_haproxy`] is called.
+    /// The node's symlink to the binary is removed first. The agent then cannot restart HAProxy until
+    /// [`Self::restore_haproxy`] is called.
     pub(crate) fn break_haproxy(&self, number: usize) -> Instant {
         let node = self.dns.fleet.node(number);
         std::fs::remove_file(haproxy_link(&node.settings().home)).expect("the symlink exists");
