@@ -4,8 +4,8 @@ use std::error::Error;
 use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Cargo runs build scripts in the package directory. The path is relative because several checkouts may share one
-    // target directory.
+    // Cargo runs build scripts in the package directory. Several checkouts may share one target directory, so an
+    // absolute path in the cached build could point to another checkout.
     let root = PathBuf::from("../../proto");
     println!("cargo::rerun-if-changed={}", root.display());
     let descriptors = protox::compile([root.join("hafleet/v1/peer.proto")], [root])?;

@@ -34,8 +34,6 @@ pub fn create_key(fleet: &Fleet, user: &str, role: &str) -> AccessKeyPair {
     create_key_valid_for(fleet, user, role, "1d")
 }
 
-/// Creates an access key with the lifetime `valid_for`.
-///
 /// # Panics
 /// Panics if the command fails.
 pub fn create_key_valid_for(

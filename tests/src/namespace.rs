@@ -62,7 +62,6 @@ impl Namespace {
         })
     }
 
-    /// Runs `work` in the namespace on a background thread.
     pub fn spawn_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

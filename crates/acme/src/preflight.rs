@@ -53,7 +53,7 @@ impl PreflightOutcome {
         Self::Failed(AcmeError::for_names(AcmeErrorKind::ChallengeFailed, failures).message)
     }
 
-    /// Returns a short string for comparing outcomes. All failures compare equal, whatever their messages.
+    /// Returns a short string for comparing outcomes. All `Failed` outcomes have the same summary.
     pub(crate) fn summary(&self) -> &str {
         match self {
             Self::Confirmed => "confirmed",
@@ -123,8 +123,8 @@ struct Prober {
 }
 
 impl Prober {
-    /// Resolves and probes `name`. Returns the result and the probed addresses. The DNS cache may be stale, so a failed
-    /// probe is repeated if the authoritative name servers return different addresses.
+    /// Resolves and probes `name`. Returns the result and the probed addresses. The DNS cache may be stale. If the
+    /// probe does not reach the fleet, it is repeated with the authoritative name servers' addresses, if those differ.
     async fn check_name(&self, name: &str) -> (ProbeResult, BTreeSet<IpAddr>) {
         let Some(cached) = self.resolver.addresses(name).await else {
             return (ProbeResult::NoResponse, BTreeSet::new());

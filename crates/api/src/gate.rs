@@ -176,8 +176,8 @@ impl<S> Layer<S> for Gate {
     }
 }
 
-/// Returns an error that recommends an upgrade, if an older agent forwarded the denied call. Older agents send the
-/// user's name instead of the certificate, and a name cannot be verified.
+/// Returns a more helpful denial if an older agent forwarded the call. Such an agent sends the user's name instead of
+/// the certificate, and a name cannot be verified. The error therefore recommends an upgrade.
 fn legacy_forwarding_error(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let node = caller.identity.node_id()?;
     if !headers.contains_key(ON_BEHALF_OF) {

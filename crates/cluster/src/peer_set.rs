@@ -3,10 +3,10 @@
 //! Fleets of up to [`MAX_FULL_MESH_NODES`] nodes use a full mesh. In a larger fleet, the keepalives alone would keep
 //! every node busy, so a node connects only to:
 //!
-//! - Its neighbours. A hash of two nodes' addresses decides whether they are neighbours, so both nodes agree and a
+//! - Its *neighbours*. A hash of two nodes' addresses decides whether they are neighbours, so both nodes agree and a
 //!   membership change affects few links. Gossip between neighbours reaches every node in a few rounds.
-//! - The hubs: the leader and the eligible nodes with the lowest IDs, which would be elected next. Hubs connect to
-//!   every node, so that all nodes immediately learn of a write, of the leader's exit and of a new leader.
+//! - The *hubs*: the leader and its likely successors, which are the eligible nodes with the lowest IDs. Hubs connect
+//!   to every node, so that all nodes immediately learn of a write, of the leader's exit and of a new leader.
 //! - Temporarily, any node that a hub advertises as unreachable, in order to confirm the failure.
 //!
 //! This module performs no I/O.
@@ -17,7 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use hafleet_model::NodeId;
 
 pub(crate) const MAX_FULL_MESH_NODES: usize = 32;
-/// In a large fleet, a node's average number of neighbours lies between half of this value and this value.
+/// In a large fleet, a node has on average 8 to 16 neighbours, depending on the fleet size.
 const MAX_AVERAGE_NEIGHBOURS: u64 = 16;
 /// The fleet size above which each node opens proportionally fewer gossip exchanges.
 const MAX_FULL_GOSSIP_NODES: usize = 200;
@@ -105,7 +105,7 @@ pub(crate) fn gossip_sample_rate(nodes: usize) -> f64 {
 /// Returns the `pair_hash` below which two nodes are neighbours. Hashes are uniform, so two nodes are neighbours with
 /// probability `MAX_AVERAGE_NEIGHBOURS / rounded_nodes`.
 ///
-/// The fleet size is rounded up to a power of two, so that nodes with slightly different member counts usually agree.
+/// Nodes may count slightly different fleet sizes. Rounding up to a power of two usually gives them the same threshold.
 fn neighbour_threshold(nodes: usize) -> u64 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     let rounded_nodes = nodes.checked_next_power_of_two().unwrap_or(u64::MAX);

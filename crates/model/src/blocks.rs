@@ -75,10 +75,8 @@ pub struct Blocklist {
 impl Blocklist {
     pub const VERSION: u32 = 1;
 
-    /// Parses a document body.
-    ///
     /// # Errors
-    /// Fails if the body is malformed, has an unsupported version, or has too many blocks.
+    /// Fails if the body is malformed, has an unsupported version, or has too many CIDRs.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut blocks: Self = parse_body(DocumentKind::Blocks, Self::VERSION, body)?;
         // `#[serde(flatten)]` also collects the format version in `others`, where it does not belong.
@@ -91,10 +89,8 @@ impl Blocklist {
         serialize_body(Self::VERSION, self)
     }
 
-    /// Checks the number of blocked CIDRs.
-    ///
     /// # Errors
-    /// Fails if there are more than [`MAX_BLOCKS`].
+    /// Fails if more than [`MAX_BLOCKS`] CIDRs are blocked.
     pub fn check_count(&self) -> Result<(), BodyError> {
         match self.networks.len() {
             0..=MAX_BLOCKS => Ok(()),
@@ -158,7 +154,8 @@ impl Blocklist {
         self
     }
 
-    /// Converts the times of expiring blocks to a clock that is `offset_ms` ahead, so that the time left is unchanged.
+    /// Adds `offset_ms` to the start and expiry of each block that is not permanent. On a clock that is `offset_ms`
+    /// ahead, each block then has the same time left.
     #[must_use]
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let entries = self.networks.values_mut();

@@ -52,8 +52,6 @@ macro_rules! name {
         pub struct $type(Arc<str>);
 
         impl $type {
-            /// Validates `text` as a name.
-            ///
             /// # Errors
             /// Fails if `text` is empty, is too long, or contains an invalid character.
             pub fn new(text: impl Into<String>) -> Result<Self, NameError> {

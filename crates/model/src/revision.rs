@@ -124,7 +124,7 @@ impl FromStr for Digest {
     }
 }
 
-/// A revision together with the digest of its body. Two nodes hold the same document exactly when their IDs are equal.
+/// A revision together with the digest of its body. Two documents are the same exactly when their IDs are equal.
 ///
 /// IDs are ordered by revision and then by digest. If two IDs have the same revision but different digests, they
 /// conflict, and the greater digest wins (invariant I3).

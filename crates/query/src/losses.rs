@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::Expression;
 
-/// Builds a query that lists, per load balancer, the available servers of the backends that contain `removed`. Returns
-/// `None` if `removed` is empty.
+/// Builds a query that lists the available servers on each load balancer. The query covers only the backends of the
+/// `removed` servers. Returns `None` if `removed` is empty.
 pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     if removed.is_empty() {
         return None;

@@ -1,4 +1,4 @@
-//! Minimises a failing plan by removing actions and nodes for as long as the same invariant is violated.
+//! Minimises a failing simulation plan by removing actions and nodes for as long as the same invariant is violated.
 
 use crate::checker::Violation;
 use crate::plan::{Action, Plan};
@@ -65,7 +65,7 @@ impl Shrinker {
     }
 
     fn remove_nodes(&mut self) {
-        // Each pass removes the last node. A plan with a late join is not reduced, because its last node is the joiner.
+        // Each iteration removes the last node. If that node joins late, the plan keeps all its nodes.
         while self.best.nodes > 2
             && self.best.late_join_at.is_none()
             && self.simulations < MAX_SIMULATIONS

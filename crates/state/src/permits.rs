@@ -98,8 +98,8 @@ impl Permits {
         permit.ok_or_else(busy)
     }
 
-    /// Waits for a permit to validate a spec. Only callers who may preview specs but not apply them need a permit. For
-    /// a caller who may apply specs, returns `None` immediately.
+    /// Waits for a permit to validate a spec. Returns `None` immediately if the caller may apply specs. Only callers
+    /// with the preview permission are limited.
     pub async fn acquire_for_validation(&self, caller: &Caller) -> Result<Option<Permit>, Failure> {
         match access::spec_permission(caller) {
             SpecPermission::Apply => Ok(None),

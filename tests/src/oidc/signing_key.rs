@@ -21,7 +21,6 @@ impl SigningKey {
         }
     }
 
-    /// Returns the public key as a JWK.
     pub fn jwk(&self) -> Value {
         let public = self.pair.public_key();
         json!({

@@ -1,4 +1,5 @@
-//! ACME orders for names whose DNS records are missing, wrong, delegated, or point to a CDN.
+//! ACME orders for domain names whose DNS records are missing, wrong, or point to a CDN. Also tests *delegation*, in
+//! which a CNAME redirects a name's `_acme-challenge` record to another name.
 //!
 //! Before it places an order, the leader runs a *preflight* check to see whether validation can succeed. If the check
 //! fails, the leader waits for a grace period of ten minutes. It then orders anyway, because the CA may see different
@@ -20,7 +21,7 @@ const WWW: &str = "www.example.com";
 
 #[test]
 #[ignore = "needs root"]
-fn unresolvable_names_do_not_delay_others() {
+fn unresolvable_names_do_not_delay_other_certificates() {
     let acme = AcmeFleet::start(1);
     let missing = (0..60).map(|number| format!("names: [missing{number}.example.com]"));
     acme.apply(
@@ -34,7 +35,7 @@ fn unresolvable_names_do_not_delay_others() {
 
 #[test]
 #[ignore = "needs root"]
-fn problem_lists_every_failing_name_until_dns_is_fixed() {
+fn order_status_lists_every_failing_name_until_dns_is_fixed() {
     let acme = AcmeFleet::start(1);
     // Two of the three names have no DNS records yet, and also fail the CA's validation.
     let late_names = ["a.example.com", "b.example.com"];
@@ -78,7 +79,7 @@ fn new_dns_record_is_noticed_despite_negative_caching() {
     std::fs::write(&acme.resolv_conf, "nameserver 127.0.0.1\n").unwrap();
     acme.apply(&["names: [late.example.test]"]);
     acme.wait_problem("no A or AAAA record");
-    // Unbound now caches the negative response for an hour.
+    // Create the record only now, when Unbound has cached the negative response for an hour.
     acme.knot
         .set_records_in("example.test", "late", &[&format!("A {}", node.address())]);
     acme.wait_served("late.example.test", None);
@@ -150,7 +151,7 @@ fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_n
         &[],
     );
     let spec = acme.spec(&[format!("{fields}, issuers: [{}]", pebble.issuers_entry())]);
-    // `spec` ends with its `files` section, to which Pebble's CA file is appended.
+    // `spec` ends with its `files` section, so the appended entry for Pebble's CA file becomes part of that section.
     fleet.apply_and_wait(1, &format!("{spec}  {}\n{sections}", pebble.files_entry()));
     wait_for("clients receive the certificate", FLEET_TIMEOUT, || {
         let is_served = acme.handshake(server_name).contains("Pebble");

@@ -149,7 +149,7 @@ fn agent_dashboard_survives_leader_failure() {
         "{page}"
     );
     assert!(fetch(&[]).contains("hafleet dashboard login"));
-    // The browser test creates `ready_marker` once the dashboard is open, and then expects a new leader to appear.
+    // The scenario `team` creates `ready_marker` once the dashboard is open, and then expects a new leader to appear.
     let ready_marker = fleet.scratch().new_path("watching");
     let mut command = Command::new(python);
     command

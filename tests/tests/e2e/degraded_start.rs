@@ -221,7 +221,7 @@ fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
     });
     fleet.assert_serves(NODE, "first");
 
-    // Once the port is free, the next spec binds it again.
+    // Once the port is free, HAProxy binds it again when the next spec is applied.
     drop(port_holder);
     let socket_address = SocketAddr::from((address, 9090));
     fleet.apply_and_wait(1, &fleet.spec_on_ports("third", &[8080, 9090]));
@@ -260,14 +260,15 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     let settings = fleet.node(NODE).settings();
     let node_certificate = settings.identity_dir.join("cert.pem");
 
-    // Without its node certificate, the agent cannot join, and must restore `www.pem` from its own store.
+    // The power loss deletes the in-memory `www.pem`. The agent lacks its node certificate and cannot join, so it must
+    // restore `www.pem` from its own store.
     power_off(&fleet);
     let moved = node_certificate.with_extension("aside");
     fs::rename(&node_certificate, &moved).expect("certificate should be moved");
     boot_and_expect_served(&fleet, "first");
     assert_eq!(presented_name().as_deref(), Some("www"));
 
-    // If the store is damaged too, HAProxy serves without the certificates until the node rejoins.
+    // If the store is damaged too, HAProxy serves without `www.pem` until the node rejoins.
     power_off(&fleet);
     let store = settings.data_dir().join("state.redb");
     fs::write(&store, "?").expect("store should be writable");
@@ -363,7 +364,7 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
                 .is_some()
         });
     }
-    // The unread pipe can block the agent only once it is full. Check that the log filled its 64 KiB.
+    // The `unread-pipe` case is meaningful only if the log filled the pipe, which holds 64 KiB.
     let mut buffer = vec![0; 1 << 20];
     let mut length = 0;
     while let Ok(read @ 1..) = unread_pipe.read(&mut buffer[length..]) {

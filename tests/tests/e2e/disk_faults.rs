@@ -73,8 +73,8 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
     assert_ne!(rejected.code, Some(0), "{rejected}");
     rejected.expect_stderr(&[&path, "Read-only file system", "repair "]);
-    // The apply failed during HAProxy validation, before it reached the store. A drain goes straight to the store. The
-    // first failed write closes the store, so the second drain checks the error message for a closed store.
+    // The apply failed during HAProxy validation, so it never wrote to the store. A drain needs no such validation. The
+    // first drain fails to write, which closes the store. The second drain tests the error message of the closed store.
     for _ in 0..2 {
         let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
         let rejected = fleet.client().run(&drain);

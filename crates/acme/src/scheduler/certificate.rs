@@ -2,9 +2,12 @@
 //!
 //! The sibling modules use this state: `next_step` starts tasks, `results` records their results, and `status` reports.
 //!
-//! An ACME CA is identified by its *directory* URL. A *pending* order has been placed but not completed. A *preflight
-//! check* tests whether a challenge would succeed, and *renewal information* (RFC 9773) is the CA's advice on when to
-//! renew. An *early renewal* happens within the first third of the previous certificate's lifetime.
+//! - An ACME CA is identified by its *directory* URL.
+//! - A certificate's *request* consists of its names, key type and ACME profile.
+//! - A *pending* order has been placed but not completed.
+//! - A *preflight check* tests whether a challenge would succeed.
+//! - *Renewal information* (RFC 9773) is the CA's advice on when to renew.
+//! - An *early renewal* happens within the first third of the previous certificate's lifetime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,13 +28,13 @@ use crate::renewal_schedule::{
 
 /// No certificate is renewed automatically before it is this old, however short its lifetime.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
-/// The minimum age for renewing a certificate that came from an early renewal. This prevents a renewal loop if a CA
-/// always suggests immediate renewal. The value respects Let's Encrypt's limit of one duplicate per 34 hours.
+/// After an early renewal, the new certificate must be this old before it is renewed. This prevents a renewal loop if a
+/// CA always suggests immediate renewal. The value respects Let's Encrypt's limit of one duplicate per 34 hours.
 const MIN_AGE_AFTER_EARLY_RENEWAL: SignedDuration = SignedDuration::from_hours(36);
 
 pub(super) struct ManagedCertificate {
     pub(super) name: CertificateName,
-    /// The spec entry. Despite its name, this is not an ACME order; the current ACME order is `progress.pending`.
+    /// The spec entry. It is not an ACME order; the current ACME order is `progress.pending`.
     pub(super) order: Arc<CertificateOrder>,
     /// The CAs that the spec entry lists, in order of preference.
     pub(super) issuers: Vec<Issuer>,
@@ -144,7 +147,7 @@ impl ManagedCertificate {
             progress.pending = None;
         }
 
-        // Keep only backoffs with an unexpired `Retry-After`, and cancel the fleet's own delay (`until`) in them.
+        // A backoff has the fleet's own delay (`until`) and the CA's (`retry_after`). Keep only the CA's, if unexpired.
         progress
             .backoffs
             .retain(|_, backoff| backoff.retry_after > Some(now));
@@ -179,7 +182,7 @@ impl ManagedCertificate {
         let thumbprint = secrets.acme().map_or("", |account| &account.thumbprint);
         self.jitter = Jitter::new(sha256.map_or("", String::as_str), thumbprint);
 
-        // `is_exposed` is the stored name for "key compromised".
+        // `is_exposed` means that the private key is compromised.
         let is_replacement_requested = self
             .record()
             .is_some_and(|record| record.is_renewal_requested || record.is_exposed);
@@ -238,7 +241,7 @@ impl ManagedCertificate {
             return None;
         }
         let validity = self.stored.as_ref()?.validity();
-        // Releases before 0.4.0 did not store `issued_at`.
+        // A certificate without `issued_at` was ordered before 0.4.0, and keeps the renewal time of that release.
         let default_time = match self.record().and_then(|record| record.issued_at) {
             Some(_) => default_time(validity, self.jitter),
             None => legacy_time(validity),
@@ -256,7 +259,7 @@ impl ManagedCertificate {
         Some(time.max(earliest))
     }
 
-    /// Returns the renewal time that the CA suggests. Before the first query, uses the value from the previous leader.
+    /// Returns the renewal time that the CA suggests. Until the CA has responded, uses the previous leader's value.
     fn suggested_time(&self) -> Option<Timestamp> {
         let validity = self.stored.as_ref()?.validity();
         let latest = self.renewal_info.latest.as_ref();

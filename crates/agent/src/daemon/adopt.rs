@@ -93,8 +93,8 @@ pub async fn check_adoption(config: &Config, text: &str) -> Result<String, Adopt
 }
 
 /// Reloads the running HAProxy with the haproxy.cfg `text`, and saves `text` as the node's local configuration,
-/// attributed to `author`. Disabled and drained servers keep their state. These are the servers in `out_of_service`,
-/// plus any that HAProxy itself reports. The caller must ensure that no agent is running with `config`.
+/// attributed to `author`. Servers stay disabled or drained if `out_of_service` lists them or HAProxy reports them as
+/// such. The caller must ensure that no agent is running with `config`.
 ///
 /// # Errors
 /// Fails if the configuration cannot be applied, in which case HAProxy keeps serving with its previous file. Also fails
@@ -140,7 +140,7 @@ fn render_haproxy_cfg(
 pub async fn clear_adoption(config: &Config) -> io::Result<()> {
     let store = open_local_config(config).map_err(io::Error::other)?;
     store.remove().await.map_err(io::Error::other)?;
-    // The runtime sockets of draining processes (`haproxy-NUMBER.sock`) are no longer needed.
+    // Remove the runtime sockets (`haproxy-NUMBER.sock`) of the HAProxy processes that ran during the adoption.
     let sockets = std::fs::read_dir(&config.haproxy.runtime_dir)?.flatten();
     for socket in sockets {
         let name = socket.file_name();

@@ -1,8 +1,8 @@
 //! Polls the local HAProxy for *degraded* backends, in which some or all servers are down, and gossips them.
 //!
 //! Each poll reads the frontend and backend rows of the statistics, and also passes them to the traffic analysis.
-//! Dumping all server rows delays client requests. The monitor therefore reads server rows only for backends with an
-//! unexpected number of servers up.
+//! Dumping all server rows delays client requests. The monitor therefore reads server rows only for *suspect*
+//! backends, which have an unexpected number of servers up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(5_000
 /// How long polling stays fast after a configuration change, while the first health checks complete.
 const FAST_POLL_DURATION: Duration = Duration::from_secs(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// With more degraded backends than this, all servers are fetched in one query.
+/// If more backends than this need their server rows, all servers are fetched in one query.
 const MAX_PER_BACKEND_QUERIES: usize = 8;
-/// If many backends are degraded, a poll refreshes only those whose [`backend_fingerprint`] has changed. The
-/// fingerprint can miss that one server recovered while another failed, so every third poll refreshes all of them.
+/// If many backends are suspect, a poll fetches server rows only for those whose [`backend_fingerprint`] has changed.
+/// The fingerprint can miss that one server recovered while another failed, so every third poll covers all suspects.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 const NO_SERVERS_CAUSE: &str = "The backend has no servers";
@@ -120,12 +120,12 @@ impl BackendMonitor {
         self.poll_count = self.poll_count.wrapping_add(1);
 
         let backends = || statistics.rows_of_kind(RowKind::Backend);
-        let (healthy, degraded): (Vec<_>, Vec<_>) =
+        let (healthy, suspect): (Vec<_>, Vec<_>) =
             backends().partition(|row| self.is_at_full_capacity(*row));
         for row in healthy {
             self.record_healthy_backend(row);
         }
-        let to_refresh = self.select_for_refresh(degraded);
+        let to_refresh = self.select_for_refresh(suspect);
         let server_stats = self.fetch_server_stats(&to_refresh).await?;
         let servers = group_by_backend(&server_stats);
         for row in to_refresh {
@@ -143,15 +143,15 @@ impl BackendMonitor {
         Some(())
     }
 
-    /// Returns the `degraded` backends whose server rows must be fetched in this poll.
-    fn select_for_refresh<'a>(&self, degraded: Vec<Row<'a>>) -> Vec<Row<'a>> {
-        let refreshes_all = degraded.len() <= MAX_PER_BACKEND_QUERIES
+    /// Returns the `suspect` backends whose server rows must be fetched in this poll.
+    fn select_for_refresh<'a>(&self, suspect: Vec<Row<'a>>) -> Vec<Row<'a>> {
+        let refreshes_all = suspect.len() <= MAX_PER_BACKEND_QUERIES
             || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
         let has_changed = |row: &Row<'_>| {
             let snapshot = self.backends.get(row.proxy());
             snapshot.is_none_or(|snapshot| snapshot.fingerprint != backend_fingerprint(*row))
         };
-        degraded
+        suspect
             .into_iter()
             .filter(|row| refreshes_all || has_changed(row))
             .collect()
@@ -242,7 +242,8 @@ impl BackendMonitor {
     }
 }
 
-/// Returns the columns that change with a server's state: status, active and backup counts, and DOWN transitions.
+/// Returns the backend's columns that change when a server's state changes: the status, the numbers of active and
+/// backup servers, and the number of transitions to DOWN.
 fn backend_fingerprint(backend: Row<'_>) -> [String; 4] {
     ["status", "act", "bck", "chkdown"]
         .map(|name| backend.field(name).unwrap_or_default().to_owned())
@@ -387,7 +388,7 @@ struct ServerCounts {
     expected: usize,
 }
 
-/// Counts the primary servers. If none of them is serving, `up` counts the serving backups instead.
+/// Counts the primary (non-backup) servers. If no primary is serving, `up` counts the serving backups instead.
 fn reported_counts(servers: &[ServerStatus<'_>]) -> ServerCounts {
     let mut primaries = ServerCounts::default();
     let mut backups = ServerCounts::default();
@@ -496,7 +497,8 @@ mod tests {
         all.remove(name).unwrap_or_default()
     }
 
-    /// Returns the failure of a backend in `STATS_CSV` at Unix time 100 s. `lastchg` is the failure's age in seconds.
+    /// Returns the failure of a backend in `STATS_CSV`. The current time is 100 s, and a failure started `lastchg`
+    /// seconds earlier.
     fn failure_of(name: &str) -> Option<DegradedBackend> {
         let statistics = Statistics::parse(STATS_CSV).unwrap();
         let (needs_servers, now_ms) = (false, 100_000);

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::backends::ATTRIBUTION_WINDOW_MS;
 
-/// A change can be blamed even if its timestamp is up to this much after the failure, because clocks differ.
+/// Clocks differ, so a change still counts as a possible cause if its timestamp is up to this long after the failure.
 pub(super) const MAX_CLOCK_SKEW_MS: i64 = 1_000;
 const MAX_REVISIONS_SEARCHED: usize = 8;
 /// Results are cached because every status request repeats the same searches.
@@ -26,7 +26,7 @@ type CacheEntry = (CacheKey, Option<BackendChange>);
 #[derive(Clone)]
 pub(crate) struct BackendChange {
     pub(crate) header: Header,
-    /// The part that defines the backend. `None` unless the revision changed that part.
+    /// The part that defines the backend, if the revision changed that part.
     pub(crate) part: Option<PartId>,
 }
 
@@ -71,7 +71,6 @@ impl ChangeHistory {
         change
     }
 
-    /// Walks back through the history, starting at `newest`.
     fn find(
         &self,
         newest: Arc<Document>,

@@ -59,7 +59,7 @@ impl HostMonitor {
         blocklist: watch::Receiver<BlocklistStatus>,
     ) -> Self {
         let addresses = [config.listen().ip(), config.haproxy.address].into_iter();
-        // An address behind NAT is never local, so it is not monitored.
+        // Monitor only the addresses that the host has at startup. A NAT address, for example, is never assigned to it.
         let addresses =
             addresses.filter(|address| !address.is_unspecified() && is_local_address(*address));
         Self {
@@ -169,7 +169,7 @@ impl HostMonitor {
         (!missing.is_empty()).then(|| missing.join(", "))
     }
 
-    /// Describes a monitored address that the host has lost. Also names the source address that it now uses for peers.
+    /// Describes a monitored address that the host has lost, and the source address that the host now uses for peers.
     fn lost_address(&self, view: &View) -> Option<String> {
         let mut addresses = self.monitored_addresses.iter();
         let lost = addresses.find(|address| !is_local_address(**address))?;

@@ -56,7 +56,7 @@ fn root_ca_key_on_a_node_is_reported() {
 
 #[test]
 fn root_equivalent_users_are_reported() {
-    // `lb_agent.users` lists the local users who may change HAProxy's configuration without a token.
+    // The local users in `lb_agent.users` may change HAProxy's configuration without a token, just as root may.
     let section = "[lb_agent]\nscope = \"node\"\ndefault_backend = \"app\"\n";
     let (_dir, with_users) = checker_with(&format!("{section}users = [\"1001\"]\n"));
     let problem = with_users.check_local_users().unwrap();

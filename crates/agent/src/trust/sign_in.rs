@@ -158,18 +158,18 @@ impl SignInService {
         let run = RUN_CLAIMS.iter().find_map(|claim| claims.text(claim));
         details.extend(run.map(|run| format!("run {}", excerpt(&run))));
 
-        let issue_request = self.issue_request(provider, &permissions, issued_at)?;
+        let certificate_params = self.certificate_params(provider, &permissions, issued_at)?;
         response.user = permissions.user;
         response.role = permissions.role.as_str().to_owned();
         response.teams = permissions.teams.into_iter().collect();
         match request.explain {
             true => Ok(response),
-            false => self.with_certificate(response, &request.csr, &issue_request),
+            false => self.with_certificate(response, &request.csr, &certificate_params),
         }
     }
 
-    /// Verifies the request's token, and returns its claims and issue time. If `provider.keys` names a file of the
-    /// spec, that file has the provider's public keys. Otherwise the keys are fetched from the issuer.
+    /// Verifies the request's token, and returns its claims and issue time. The provider's public keys come from the
+    /// spec file that `provider.keys` names. If that field is unset, they are fetched from the issuer.
     async fn verify(
         &self,
         settings: &Spec,
@@ -191,7 +191,7 @@ impl SignInService {
     }
 
     /// Returns the parameters of the new certificate. Fails if the user was revoked after the token's `issued_at` time.
-    fn issue_request(
+    fn certificate_params(
         &self,
         provider: &SignInProvider,
         permissions: &SignInPermissions,
@@ -201,7 +201,7 @@ impl SignInService {
         let name = name.map_err(|error| SignInError::Internal(error.to_string()))?;
         let revocations = self.enrollment.credentials.revocations();
         let revoked_before = revocations.revoked_before(&Holder::User(name.clone()));
-        // Both times have a resolution of one second. If they are equal, the token may predate the revocation.
+        // Both times have a resolution of one second. Reject equal times, because the token may be the earlier one.
         if revoked_before.is_some_and(|cutoff| issued_at <= cutoff) {
             return Err(SignInError::Revoked(name));
         }
@@ -222,7 +222,7 @@ impl SignInService {
         &self,
         response: wire::SignInResponse,
         csr: &[u8],
-        issue_request: &IssueRequest,
+        certificate_params: &IssueRequest,
     ) -> Result<wire::SignInResponse, SignInError> {
         let Enrollment {
             ca_provider,
@@ -231,7 +231,7 @@ impl SignInService {
             ..
         } = &*self.enrollment;
         let ca = ca_provider.current().ok_or(SignInError::NoIntermediateCa)?;
-        let certificate_pem = ca.sign_csr(csr, issue_request, SystemTime::now());
+        let certificate_pem = ca.sign_csr(csr, certificate_params, SystemTime::now());
         let certificate_pem = certificate_pem.map_err(|error| match error {
             CaError::BadRequest { .. } => SignInError::InvalidRequest(error.to_string()),
             error => SignInError::Internal(with_causes(&error)),
@@ -332,8 +332,8 @@ impl wire::sign_in_server::SignIn for SignInService {
         match &result {
             Ok(_) if request.explain => {}
             Ok(_) => audit.record(record),
-            // Record every denial as unauthenticated, because such records are rate-limited. This includes denials of
-            // valid tokens, since anyone can get a valid token from a public provider such as GitHub.
+            // Audit every failure as unauthenticated, because only those records are rate-limited. A valid token is no
+            // exception, because anyone can get one from a public provider such as GitHub.
             Err(_) => {
                 audit.record_unauthenticated(remote.ip(), record);
                 tokio::time::sleep(REJECTION_DELAY).await;

@@ -272,7 +272,7 @@ fn list_keeps_its_comment_when_emptied_and_refilled() {
 }
 
 #[test]
-fn anchor_moves_only_if_its_aliases_would_change() {
+fn yaml_anchor_moves_only_if_an_edit_would_affect_its_aliases() {
     let text = "\
 version: 1
 backends:
@@ -280,7 +280,7 @@ backends:
 - {<<: *base, name: b, balance: source}
 - {<<: *base, name: c, balance: first}
 ";
-    // Both aliases override `balance`, so changing it in place does not affect them.
+    // `b` and `c` override `balance`, so changing it in `a` does not affect them. The anchor stays on `a`.
     let overridden = edit(Action::Set, "a", r#"{"balance": "random"}"#);
     assert_eq!(
         edited(text, &[overridden]),

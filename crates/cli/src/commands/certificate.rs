@@ -130,7 +130,7 @@ async fn replacement_warning(
     }))
 }
 
-/// Returns the `domains` that no name in `certified` covers. A name covers a domain exactly or as a wildcard.
+/// Returns the `domains` that match no entry of `certified`, either exactly or through a wildcard.
 fn uncovered_domains(mut domains: Vec<String>, certified: &[String]) -> Vec<String> {
     domains.retain(|domain| {
         let wildcard = domain
@@ -143,8 +143,8 @@ fn uncovered_domains(mut domains: Vec<String>, certified: &[String]) -> Vec<Stri
     domains
 }
 
-/// Returns the warning to confirm before `name` is removed, including where the certificate is used. A failed lookup is
-/// ignored, because the removal itself reports any real error.
+/// Returns the confirmation prompt for removing the certificate `name`. The prompt lists where the certificate is used.
+/// A failed lookup is ignored, because the removal itself reports any real error.
 async fn removal_warning(client: &mut Client, name: &CertificateName) -> String {
     let used_by = fetch_certificate(client, name)
         .await

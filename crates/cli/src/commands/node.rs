@@ -39,7 +39,6 @@ pub(crate) async fn show(
     printer.print(&detail, format_node)
 }
 
-/// Discards a node's local configuration, so that it runs the fleet's spec again.
 pub(crate) async fn follow_fleet(
     node: Option<NodeId>,
     consent: ConfirmArgs,
@@ -66,8 +65,8 @@ pub(crate) async fn follow_fleet(
     })
 }
 
-/// Prompts for confirmation if the node has a local configuration to discard. `node_id` may be empty, so this returns
-/// the node's actual ID. The caller uses that ID to send its request to exactly the node that the user confirmed.
+/// Prompts for confirmation if the node has a local configuration to discard. Returns the node's actual ID, even if
+/// `node_id` is empty. With that ID, the caller's request reaches exactly the node that the user confirmed.
 async fn confirm_discard(
     client: &mut Client,
     node_id: String,

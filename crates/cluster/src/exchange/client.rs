@@ -25,7 +25,7 @@ pub enum PeerCallError {
     #[error("no response within {0:?}")]
     TimedOut(Duration),
     /// The peer has seen a later term, or has promised the caller's term to another leader. The caller must claim a
-    /// term above this one.
+    /// higher term than the one in this error.
     #[error("the peer has already seen term {0}")]
     LaterTerm(Term),
     #[error("not found on the peer")]

@@ -1,9 +1,9 @@
 //! Succession, or fast failover: replaces a leader that a quorum cannot reach, without waiting for the election delay.
 //!
 //! A node considers its leader unreachable if the leader's port refuses connections, or if the connection is down and
-//! no heartbeats arrive through other nodes. The node then asks its peers which leader they can reach. If a quorum can
-//! reach no leader and promises the next term to the node, the node claims that term. If only this node has lost its
-//! connection, it keeps following the leader.
+//! no heartbeats arrive through other nodes. The node then makes an *attempt*: it asks its peers which leader they can
+//! reach. If a quorum can reach no leader, and that quorum promises the next term to the node, the node claims that
+//! term. If only this node has lost its connection, it keeps following the leader.
 //!
 //! Agents up to 0.2.0 cannot report which leader they reach. If too few peers respond, the node waits for the normal
 //! election delay in [`crate::leadership`].
@@ -75,7 +75,7 @@ impl SuccessionTimer {
         delay
     }
 
-    /// Returns whether the leader has been unreachable for so long that peers would have noticed a real failure.
+    /// Returns whether the leader has been unreachable for long enough that the peers should have noticed too.
     pub(crate) fn is_persistent(&self, now: Instant, timing: &Timing) -> bool {
         self.leaderless_since
             .is_some_and(|since| now.saturating_duration_since(since) >= timing.succession_stagger)

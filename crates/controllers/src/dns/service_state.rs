@@ -1,4 +1,6 @@
 //! Derives from the cluster view which nodes are in service, for DNS records and Elastic IPs. This module does no I/O.
+//!
+//! If gossip has no current status for a node's HAProxy, the leader then *probes* that HAProxy directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,8 +36,8 @@ pub(crate) struct NodeServiceState {
 impl ServiceState {
     pub(crate) fn from_view(view: &View, drained: &BTreeSet<NodeId>) -> Self {
         let connected = view.members.iter().filter(|member| is_connected(member));
-        // While this node has direct connections (links) to a quorum, a peer with a broken link counts as not live.
-        // Otherwise this node is probably the partitioned one, so it judges liveness by gossip alone.
+        // A link is a direct connection to a peer. If this node has links to a quorum, a peer without a link is not
+        // live. With fewer links, this node is probably partitioned itself, so gossip alone decides liveness.
         let connected = connected.map(|member| &member.report.id);
         let trusts_links = view.forms_quorum(connected);
         let members = view.members.iter();
@@ -68,7 +70,7 @@ impl ServiceState {
 
 /// Returns the nodes that must receive no clients: drained nodes, and removed nodes, whose HAProxy may still run.
 ///
-/// Removing a node deletes its drain, but the node stays in the view for a short time. It must not return to DNS then.
+/// A removed node has no drain, but stays in the view for a short time. It must not return to DNS during that time.
 pub(crate) fn drained_nodes(overrides: &OverridesCache) -> BTreeSet<NodeId> {
     let active = overrides.unexpired();
     let removed = active.removed.into_keys();
@@ -109,8 +111,7 @@ impl NodeServiceState {
         }
     }
 
-    /// Combines the gossiped state with the result of a probe. `probe` is `None` if there is no listener to probe. In
-    /// that case, the node counts as failed only if `is_dead_to_quorum` is set.
+    /// Combines the gossiped state with the result of a probe. `probe` is `None` if HAProxy has no listener to probe.
     pub(super) fn with_probe(&self, probe: Option<ProbeResult>) -> NodeObservation {
         let fallback = match self.is_dead_to_quorum {
             true => ProbeResult::Failed,

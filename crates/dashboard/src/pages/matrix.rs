@@ -15,9 +15,9 @@ const MAX_ROWS: usize = 40;
 /// One server's state on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CellState {
-    /// Down on this load balancer, but at least half of the load balancers that have the server disagree.
+    /// Down on this load balancer, but not down on at least half of the load balancers that have the server.
     Outlier,
-    /// Down on this load balancer, and most of the load balancers that have the server agree.
+    /// Down on this load balancer, and on most of the load balancers that have the server.
     Down,
     /// Changing between up and down, or not checked yet.
     Transitioning,
@@ -212,7 +212,7 @@ fn build_row(
         .values()
         .filter(|server| server.status == "DOWN")
         .count();
-    // In a tie, the load balancers that report DOWN are the outliers.
+    // If exactly half of the load balancers report DOWN, they are the outliers.
     let is_down_an_outlier = down_count < by_node.len() && down_count * 2 <= by_node.len();
     let cells = columns.iter().map(
         |(node_id, is_reachable)| match by_node.get(node_id.as_str()) {
@@ -322,7 +322,7 @@ mod tests {
 
     use super::*;
 
-    /// Builds the nodes `lb0`, `lb1`, …, each from one slice of server states. Returns their IDs and statistics.
+    /// Builds one node (`lb0`, `lb1`, …) per slice of server statuses. Returns the node IDs and their statistics.
     /// The IDs include one extra node, which is unreachable.
     fn fleet(states: &[&[&str]]) -> (Vec<String>, Overview) {
         let server = |index: usize, status: &&str| ServerView {

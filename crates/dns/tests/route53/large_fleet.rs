@@ -68,7 +68,7 @@ async fn fail_node_and_assert_removal(
 
 #[tokio::test]
 async fn dead_node_is_removed_while_additions_are_rejected() {
-    // The mock rejects all new health checks. It also rejects weighted sets, because they contain the word `Weight`.
+    // The mock rejects record sets that contain the word `Weight` (all weighted sets), and allows no new health checks.
     let harness = Harness::start(&[("STRICT_R53_REFUSE", "Weight"), ("STRICT_R53_CHECKS", "0")]);
     harness.create_zone("example.com", false).await;
     let mut input = large_fleet_input(Routing::Multivalue);

@@ -283,7 +283,7 @@ fn instances_cannot_target_agent_ports_or_local_addresses() {
             None
         );
     }
-    // Adding a listener that forwards to the agent port is also rejected, even after the instance has been registered.
+    // The instance is registered first, with an allowed port. A later listener for the agent port is still rejected.
     let add_listener = create_with_instance_port("6666")
         .replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
     let add_listener = add_listener.replace("LoadBalancerPort=80", "LoadBalancerPort=81");
@@ -353,7 +353,7 @@ fn excluded_instances_and_zones_can_be_restored() {
     assert!(!balancers[0].excludes(&endpoint("i-000000a1")));
     check_agent_support(&fleet, &balancers).unwrap();
 
-    // The last zone cannot be disabled.
+    // At least one zone must stay enabled.
     let last_zone_error =
         apply_requests(&fleet, &[&disable, &zone_request("Disable", "b")]).unwrap_err();
     assert_eq!(last_zone_error.code, "InvalidConfigurationRequest");

@@ -206,7 +206,6 @@ async fn deregistered_instances_stay_in_service_until_drained() {
         ]
     );
 
-    // Querying an instance that was never registered is an error.
     let error = describe_health(&agent, &["i-000000c1"]).await.unwrap_err();
     assert_eq!(error.code, "InvalidInstance");
 }

@@ -60,7 +60,7 @@ pub use settings::Settings;
 use signature::RequestSignature;
 
 const MAX_BODY_LEN: usize = 1024 * 1024;
-/// Maximum number of attempts at a change that conflicts with concurrent writes.
+/// The maximum number of attempts to write a change. A change is retried if it conflicts with a concurrent write.
 const MAX_ATTEMPTS: u32 = 20;
 const VERSION: &str = "2012-06-01";
 /// Length at which an audit record truncates the action name and the resource name.
@@ -78,8 +78,8 @@ pub trait Elb: Send + Sync + 'static {
     /// Fails if this node cannot read the latest spec.
     fn snapshot(&self) -> Result<FleetSnapshot, Failure>;
 
-    /// Returns the data needed to validate instance addresses: the agents' own addresses, and the IP addresses of
-    /// hostnames. The hostnames in `balancers` are resolved too.
+    /// Resolves the hostnames in `balancers`, and returns the data needed to validate instance addresses: the agents'
+    /// own addresses, and the IP address of every hostname resolved so far.
     async fn address_context(&self, balancers: &[LoadBalancer]) -> AddressContext;
 
     /// Applies `edits` to revision `base` of the spec on behalf of the caller, and waits until this node has the new
@@ -100,8 +100,6 @@ pub trait Elb: Send + Sync + 'static {
     /// Fails if the certificate is rejected or cannot be stored.
     async fn put_certificate(&self, name: &str, pem: String) -> Result<(), Failure>;
 
-    /// Removes a certificate from the fleet.
-    ///
     /// # Errors
     /// Fails if the certificate is in use or the change cannot be stored.
     async fn remove_certificate(&self, name: &str) -> Result<(), Failure>;
@@ -188,8 +186,8 @@ impl FleetSnapshot {
     }
 }
 
-/// Returns whether `source`, a sequence of ` KEY=VALUE` fields, contains exactly `field`. A value can contain spaces,
-/// so ` asg=web` matches neither ` asg=web2` nor ` asg=web old`.
+/// Returns whether `field` is one of the ` KEY=VALUE` fields in `source`. The whole value must match, and a value can
+/// contain spaces. For example, ` asg=web` matches neither ` asg=web2` nor ` asg=web old`.
 fn has_field(source: &str, field: &str) -> bool {
     source.split_once(field).is_some_and(|(_, rest)| {
         let mut words = rest.split(' ');

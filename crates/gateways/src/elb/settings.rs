@@ -21,7 +21,6 @@ fn default_listen() -> SocketAddr {
 }
 
 impl Settings {
-    /// Validates the settings and appends a message to `errors` for each problem.
     pub fn check(&self, errors: &mut Vec<String>) {
         if self.listen.port() == 0 {
             errors.push("elb.listen: port 0 is not allowed; use a port from 1 to 65535".into());

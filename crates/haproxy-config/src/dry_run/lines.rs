@@ -1,4 +1,4 @@
-//! A builder for the dry-run configuration that records the original number of each line.
+//! Builds the configuration for a dry run from the original `haproxy.cfg`, and records where each line came from.
 
 use crate::text::{Section, plain_words};
 
@@ -52,8 +52,8 @@ impl Lines {
     }
 }
 
-/// Keeps the `options` that are listed in `flags` or `valued`. An option in `valued` also keeps the word after it.
-/// Each word of the result is preceded by a space.
+/// Returns the `options` that are listed in `flags` or `valued`, with a space before each word. The options in `valued`
+/// take a value, so the word that follows them is returned too.
 pub(super) fn select_options(options: &[&str], flags: &[&str], valued: &[&str]) -> String {
     let mut selected = String::new();
     let mut options = options.iter();

@@ -5,7 +5,8 @@ use hafleet_model::spec::Network;
 
 use super::entries;
 
-/// The type that HAProxy expects for a key or value. Later variants are harder to validate, and win when usages merge.
+/// The type that HAProxy expects for a key or value. The variants are ordered from easiest to hardest to validate, and
+/// [`PatternUsage::merge`] keeps the harder one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PatternType {
     #[default]
@@ -57,9 +58,9 @@ impl PatternUsage {
         }
     }
 
-    /// Infers the usage from the name of a converter, such as `map_dom_int` (Configuration Manual, section 7.3.1,
-    /// `map`). Any other `name` is treated as an action such as `set-map`, which writes to the file and imposes no
-    /// types.
+    /// Infers the usage from the name of a converter, such as `map_dom_int` (Configuration Manual, section 7.3.1).
+    /// If `name` does not start with `map`, it is treated as an action such as `set-map`. Such an action changes the
+    /// entries at runtime and imposes no types.
     fn for_converter(name: &str) -> Self {
         let Some(type_names) = name.strip_prefix("map") else {
             return Self {
@@ -69,7 +70,7 @@ impl PatternUsage {
             };
         };
 
-        // The name has the form `map_MATCH_OUTPUT`: the match method for keys, then the type of values. Both are optional.
+        // The name is `map_MATCH_OUTPUT`: the match method for keys, then the type of values. Both are optional.
         let mut type_names = type_names.split('_').skip(1);
         let (keys, is_ordered) = match type_names.next().unwrap_or("str") {
             "str" | "beg" => (PatternType::Text, false),
@@ -95,7 +96,7 @@ impl PatternUsage {
     fn for_acl(prefix: &str) -> Self {
         let words: Vec<_> = prefix.split_whitespace().collect();
         let last_brace = words.iter().rposition(|word| word.ends_with('{'));
-        // The sample starts after the last `{` of an inline ACL, or after the two words `acl NAME`.
+        // The sample fetch, such as `src`, follows the last `{` of an inline ACL, or the two words `acl NAME`.
         let sample_start = last_brace.map_or(2, |brace| brace + 1);
         let sample = words.get(sample_start..).unwrap_or_default();
         let match_flag = sample.windows(2).find(|pair| pair[0] == "-m");

@@ -1,7 +1,7 @@
 //! The *reload signature*: per-section digests of the parts of a configuration that only a reload can change.
 //!
-//! Agents store the signature in `applied.json`, so its computation should not change between releases. Otherwise an
-//! upgraded agent reloads HAProxy as soon as the configuration differs in any way from the applied one.
+//! Agents store the signature in `applied.json`, so its computation should not change between releases. If it did, the
+//! first configuration change after an upgrade would cause a reload, even if the Runtime API could apply that change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -123,7 +123,8 @@ impl ReloadSignature {
         }
     }
 
-    /// Returns whether the sections called `name`, such as `backend name` and `listen name`, exist and are unchanged.
+    /// Returns whether sections called `name` exist, and are the same as in `earlier`. The section type is ignored:
+    /// `app` selects both `backend app` and `listen app`.
     pub fn has_same_sections(&self, earlier: &Self, name: &str) -> bool {
         let named_sections = |signature: &Self| -> Vec<(String, Digest)> {
             let sections = signature.sections.iter();

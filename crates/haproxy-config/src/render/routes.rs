@@ -1,4 +1,4 @@
-//! Compiles routes into maps, so that adding or removing a host or path changes a map entry instead of a rule.
+//! Compiles routes into maps, so that adding or removing a host or path changes a map entry instead of `haproxy.cfg`.
 //!
 //! In a spec, the first matching route wins, but a map lookup finds an exact key or the longest prefix. The routes are
 //! therefore transformed so that the most specific map entry gives the same result as the first matching route.
@@ -8,10 +8,10 @@
 //! - Within a group, shadowed routes are dropped. For example, `/api/v1/` never wins if `/api/` precedes it. Among the
 //!   remaining routes, the longest match is also the first match.
 //! - A request is looked up in the table of its host name, then of the longest matching wildcard, then of "any host".
-//!   This order favours specific hosts even if the spec lists a general route first. Such a general route is therefore
-//!   copied into the table of each more specific group that has a later, overlapping route.
+//!   A specific host would thus always win, even if the spec lists a general route first. To preserve the spec's order,
+//!   the general route is copied into the table of each more specific group that has a later, overlapping route.
 //!
-//! These copies can multiply entries. Beyond [`MAX_ENTRIES`], the routes are rendered as one rule each.
+//! These copies can multiply entries. Beyond [`MAX_ENTRIES`], each route is rendered as a `use_backend` line instead.
 //!
 //! If a route strips its prefix from the path, the map value is the backend's name and the prefix length, as in `api/4`
 //! (see [`super::strip`]).
@@ -116,7 +116,8 @@ pub(super) fn build_maps(
     ])
 }
 
-/// The `(key, value)` entries of the three maps. `hosts` and `wildcards` map to groups, and `paths` maps to backends.
+/// The `(key, value)` entries of the three maps. `hosts` and `wildcards` map a host to its group. `paths` holds the
+/// tables of all groups, and maps to backends.
 #[derive(Debug, Default)]
 struct Tables {
     hosts: Vec<(String, String)>,
@@ -190,7 +191,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         append_group_table(
             &rules,
             &applicable_rules,
-            // Shorter wildcards belong to the group too, because only the longest matching wildcard is looked up.
+            // Only the longest matching wildcard is looked up, so its group must also have the rules of shorter ones.
             |rule| rule.host.is_some(),
             &group,
             &mut tables.paths,
@@ -213,9 +214,9 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     (tables.paths.len() <= max_entries).then_some(tables)
 }
 
-/// Appends the table of `group` to `entries`. `applicable_rules` indexes the rules that match the group's hosts, in
-/// spec order. The table contains the group's own rules. It also contains a less specific rule if that rule's prefix
-/// overlaps a later rule in the table.
+/// Appends the table of `group` to `entries`. `applicable_rules` has the indexes of the rules that match the group's
+/// hosts, in spec order. The table contains the rules that `belongs_to_group` accepts. It also contains a rule for a
+/// more general host if that rule's prefix overlaps the prefix of a later rule in the table.
 fn append_group_table(
     rules: &[Rule<'_>],
     applicable_rules: &[usize],

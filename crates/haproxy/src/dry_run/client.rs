@@ -30,7 +30,7 @@ use super::trace::HttpVersion;
 const DEFAULT_IPV4_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const DEFAULT_IPV6_CLIENT: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 /// The start of Linux's ephemeral port range. Each request gets its own source port, which identifies its log entry.
-/// There are enough ports above this one for two requests per routing test.
+/// The ports above this one suffice for `RouteTest::MAX_COUNT` routing tests with two requests each.
 const FIRST_SOURCE_PORT: u16 = 32_768;
 /// This is generous, because a rule such as `tarpit` may delay a response by several seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -267,8 +267,8 @@ async fn send_http2(
             .extensions_mut()
             .insert(hyper::ext::Protocol::from_static("websocket"));
     }
-    // Test requests have no body. If a test sets a non-zero `Content-Length`, ending the stream without a body would be
-    // a protocol error, so leave the stream open.
+    // Test requests have no body, but a test may set a non-zero `Content-Length`. The stream then stays open, because
+    // ending it before the announced body would be a protocol error.
     let announces_body = message
         .headers()
         .get(CONTENT_LENGTH)

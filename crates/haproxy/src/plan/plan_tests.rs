@@ -21,7 +21,7 @@ const NO_CHECK: u8 = 0;
 const CHECK_DISABLED: u8 = 2;
 const CHECK_ENABLED: u8 = 6;
 
-// Values of `srv_admin_state`. `CONFIGURED_MAINT` results from `disabled` on the server line.
+// Values of `srv_admin_state`. HAProxy reports `CONFIGURED_MAINT` for a server whose line has the keyword `disabled`.
 const READY: u32 = 0;
 const CONFIGURED_MAINT: u32 = 5;
 const DRAIN: u32 = 8;
@@ -105,7 +105,7 @@ fn reordering_backup_servers_needs_reload() {
     assert_eq!(change(&running, &["a", "b", "c"]), ApplyMethod::Runtime);
     assert_eq!(change(&running, &["a", "c", "b"]), ApplyMethod::Reload);
     assert_eq!(change(&running, &["b", "a"]), ApplyMethod::Reload);
-    // Older agents did not record the order. The planner then cannot detect a change, and does not reload.
+    // Older agents did not record the order of backup servers. Without that record, a reordering causes no reload.
     let mut applied = AppliedConfig::clone(running.applied.as_deref().unwrap());
     applied.backups = None;
     running.applied = Some(applied.into());
@@ -232,7 +232,8 @@ fn rendered_with_check(check: &str) -> RenderedConfig {
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
-/// Returns the state of a process that was started with `loaded` and then updated to `current`.
+/// Returns the state of a process that was started with `loaded` and then updated to `current` at runtime.
+/// `check_state` is the server's `srv_check_state`.
 fn running_with_check(
     loaded: &RenderedConfig,
     current: &RenderedConfig,
@@ -248,7 +249,7 @@ fn running_with_check(
 }
 
 #[test]
-fn only_loaded_health_checks_are_toggled_at_runtime() {
+fn health_check_is_toggled_at_runtime_only_if_haproxy_has_loaded_it() {
     let (unchecked, checked) = (
         rendered_with_check(""),
         rendered_with_check(", health_check: {type: http}"),
@@ -303,7 +304,7 @@ fn down_server_without_health_check_is_marked_up() {
 }
 
 #[test]
-fn server_maxconn_is_set_reverted_and_removed_at_runtime() {
+fn server_maxconn_changes_at_runtime() {
     let servers = |maxconn: u32| {
         let limit = format!("port: 80, maxconn: {{fleet: {maxconn}}}");
         format!(
@@ -456,7 +457,8 @@ fn loaded_certificate_is_replaced_at_runtime() {
     assert_eq!(unloaded.change, ApplyMethod::Reload, "{unloaded:?}");
 }
 
-/// Renders a `haproxy_cfg` spec with the *raw* servers `a` and `b`, and overrides their states. `b` is `disabled`.
+/// Renders a spec with two *raw* servers, which are defined in `haproxy_cfg` text: `a`, and the disabled server `b`.
+/// Then applies the admin states in `overrides`.
 fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     let text = "version: 1\nhaproxy_cfg: |\n  backend app\n    server a 192.0.2.1:80\n    server b 192.0.2.2:80 disabled\n";
     let mut rendered =
@@ -486,7 +488,7 @@ fn plan_raw_servers(
 }
 
 #[test]
-fn raw_server_overrides_apply_and_revert_at_runtime() {
+fn raw_server_overrides_are_set_and_cleared_at_runtime() {
     let (no_override, drained) = (raw_config(&[]), raw_config(&[("a", AdminState::Drain)]));
     let maint = raw_config(&[("a", AdminState::Maint)]);
     // The applied configuration, the reported states, the desired configuration, and the expected commands.

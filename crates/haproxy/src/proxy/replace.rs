@@ -183,8 +183,8 @@ impl Proxy {
         result
     }
 
-    /// Returns whether a failed start may be retried with a strategy that stops the old process first. With
-    /// `noreuseport`, a new process that fails to inherit a socket can bind the port only after the old one closes it.
+    /// Returns whether a failed start may be retried with a strategy that stops the old process first. A retry helps if
+    /// the new process failed to inherit a socket: with `noreuseport`, that port is free only after the old one stops.
     fn may_retry_stopping_first(
         &self,
         prepared: &PreparedHandover,
@@ -294,8 +294,9 @@ impl Proxy {
         )))
     }
 
-    /// Restarts HAProxy with the configuration of `old`, which has already closed its sockets. That configuration names
-    /// the runtime socket of `old`, so the generation is reused. `next` is used only to map errors to spec paths.
+    /// Restarts HAProxy with the configuration of `old`, after `old` has closed its sockets. The restarted process
+    /// keeps the generation of `old`, because that number is part of the runtime socket's path in the configuration.
+    /// `next` is used only to map errors to spec paths.
     async fn restart_previous(&mut self, next: &NextProcess<'_>, old: &ActiveProcess) {
         self.restore_file();
         let launched = self.start(next.rendered, old.generation, None);
@@ -365,7 +366,7 @@ impl Proxy {
         attempted.await?.map_err(to_error)
     }
 
-    /// Waits until `process` is serving, and stops it if it fails to.
+    /// Waits until `process` is serving. Stops the process if that verification fails.
     async fn verify_or_abort(
         &mut self,
         next: &NextProcess<'_>,
@@ -381,8 +382,8 @@ impl Proxy {
         verified
     }
 
-    /// Records `process` as active, or stops it if recording fails. In an overlapping handover, this runs before the
-    /// old process is soft-stopped. The record therefore names a serving process, no matter when the agent dies.
+    /// Records `process` as active on disk, or stops it if that fails. `replace_overlapping` calls this before it
+    /// soft-stops the old process. The recorded process is therefore still serving if the agent dies at any point.
     async fn activate_or_abort(
         &mut self,
         next: &NextProcess<'_>,

@@ -32,11 +32,11 @@ pub struct Settings {
     pub handover: HandoverChoice,
     /// The firewall used by strategies that drop or hold SYN packets.
     pub firewall: FirewallChoice,
-    /// How long TCP handshakes in progress get to complete before the old process closes its sockets. Applies only to
-    /// handovers that hold or drop SYN packets, and must not exceed 1.5 s. If a client's round-trip time is longer, the
-    /// agent waits for that time instead, up to 0.5 s.
+    /// The minimum wait for TCP handshakes in progress before the old process closes its sockets. It must not exceed
+    /// 1.5 s, and applies only to handovers that hold or drop SYN packets. The agent extends a shorter wait to the
+    /// clients' longest round-trip time, but not beyond 0.5 s.
     pub settle: Duration,
-    /// The timeout for validating or starting HAProxy. With 20,000 servers in one backend, this takes about 6 s.
+    /// The timeout for validating or starting HAProxy. Each takes about 6 s with 20,000 servers in one backend.
     pub start_timeout: Duration,
     /// How long a new process may take to respond and accept connections.
     pub verify_timeout: Duration,

@@ -80,7 +80,7 @@ async fn snapshot(home: &Home, generation: u64) -> BTreeSet<String> {
             "check_rise",
             "check_fall",
         ];
-        // An asterisk marks a check in progress.
+        // Ignore the status of a check in progress, which HAProxy marks with an asterisk.
         let fields = fields.map(|name| stat.field(name).filter(|value| !value.starts_with('*')));
         rows.insert(format!("{} {} {fields:?}", stat.proxy(), stat.service()));
     }

@@ -19,7 +19,7 @@ use tonic::Code;
 use super::{ci_provider, job_claims, start_fleet};
 use crate::{EXIT_REFUSED, EXIT_TIMED_OUT};
 
-/// The minimum interval at which a node fetches the provider's keys.
+/// A node fetches the provider's keys at most once per interval.
 const FETCH_INTERVAL: Duration = Duration::from_secs(60);
 const FLOOD_CONNECTIONS: usize = 8;
 
@@ -111,7 +111,7 @@ async fn send_until(fleet: &Fleet, token: &str, deadline: Instant, rejections: &
 #[ignore = "needs root"]
 fn invalid_token_flood_neither_overloads_the_provider_nor_blocks_other_calls() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
-    // Each token is signed with an unknown key, so without the rate limit each request would cause a key fetch.
+    // Each token is signed with an unknown key. Only `FETCH_INTERVAL` stops each request from causing a key fetch.
     let claims = issuer.state().complete(job_claims());
     let tokens = (0..FLOOD_CONNECTIONS)
         .map(|number| SigningKey::generate(&format!("unknown-{number}")).sign(&claims));
@@ -142,7 +142,7 @@ fn invalid_token_flood_neither_overloads_the_provider_nor_blocks_other_calls() {
     latencies.sort();
     let median = latencies[latencies.len() / 2];
     eprintln!("{rejections:?} rejections; median latency of `hafleet status`: {median:?}");
-    // A short run has few samples and shares the machine with other tests, so it allows more than `make test-long`.
+    // The limit is higher than in `make test-long`, because a short run has few samples and shares the machine.
     let limit = short_or_full(Duration::from_secs(10), Duration::from_secs(2));
     assert!(median < limit, "{latencies:?}");
     assert_fetches_are_rate_limited(&issuer, start);

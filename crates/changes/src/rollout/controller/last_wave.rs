@@ -38,9 +38,9 @@ pub(super) struct LastWave {
 impl LastWave {
     /// Starts monitoring two groups of live nodes:
     ///
-    /// - The load balancers that run the fleet's spec. A node that is already failing on another revision is left out,
+    /// - The nodes that run the fleet's spec. A node that has already failed to apply another revision is left out,
     ///   because that failure predates this rollout.
-    /// - The canaries. The first group does not include them, because they report the candidate as a `local_config`.
+    /// - The canaries. They need their own check, because they report the candidate as a `local_config`.
     pub(super) fn new(
         view: &View,
         rollout: &Rollout,
@@ -105,8 +105,9 @@ impl LastWave {
 
     /// Returns how the rollout ends, or `None` if monitoring continues. Any failure ends the rollout immediately.
     ///
-    /// Otherwise the rollout completes when the analyses have concluded and `settle` has passed. A rollout that had no
-    /// canary does not wait for `settle`. Analyses that outlast [`GRACE_PERIOD`] count as inconclusive.
+    /// Without a failure, the rollout completes when the analyses have concluded and the minimum analysis time
+    /// (`settle`) has passed. That minimum does not apply to a rollout that had no canary. Analyses that are still
+    /// pending after `settle` plus [`GRACE_PERIOD`] count as inconclusive.
     async fn evaluate(
         &mut self,
         rollouts: &Rollouts,
@@ -163,7 +164,7 @@ impl RolloutController {
         self.next_poll = Some(Instant::now() + poll::INTERVAL);
 
         let stored_rollout = rollouts.fleet.overrides.unexpired().rollout;
-        // Make the second write if the overrides do not record the promotion yet.
+        // Complete the promotion if only the spec has been written so far.
         if stored_rollout.is_some_and(|stored| stored.promoted().is_none()) {
             let conclusion = wave.promotion_conclusion.as_ref();
             return record_promotion(rollouts, &rollout, revision, conclusion, &author).await;

@@ -70,8 +70,8 @@ impl Querier {
             }
             Self::Standalone(args) => {
                 standalone::ensure_supported(check)?;
-                // There are no agents, so the CLI itself collects a partial result from each HAProxy (`part_request`).
-                // `answer` then combines those results.
+                // Without agents, the CLI runs the map-reduce itself: `collect` gets a partial result from each
+                // HAProxy, and `answer` combines those results.
                 let responses =
                     standalone::collect(&check.part_request(Timestamp::now()), args).await;
                 Ok(check.answer(&responses, args.allow_missing))

@@ -50,7 +50,7 @@ pub(super) async fn read_snapshot(
             }
         }
 
-        // To revert a move, the address's current private IP must be known, even if its instance is not in the fleet.
+        // Reverting a move needs the Elastic IP's current private address, even if its holder is outside the fleet.
         let holders = addresses
             .iter()
             .filter_map(|address| address.association.as_ref()?.instance.clone());
@@ -84,13 +84,13 @@ pub(crate) async fn check_access(
         .iter()
         .filter_map(|member| Ec2Instance::from_report(&member.report));
     let snapshot = read_snapshot(ec2, instances.collect(), ids).await?;
-    // Prefer an associated address, so that the dry run also tests the permission to disassociate.
+    // Prefer an associated Elastic IP, so that the dry run also tests the permission to disassociate.
     let addresses = snapshot.addresses.values();
     let Some(address) = addresses.max_by_key(|address| address.association.is_some()) else {
         return Ok(());
     };
 
-    // Try each interface through its primary address, until a call is not denied.
+    // Try a move to the primary private address of each interface. Stop at the first call that is not denied.
     let mut result = Ok(());
     let interfaces = snapshot.private_addresses.iter().filter(|target| {
         target.is_primary && snapshot.location_mismatch(address, target).is_none()

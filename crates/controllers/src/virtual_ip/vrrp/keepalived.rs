@@ -45,8 +45,8 @@ pub(super) struct VirtualRouter {
     pub(super) interface: String,
 }
 
-/// Parses the virtual routers from the output of [`render_configuration`]. `hafleet agent vrrp` gets them this way
-/// because it may run beside an agent of any version, and every version writes `keepalived.conf`.
+/// Parses the virtual routers from the output of [`render_configuration`]. `hafleet agent vrrp` may run beside an agent
+/// of any version. It therefore reads the routers from `keepalived.conf`, which every version writes.
 pub(super) fn virtual_routers_in(configuration: &str) -> Vec<VirtualRouter> {
     let instances = configuration.split("\nvrrp_instance ").skip(1);
     let routers = instances.filter_map(|instance| {
@@ -68,8 +68,8 @@ pub(super) fn unicast_sources_in(configuration: &str) -> impl Iterator<Item = Ip
 
 /// Returns the priority adjustment, as file content, for the node's `rank` in a VIP's failover order. Rank 0 is first.
 ///
-/// The first four ranks have distinct values, because nodes with equal priority would all claim the VIP when its holder
-/// fails. Later ranks count as unranked.
+/// The first four ranks have distinct values, so that only one node claims the VIP when its holder fails. Later ranks
+/// count as unranked.
 pub(super) fn rank_adjustment(rank: Option<usize>, is_drained: bool) -> &'static str {
     match rank {
         _ if is_drained => "-50\n",
@@ -209,7 +209,6 @@ mod tests {
         ] {
             assert_eq!(text.matches(line).count(), 1, "{text}");
         }
-        // The virtual routers can be parsed back from the text.
         let routers = vips.clone().map(|vip| VirtualRouter {
             address: vip.address,
             id: vip.id,
