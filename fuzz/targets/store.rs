@@ -120,7 +120,7 @@ impl SampleStore {
         }
     }
 
-    /// Returns the sample's bytes, cut off at the three-byte `length`.
+    /// Returns the sample's bytes, truncated to the length that the first three bytes of `length` encode.
     fn truncated(&self, length: &[u8]) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
         bytes.truncate(read_u24(length) % (self.bytes.len() + 1));
@@ -276,8 +276,8 @@ fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
     Some(())
 }
 
-/// Performs every read that an agent performs, and appends to each document. Calls whose results are discarded may
-/// fail, but must not panic.
+/// Performs every read that an agent performs, and appends a revision to each document. Calls whose results are
+/// discarded may fail, but must not panic.
 fn exercise_store(store: &Arc<Store>) {
     let storage: Arc<dyn Storage> = Arc::clone(store) as _;
     let node = NodeId::new("lb1").expect("invalid node ID");

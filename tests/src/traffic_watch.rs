@@ -16,7 +16,7 @@ use crate::{CliClient, Fleet, wait_for};
 /// Output lines, each with the time at which it arrived.
 type Lines = Arc<Mutex<Vec<(Instant, String)>>>;
 
-/// A streaming command. Dropping it kills the process, and prints its stderr if the test has failed.
+/// A running `tail` or `top`. Dropping it kills the process, and prints its stderr if the test has failed.
 pub struct Watcher {
     child: Child,
     stdout: Lines,
@@ -115,7 +115,6 @@ impl Watcher {
         })
     }
 
-    /// Waits for the command to exit, and returns its exit status.
     #[track_caller]
     pub fn wait_exit(&mut self) -> Option<i32> {
         let status = wait_for("the command exits", FLEET_TIMEOUT, || {

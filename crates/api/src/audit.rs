@@ -63,7 +63,7 @@ pub(crate) struct PendingRecord {
     pub(crate) user: String,
     /// The item that the call acts on, such as a node ID.
     pub(crate) subject: String,
-    /// The revision that the call created.
+    /// The revision of `document` that the call created.
     pub(crate) revision: String,
     pub(crate) document: String,
     pub(crate) trace_id: String,

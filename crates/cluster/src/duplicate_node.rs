@@ -22,10 +22,9 @@ use crate::exchange::wire;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a duplicate is reported after it was last rejected. A running duplicate retries every few seconds.
 const REPORT_TTL: Duration = Duration::from_secs(45);
-/// The number of this node's previous addresses that are remembered.
 const MAX_PREVIOUS_ADDRESSES: usize = 4;
 
-/// The address of the most recently rejected duplicate, and the time of the rejection.
+/// The address of the last duplicate whose gossip stream this agent rejected, and the time of the rejection.
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateTracker(Mutex<Option<(SocketAddr, Instant)>>);
 
@@ -42,7 +41,7 @@ impl DuplicateTracker {
     }
 }
 
-/// Returns the address at which this node is already running, if any, and notifies the agent there.
+/// Returns the address of another agent that already runs with this node's ID, if any, and notifies that agent.
 ///
 /// Probes the `seeds` (the configured peer addresses) and this node's previous addresses from `address_file`. If there
 /// is no duplicate, adds `local_address` to that file.

@@ -20,10 +20,10 @@ pub enum Classification {
     Known,
     /// The revision predates the retained history, and may once have been part of it.
     Older,
-    /// The revision is older than the head and not in the history, so it is a conflict.
+    /// The revision is on a losing fork, so it is a conflict. It is older than the head, but not in the history.
     Lost,
-    /// The history has a different digest under the same revision number. The local revision wins, because its digest
-    /// is greater or it has a successor (invariant I3).
+    /// A local revision has the same number but a different digest. The local revision wins: either its digest is
+    /// greater, or the history continues after it (invariant I3).
     Divergent,
     /// The revision is newer, but its ancestry is too short to find the common ancestor.
     NeedsAncestry,
@@ -148,7 +148,7 @@ impl History {
                 return Classification::Adopt(Adoption { between, lost });
             }
         }
-        // Without a common ancestor, only an ancestry that reaches the first revision proves a fork.
+        // No common ancestor was found. A longer ancestry may contain one, unless `ancestry` goes back to sequence 1.
         let oldest = ancestry.last().copied().unwrap_or(incoming);
         if oldest.revision.sequence > 1 {
             return Classification::NeedsAncestry;
@@ -159,7 +159,7 @@ impl History {
         })
     }
 
-    /// Like [`History::classify`], but for when the sender has no longer ancestry to offer. If no common ancestor is
+    /// Like [`History::classify`], but for when the sender cannot provide more ancestors. If no common ancestor is
     /// found, all local revisions become conflicts, so that none is dropped silently (invariant I4).
     pub fn classify_final(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
         match self.classify(incoming, ancestry) {
@@ -200,8 +200,8 @@ impl History {
         (self.revision_ids.get(position) == Some(&revision_id)).then_some(position)
     }
 
-    /// Returns whether the revision lies in the untrimmed part of the history. If such a revision is missing, the
-    /// history has forked.
+    /// Returns whether the revision is newer than the oldest retained revision, or the history was never trimmed. In
+    /// both cases, trimming cannot explain why the revision is missing, so the history must have forked.
     fn is_within_retained_range(&self, revision_id: RevisionId) -> bool {
         self.revision_ids.first().is_some_and(|first| {
             first.revision.sequence == 1 || revision_id.revision > first.revision

@@ -39,11 +39,11 @@ const QUEUE_LEN: usize = 16;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// The time after which a peer counts as unreachable if the first connection attempt is still pending.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// The initial delay between *introductions*. If a peer is connected but unknown to the gossip library, this node
-/// introduces itself by starting a gossip exchange with that peer.
+/// An *introduction* is a gossip exchange that this node starts with a peer that is connected, but still unknown to
+/// the gossip library. This is the delay before the first retry.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
-const MAX_INTRODUCTIONS: usize = 8;
+const MAX_INTRODUCTIONS_PER_CALL: usize = 8;
 /// How long an unneeded link stays open. The peer may still need it, if the two nodes disagree on the membership.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -91,7 +91,7 @@ struct LinkTable {
     peers: PeerSet,
     /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
     peer_addresses: HashMap<NodeId, SocketAddr>,
-    /// The peers marked for a *push*. The next frame to such a peer is exempt from sampling (see `route_frame`).
+    /// The peers marked for a *push*: the next frame to such a peer is never redirected or dropped by `route_frame`.
     pending_pushes: HashSet<SocketAddr>,
     /// The peers that gossip with this node, but to which this node has no link.
     unlinked_peers: HashSet<SocketAddr>,
@@ -225,10 +225,10 @@ impl Links {
         }
     }
 
-    /// Closes unneeded links. Links to `addresses` are always kept.
+    /// Keeps the links to `addresses`, and closes other links that have failed.
     ///
-    /// Other links are kept while they are connecting or connected, because their peers may be joining the fleet. In a
-    /// large fleet, such a link is closed after [`IDLE_TIMEOUT`] without use.
+    /// Any other link that is connecting or connected stays open, because its peer may be joining the fleet. In a large
+    /// fleet, such a link is closed after [`IDLE_TIMEOUT`] without use.
     pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
         let is_full_mesh = table.peers.is_all();
@@ -278,7 +278,7 @@ impl Links {
                 attempts: 0,
             };
             let Introduction { due, attempts } = link.introduction.unwrap_or(first_introduction);
-            if due <= now && started.len() < MAX_INTRODUCTIONS {
+            if due <= now && started.len() < MAX_INTRODUCTIONS_PER_CALL {
                 let attempts = attempts.saturating_add(1);
                 let delay = Backoff::new(INITIAL_INTRODUCTION_BACKOFF, MAX_INTRODUCTION_BACKOFF)
                     .delay(attempts);
@@ -295,8 +295,8 @@ impl Links {
         started
     }
 
-    /// Returns the addresses whose connection broke and has not been restored, or never succeeded. An address that
-    /// refuses connections is not included: its machine is reachable, but no agent listens there.
+    /// Returns the addresses to which this node cannot connect or reconnect. An address that refuses connections is not
+    /// included: its machine is reachable, but no agent listens there.
     pub(crate) fn unreachable_addresses(&self, now: Instant) -> HashSet<SocketAddr> {
         let is_unreachable = |link: &Link| match &link.status.state {
             LinkState::Unreachable { .. } => true,
@@ -387,15 +387,14 @@ impl LinkTable {
 
     /// Returns the actual recipient of a frame that the gossip library addressed to `to`, or `None` to drop the frame.
     ///
-    /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Any peer can respond to a `Syn`. If there
-    /// is no link to `to`, the `Syn` is therefore redirected to a neighbour. In a very large fleet, `Syn` frames are
-    /// large, so only a random sample of them is sent.
+    /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Replies and pushes always go to `to`. A
+    /// `Syn` can go to any peer, so it is redirected to a neighbour if there is no link to `to`. `Syn` frames grow with
+    /// the fleet, so a very large fleet sends only a random sample of them.
     fn route_frame(&mut self, to: SocketAddr, is_syn: bool) -> Option<SocketAddr> {
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             // This node links to every peer, so it neither samples nor redirects frames.
             return Some(to);
         };
-        // Pushes and replies bypass sampling.
         let is_push = self.pending_pushes.remove(&to);
         if is_push {
             return Some(to);

@@ -1,8 +1,10 @@
 //! The control loop that applies the spec, endpoints and overrides to the local HAProxy, and reports the result.
 //!
 //! A change or a timer starts a *round* of the loop. A round selects and renders the spec, makes a plan and executes
-//! the plan. Most timer rounds only check HAProxy's health. A *substitute* may run instead of the fleet's spec. It is
-//! either a rollout's candidate or a *local configuration*, a spec that an operator has set for this node only.
+//! the plan. Most timer rounds only check HAProxy's health.
+//!
+//! A *substitute* is a spec that runs instead of the fleet's spec. It is either a rollout's candidate or a *local
+//! configuration*, which an operator has set for this node only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -170,9 +172,9 @@ impl DataPlaneLoop {
         if !skip_drift_check {
             self.last_drift_check = Some(Instant::now());
         }
-        // Restore service with the last configuration first, in case the new one fails.
+        // If HAProxy is down, first restart it with the last configuration, because the new one may fail.
         self.restart_if_stopped().await;
-        // Preserve the servers that an operator drained or disabled before the agent took over HAProxy.
+        // If an operator drained or disabled servers before the agent took over HAProxy, keep them in that state.
         self.proxy.sync_manual_states().await;
         let is_new = self.apply_state.running() != Some(document.revision());
         let is_fleet_spec = document.revision() != Revision::LOCAL;
@@ -191,8 +193,8 @@ impl DataPlaneLoop {
         self.record_restart(at_ms, restored, "HAProxy was not running");
     }
 
-    /// Restores the complete last configuration after a partial restart. A restart omits resources that are missing,
-    /// such as files, but they may have become available since. Needed only if the latest spec cannot be applied.
+    /// Restores the complete last configuration if its missing resources, such as files, have become available. A
+    /// restart omits missing resources. A successful apply also restores them, so this is needed only after a failure.
     async fn restore_omitted_resources(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let completed = self.proxy.restore_omitted().await;
@@ -257,7 +259,7 @@ impl DataPlaneLoop {
             self.publish_apply_state(ApplyState::Applying { revision });
         }
         self.stopwatch.start("compare with what runs");
-        // `compose` has succeeded, so there is a desired configuration.
+        // `compose` has succeeded, so the `else` branch is unreachable.
         let Some(desired) = self.composer.desired() else {
             return ApplyAttempt::RetryWithEarlierEndpoints;
         };
@@ -289,7 +291,7 @@ impl DataPlaneLoop {
 
     /// Returns the earliest time for a reload that applies `document`, or `None` if it may start now.
     fn reload_deferred_until(&self, document: &Document) -> Option<Instant> {
-        // Replacing a running candidate may be a rollback, which gets a shorter reload delay.
+        // A reload that replaces a running candidate may be a rollback, so it gets a shorter delay.
         let replaces_candidate = self
             .running_candidate
             .is_some_and(|running| running != document.revision_id().digest);
@@ -383,7 +385,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Records a successful apply. Returns `Failed` if older endpoints were used, so that the loop retries the latest.
+    /// Records a successful apply. If the apply had to fall back to older endpoints, returns `Failed`, so that the loop
+    /// tries the latest endpoints again.
     fn record_success(&mut self, revision: Revision, applied: &ApplyOutcome) -> Outcome {
         self.composer.mark_applied();
         self.report_applied(revision, applied);
@@ -450,12 +453,12 @@ impl DataPlaneLoop {
             };
         }
         if substitute.is_none() && self.running_candidate.is_some() {
-            // HAProxy still runs the withdrawn candidate, so the previous report remains accurate.
+            // The rollout has ended, but HAProxy still runs its candidate. The previous report remains accurate.
             return;
         }
         let reported =
             substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
-        // A canary reports both fields, because older agents only know `local_config`.
+        // A canary sets `local_config` as well as `canary`, because older agents do not know the `canary` field.
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
             report.local_config = local_config;
@@ -592,8 +595,8 @@ impl Reconcile for DataPlaneLoop {
         if activation == Activation::Timer || has_health_changed {
             let is_up = self.check_health().await.health == DataPlaneHealth::Up;
             if is_up && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL) {
-                // Return without marking any watch channel as seen. A change that arrived together with the timer
-                // then still starts the next round.
+                // Return without marking any watch channel as seen. If an input has just changed too, that change
+                // will start the next round.
                 return Outcome::Done;
             }
         }
@@ -647,8 +650,8 @@ impl Reconcile for DataPlaneLoop {
 
 /// Waits until HAProxy stops or resumes serving.
 ///
-/// This matters during the backoff after a failed apply, when no timer round checks HAProxy's health for minutes.
-/// At other times this function never probes HAProxy, because the timer fires before the sleep ends.
+/// The backoff after a failed apply can last minutes, and no timer round checks HAProxy's health during that time.
+/// This function fills that gap. It sleeps for two timer intervals, so a normal timer round cancels it before it polls.
 async fn serving_changed(haproxy: Inspector, was_serving: bool) {
     loop {
         tokio::time::sleep(2 * SCHEDULE.interval).await;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
 
-/// Formats a duration as, for example, `40 s`, `6 min`, `3 h` or `12 days`. A larger unit starts at a count of 2.
+/// Formats a duration in the largest unit that fits at least twice: `40 s`, `90 s`, `6 min`, `3 h` or `12 days`.
 pub fn format_seconds(seconds: u64) -> String {
     match seconds {
         ..=119 => format!("{seconds} s"),

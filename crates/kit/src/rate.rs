@@ -28,7 +28,7 @@ impl RateQuota {
         Self { interval, burst }
     }
 
-    /// Reserves a token at `now`. `full_at` is the time at which the bucket is full again, or `None` if it is full.
+    /// Reserves a token at `now`. `full_at` is when the bucket will be full again, or `None` if it is already full.
     ///
     /// Returns the new value of `full_at`, and how long to wait before using the token.
     pub fn reserve<I>(self, full_at: Option<I>, now: I) -> (I, Duration)

@@ -92,7 +92,7 @@ pub struct Header {
     pub author: String,
     /// The author's description of the change. May be empty.
     pub comment: String,
-    /// When the leader accepted the write, in Unix milliseconds by its own clock. It never orders revisions.
+    /// When the leader accepted the write, in Unix milliseconds by the leader's clock. Never used to order revisions.
     pub written_at_ms: i64,
     /// The ID of the fleet in which the revision was written; `None` if the fleet had no ID yet.
     #[serde(rename = "origin", default, skip_serializing_if = "Option::is_none")]
@@ -154,7 +154,6 @@ impl Document {
         })
     }
 
-    /// Creates a document by hashing `body` and building its header from the digest.
     pub fn from_body(body: Arc<str>, build_header: impl FnOnce(Digest) -> Header) -> Self {
         let digest = Digest::of(body.as_bytes());
         let mut header = build_header(digest);

@@ -42,7 +42,7 @@ pub(crate) struct RolloutChecker {
     /// When each rollout was rolled back, replaced or promoted.
     ended_at: BTreeMap<u64, Millis>,
     faults_end_at: Millis,
-    /// The highest revisions that any leader has held right after a *committed* write (a write that a quorum stored).
+    /// The highest revisions that any leader had when it acknowledged a *committed* write, which a quorum stored.
     committed_heads: Option<Heads>,
 }
 
@@ -104,7 +104,8 @@ impl RolloutChecker {
             let document = process.documents.revision(DocumentKind::Spec, revision);
             document.ok().flatten()
         };
-        // The spec before and after this write. `after` is meaningless if the write is to another document.
+        // The spec before and after this write. If the write is to another document, `before` is `None` and `after` is
+        // ignored.
         let before = parent.and_then(|parent| spec_at(parent.revision));
         let after = spec_at(header.id.revision);
         let old_digest = before.as_ref().map(|spec| spec.revision_id().digest);
@@ -153,8 +154,8 @@ impl RolloutChecker {
         local.spec >= committed.spec && local.overrides >= committed.overrides
     }
 
-    /// Checks I17 for a promotion. The new spec must keep every line of the old spec, and the rollout's last wave must
-    /// have been observed for long enough.
+    /// Checks I17 for a promotion. The new spec must keep every line of the old spec. If the rollout is automatic, its
+    /// last wave must have run for `OBSERVATION_PERIOD`.
     fn check_promotion(&self, before: &str, after: &str, now: Millis) -> CheckResult {
         let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
         let added_lines = after.lines().filter(|line| !has_line(before, line));
@@ -183,7 +184,6 @@ impl RolloutChecker {
         Ok(())
     }
 
-    /// Records the canaries and the wave of a rollout in a node's overrides.
     fn record_rollout(&mut self, rollout: &Rollout, now: Millis) {
         let wave = rollout.plan.as_ref().map(|plan| plan.wave);
         let observed = self.rollouts.entry(id_of_rollout(rollout));
@@ -225,8 +225,8 @@ impl RolloutChecker {
             ));
         }
 
-        // A node must not run the candidate of an ended rollout once it has the committed spec and overrides. It may
-        // lag for `PROPAGATION_LIMIT`, counted from the end of the rollout or of the faults, whichever is later.
+        // After a rollout ends, a node must stop running the candidate once it has the committed spec and overrides,
+        // and in any case within `PROPAGATION_LIMIT`. If faults are still in effect, that limit starts when they end.
         let is_up_to_date = self.has_committed_heads(process);
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
@@ -275,7 +275,7 @@ impl RolloutChecker {
             let Some(rollout) = &overrides.rollout else {
                 continue;
             };
-            // An expired canary counts as waiting for `CLEANUP_LIMIT` more, because the leader needs time to remove it.
+            // The leader needs time to remove an expired manual canary, so allow `CLEANUP_LIMIT` after its deadline.
             let cleanup_cutoff =
                 i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
             let matches_spec = spec_digest.is_some_and(|base| rollout.patch_for(base).is_some());

@@ -30,8 +30,8 @@ use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use crate::time::now_ms;
 
-/// Rounds are infrequent, because wall clocks drift slowly and are rarely set. Each round also saves the expiry clocks
-/// to disk. If the agent is killed, the saved clocks are therefore at most one interval behind.
+/// The loop runs infrequently, because wall clocks drift slowly and are rarely set. Each round also saves the expiry
+/// clocks to disk. If the agent is killed, the saved clocks are therefore at most one interval behind.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// A slower response is too inaccurate for comparing clocks.
@@ -187,8 +187,8 @@ async fn query_time(channel: Channel) -> Result<i64, String> {
         .map_err(|error| format!("invalid Date header: {error}"))
 }
 
-/// Sets the `Date` header. The HTTP server would add one too, but its cached value stays stale for a while after the
-/// clock is set back.
+/// Sets the `Date` header. The HTTP server would add this header too, but it caches the value. After the clock is set
+/// back, the cached value stays stale for a while.
 pub fn with_date_header<B>(mut response: http::Response<B>) -> http::Response<B> {
     let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&Timestamp::now());
     if let Some(date) = date.ok().and_then(|date| HeaderValue::from_str(&date).ok()) {
@@ -221,7 +221,7 @@ pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
 }
 
 /// Returns the median offset. With an even count, any number between the two middle values is a median. This function
-/// picks the number nearest to zero, because zero is the leader's offset.
+/// picks the number nearest to zero. Zero is the leader's offset, so a tie is resolved in favour of the leader's clock.
 fn median(mut values: Vec<i64>) -> i64 {
     values.sort_unstable();
     let value_at = |index: usize| values.get(index).copied().unwrap_or_default();

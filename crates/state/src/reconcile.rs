@@ -90,7 +90,7 @@ pub async fn watch_for<T>(receiver: &mut watch::Receiver<T>, predicate: impl FnM
 /// When to run the next round if no input changes.
 #[derive(Debug, Clone, Copy)]
 pub struct Schedule {
-    /// The interval after a successful round.
+    /// The delay after a round that ends with `Done` or `Idle`.
     pub interval: Duration,
     /// The delay after the first failure, which doubles with each consecutive failure.
     pub initial_backoff: Duration,
@@ -98,7 +98,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Returns a schedule with this interval, which is also the delay after a failure.
+    /// Returns a schedule that waits `interval` milliseconds after a successful or failed round.
     pub const fn every_ms(interval: u64) -> Self {
         let interval = Duration::from_millis(interval);
         Self {
@@ -172,7 +172,6 @@ fn count_round(name: &'static str, outcome: &Outcome) {
     }
 }
 
-/// Logs `outcome` unless the previous round had the same outcome.
 fn log_change(name: &str, outcome: &Outcome, last: Option<&Outcome>) {
     if last == Some(outcome) {
         return;

@@ -61,8 +61,9 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
     let current = schema::schema_lines(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
-        // The leader rejects a group of spec fields until every agent advertises the group's capability. A release that
-        // knows any field of a group already advertises that capability. Such a group cannot guard new fields.
+        // Each capability guards a group of spec fields: the leader rejects those fields until every agent advertises
+        // the capability. If the release knows any field of a group, it advertises the group's capability. That
+        // capability therefore does not protect the release from fields that were added to the group later.
         let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
         let mut guarded: Vec<&str> = Vec::new();
         for group in Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields) {
@@ -93,12 +94,12 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
     }
 }
 
-/// `make keep-release` records example command lines for every CLI argument, so each example must be valid.
+/// `make keep-release` generates and records an example command line for every CLI argument. Each must be valid.
 #[test]
 fn example_command_lines_are_valid() {
     let lines = command_line::accepted_command_lines(&hafleet_binary());
     let rejected = lines.iter().filter(|line| {
-        // `--help` makes the binary parse the line without running it. Cut the line at `--`, where options end.
+        // `--help` makes the binary parse the line without running it. After `--`, `--help` would not be an option.
         let args = line.split(' ').take_while(|arg| *arg != "--");
         let output = Command::new(hafleet_binary())
             .args(args)

@@ -65,8 +65,8 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
         wait_rejected(&fleet, user);
     }
 
-    // Without `--publish`, the command does not consult the fleet, so its list lacks mallory and has an outdated CRL
-    // number. Publishing that list must still revoke trudy, and must not readmit mallory.
+    // Without `--publish`, the command does not consult the fleet. The resulting revocation list lacks mallory, and its
+    // CRL number is outdated. Publishing that list must still revoke trudy, and mallory must stay revoked.
     run_pki(&fleet, &original_ca, &["revoke", "--person", "trudy"]).expect_code(0);
     let list = original_ca.join("revocations.pem");
     let published = fleet
@@ -172,7 +172,8 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
             }
         },
     );
-    // The revoked node keeps calling while the new node fetches the revocation list. Every call must fail.
+    // Heal the partition, so that the new node can fetch the revocation list. Meanwhile, the revoked node keeps sending
+    // its write, which must fail every time.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             wait_until(

@@ -30,7 +30,7 @@ pub struct LimitsConfig {
 pub struct RequestLimits {
     /// The maximum number of concurrent RPCs per connection.
     pub streams_per_connection: u32,
-    /// The request rate limit per user. A burst may be twice this size. The limit for a node is 20 times higher.
+    /// The request rate limit per user. Bursts of twice as many requests are allowed. Nodes get 20 times this rate.
     pub requests_per_second: NonZeroU32,
     /// The time limit for receiving a request body.
     pub message_deadline: Duration,

@@ -62,8 +62,8 @@ pub(crate) struct TrafficTracker {
 }
 
 impl TrafficTracker {
-    /// Restores the open incidents from `file`. An unreadable file is ignored. The agent then only forgets which change
-    /// caused each incident.
+    /// Restores the open incidents from `file`. An unreadable file is ignored, because the only loss is the record of
+    /// which change caused each incident.
     pub(crate) fn open(
         cluster: Cluster,
         specs: SpecCache,
@@ -121,8 +121,8 @@ impl TrafficTracker {
     /// Notifies the monitor if HAProxy now runs another revision.
     ///
     /// The monitor analyses the revision's *scope*, which is the frontends and backends that the revision changes. If
-    /// the old or new spec is unreadable, the scope includes all of them. The first revision after the agent starts has
-    /// no scope and is not analysed. The same applies to a promoted candidate that this node already ran as a canary.
+    /// the old or new spec is unreadable, the scope is global. Two revisions get no scope and are not analysed: the
+    /// first revision after the agent starts, and a promoted candidate that this node already ran as a canary.
     fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
         let candidate_digest = self.track_candidate(report);
         if let Some(running) = &self.running
@@ -159,8 +159,8 @@ impl TrafficTracker {
         );
     }
 
-    /// Returns the digest of the candidate that this node runs or has just run as a canary. Once the rollout has ended,
-    /// the digest is returned one last time, so that the caller can recognise a promotion.
+    /// Returns the digest of the candidate that this node runs or has just run as a canary. The first call after the
+    /// rollout has ended still returns the digest, so that the caller can recognise a promotion. Later calls do not.
     fn track_candidate(&mut self, report: &NodeReport) -> Option<Digest> {
         if let Some(canary) = report.canary.filter(|canary| canary.is_running) {
             self.last_candidate = Some(canary.candidate);

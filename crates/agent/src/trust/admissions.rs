@@ -140,8 +140,8 @@ impl Admissions {
 
 /// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
 fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
-    // Admissions with the same key become one entry. The merge cannot tell which certificates are revoked, so it keeps
-    // the latest timestamps. An entry may therefore overstate the holder's access, but never understates it.
+    // Admissions with the same key become one entry with the latest timestamps, even if the latest certificate has
+    // been revoked. An entry may therefore overstate the holder's access, but never understates it.
     let latest =
         |a: Option<pbjson_types::Timestamp>, b| std::cmp::max_by_key(a, b, |at| sort_key(*at));
     for admission in admissions {
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn full_record_drops_the_oldest_nodes_and_keeps_users() {
-        // The nodes fill the record, and n1 is the oldest node. The user is even older, and is one entry too many.
+        // The nodes fill the record, so the user's entry forces one eviction. The user is oldest, followed by node n1.
         let nodes = (1..=MAX_ADMISSIONS).zip(1..);
         let nodes = nodes.map(|(number, at)| admission(&format!("node/n{number}"), at, None));
         let all = nodes.chain([admission("person/eve", 0, None)]).collect();

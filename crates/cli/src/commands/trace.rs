@@ -1,7 +1,7 @@
 //! `hafleet apply --explain` and `hafleet spec explain`: shows the duration of each step of a change on each node.
 //!
-//! A trace consists of `parts`, which are unrelated to teams' parts. Each part lists the steps of one node in one
-//! phase. The two phases are writing the revision and applying it to HAProxy.
+//! A change has two phases: writing the revision, and applying it to HAProxy. Each entry of a trace's `parts` lists the
+//! steps of one node in one phase. These entries are unrelated to the parts that teams apply.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Converts the discovery engine's status to API messages and to *conditions*, the faults that a node reports.
 //!
 //! Discovery *defers* an implausible removal of servers until enough polls confirm it. The API calls a deferred removal
-//! `HeldBack`, and uses `left_out` for the items that a source skipped.
+//! `HeldBack`. The API field `left_out` is unrelated: it lists the items that a source skipped.
 
 use std::collections::BTreeMap;
 

@@ -148,7 +148,6 @@ fn modify_access_log(form: &Form, attributes: &mut Attributes) -> Result<(), Elb
         let message = "AccessLog: S3BucketName is required when access logs are enabled";
         return Err(ElbError::invalid_configuration(message));
     }
-    // If logging is disabled, keep its settings only if they specify a bucket.
     let is_configured = log.enabled || !log.bucket.is_empty();
     attributes.access_log = is_configured.then_some(log);
     Ok(())

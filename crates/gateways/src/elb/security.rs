@@ -139,8 +139,8 @@ pub(super) fn effective_attributes(policy: &Policy) -> Vec<(&str, &str)> {
     reference.into_iter().chain(flags).collect()
 }
 
-/// Validates `(name, value)` pairs. Rejects unknown attributes and references to unknown predefined policies. If they
-/// were ignored, the policy would be weaker than its author expects.
+/// Validates `(name, value)` pairs. Rejects unknown attributes and references to unknown predefined policies, because
+/// ignoring them would make the policy weaker than its author expects.
 pub(super) fn validate_attributes(attributes: &[(&str, &str)]) -> Result<(), ElbError> {
     for (name, value) in attributes {
         let (requested, allowed) = match *name {

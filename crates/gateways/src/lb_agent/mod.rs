@@ -56,8 +56,8 @@ pub trait LbAgent: Send + Sync + 'static {
     /// the new spec revision, or `None` for a node-local configuration.
     ///
     /// # Errors
-    /// Fails if the configuration is rejected or cannot be applied. Nothing was changed unless the message says
-    /// otherwise.
+    /// Fails if the configuration is rejected or cannot be applied. If the call still changed anything, the error
+    /// message says so.
     async fn configure(&self, posted: PostedConfig) -> Result<Option<Revision>, Failure>;
 
     /// Queries the nodes in `scope` for the server statistics of `backend`. [`stats_request`] builds the query.
@@ -243,7 +243,6 @@ impl ListenerState {
             .map_err(|error| RequestError::from(Failure::Internal(error.to_string())))
     }
 
-    /// Identifies the caller. If that fails, records the rejection in the audit log.
     fn authenticate(
         &self,
         peer: &HttpPeer,

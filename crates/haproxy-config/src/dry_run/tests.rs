@@ -77,13 +77,14 @@ backend app
     timeout tarpit 1ms
 "#;
     assert_eq!(run.text, expected);
-    // The expected line numbers refer to the input `text`.
+    // The line numbers 17 and 19 refer to the input `text`.
     let deny_line_index = expected.lines().position(|line| line.contains("deny if"));
     assert_eq!(run.lines[deny_line_index.unwrap()], 17);
     assert_eq!(run.default_backend_line("web"), Some(19));
 
-    // This request arrived on the TLS bind (socket 1) and reached the `track-sc0` rule, so the added `str(2)` line
-    // logged ID 2. Both the bind and the rule can behave differently in production.
+    // `differences` lists the input lines that can treat a request differently in production. This request arrived on
+    // the TLS bind (socket 1, line 14) and reached the `track-sc0` rule (line 16). The added line that contains
+    // `str(2)` is that rule's *probe*: it logs ID 2 for each request that reaches the rule.
     let differences = run.differences(&RequestPath {
         socket: 1,
         probes: &[2],

@@ -15,8 +15,8 @@ use crate::render::algorithm;
 use crate::render::is_capture_line;
 use crate::text::Section;
 
-/// The inheritable settings that affect how a proxy is converted. In this file, a variable named `inherited` holds the
-/// settings of the `defaults` section, and `settings` holds the proxy's own.
+/// The settings that a proxy can inherit and that affect its conversion. In this file, the variable `inherited` is for
+/// the `defaults` section, and the variable `settings` is for the proxy itself.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InheritedSettings {
     /// `None` means HAProxy's default, `tcp`.
@@ -98,6 +98,7 @@ pub(super) fn convert_frontend(
         let words = as_strs(owned_words);
         let is_converted = match words.as_slice() {
             ["mode", _] => true,
+            // Drop traffic capture rules, because hafleet generates them.
             _ if is_capture_line(line) => true,
             ["bind", addresses, ..] => {
                 match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
@@ -261,8 +262,8 @@ fn effective_balance(
 
 /// The spec fields that are derived from a backend's `server` lines.
 struct ServerFields {
-    /// Whether to write weights even if all are equal. An omitted weight gets the spec's default, which differs from
-    /// HAProxy's. That matters for consistent hashing, which depends on absolute weights.
+    /// Whether to write weights even if all are equal. Consistent hashing needs this, because it depends on absolute
+    /// weights, and the spec's default weight differs from HAProxy's.
     always_write_weights: bool,
     /// The `health_check` fields that come from server options, or `None` if the servers have no `check`.
     check: Option<Map<String, Value>>,
@@ -298,7 +299,8 @@ impl ServerFields {
                 return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
             }
             let server_cookie = server.options.get("cookie");
-            // If the backend has a cookie, a structured server's cookie value is its name. Otherwise it has no value.
+            // With a backend `cookie`, each structured server uses its name as its cookie value. Without one, no server
+            // has a cookie value.
             if server_cookie != cookie.map(|_| &server.name) {
                 return Err(format!(
                     "the `cookie` of server {} differs from its name, so its sticky sessions would be lost",

@@ -25,7 +25,7 @@ fn value_at<'s>(import: &'s Import, path: &str) -> &'s Value {
     value.unwrap_or_else(|| panic!("no {path} in {import:#?}"))
 }
 
-/// A `defaults` section with tabs and mixed duration units. It sets every value that hafleet would otherwise default.
+/// A `defaults` section with tabs and mixed duration units. It sets every setting for which hafleet has a default.
 const DEFAULTS: &str = "\
 defaults
 \tmode\thttp
@@ -141,14 +141,14 @@ fn bind_names_are_dropped_unless_used() {
 
 #[test]
 fn unsupported_parts_are_kept_raw_and_reported() {
-    // The unsupported part of each section:
+    // Each of these sections has something that a spec's fields cannot express:
     // - frontend web: a certificate outside the node's certificate directory;
     // - backend hashed: an algorithm that depends on server order, with servers that are not sorted by name;
     // - backend agent: server options without a spec field;
     // - backend differ: servers with different health checks;
     // - frontend agent: the same name as a backend;
     // - frontend socket: no TCP bind;
-    // - backend asked: an HTTP check that fields cannot express, which stays raw without a note;
+    // - backend asked: a negated `http-check expect` (the only case that produces no note);
     // - listen all: a spec has no `listen` sections;
     // - backend last: it inherits from a different `defaults` section.
     let import = imported(&format!(
@@ -238,7 +238,7 @@ fn defaults_are_imported_without_frontends_or_backends() {
 }
 
 #[test]
-fn consistent_hashing_keeps_explicit_weights() {
+fn weights_are_written_explicitly_with_consistent_hashing() {
     let servers = " server a 192.0.2.1:80\n server b 192.0.2.2:80\n";
     let config_with = |hash_type_line: &str| {
         format!("{DEFAULTS}backend caches\n balance uri\n{hash_type_line}{servers}")
@@ -279,7 +279,7 @@ fn last_httpchk_wins() {
 }
 
 #[test]
-fn unusual_files_are_never_partly_converted() {
+fn unusual_files_are_kept_verbatim_or_imported_without_notes() {
     for text in [
         "",
         "\u{0}",

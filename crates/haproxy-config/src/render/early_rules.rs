@@ -1,4 +1,4 @@
-//! Frontend rules that run before the user's rules: traffic capture, ACME challenge responses and the blocklist.
+//! *Early rules* precede the user's rules in a frontend: traffic capture, ACME challenge responses and the blocklist.
 //!
 //! The blocklist is a map that is updated at runtime. Its content is not part of the rendered configuration.
 
@@ -66,9 +66,9 @@ pub fn is_blocklist_line(line: &str) -> bool {
     line == COUNTER_TABLE || line.contains("/blocks.map')")
 }
 
-/// Writes the `raw` lines of `frontend`, and inserts the early rules at the position that [`first_rule`] finds. Some
-/// raw rules, such as `tcp-request connection`, may precede that position. HAProxy always runs those rules first, and
-/// would warn if they followed the early rules.
+/// Writes the `raw` lines of `frontend`, and inserts the early rules at the position that [`first_rule`] finds. Raw
+/// rules such as `tcp-request connection` may stay above that position. HAProxy evaluates such rules first regardless
+/// of their position, and warns if they are written below the early rules.
 ///
 /// Returns whether the frontend counts blocked requests.
 pub(super) fn write_with_raw_lines(

@@ -36,8 +36,8 @@ impl Listener {
         matches_ip && self.port == address.port()
     }
 
-    /// Returns whether a socket bound to `other` would receive connections for this listener. A wildcard IPv6 socket is
-    /// assumed to be IPv6-only. For a dual-stack socket this can miss an overlap, but the kernel then rejects the bind.
+    /// Returns whether a socket bound to `other` would receive connections for this listener. A socket on `::` counts
+    /// as IPv6-only. If it is dual-stack, this method can miss an overlap, but the kernel still rejects the bind.
     pub fn overlaps(&self, other: SocketAddr) -> bool {
         let is_same_address = match self.address {
             None => true,

@@ -31,8 +31,10 @@ const MASTER_WORKER_KEYWORDS: [&str; 2] = ["master-worker", "mworker-max-reloads
 /// The prefix that comments out a master-worker line. Do not reword it: see [`RenderedConfig::comment_out`].
 const MASTER_WORKER_COMMENT: &str = "    # left to hafleet's agent:";
 
-/// The configuration of one node. Its *body* is the text of `haproxy.cfg` without the per-process [`Prelude`]. Its
-/// *digest* covers the body, maps and spec files. Its [`ReloadSignature`] covers only what needs a reload to change.
+/// The configuration of one node.
+///
+/// The *body* is the text of `haproxy.cfg` without the [`Prelude`], which is hafleet's own `global` section. The
+/// *digest* covers the body, maps and spec files. The [`ReloadSignature`] covers only what cannot change at runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedConfig {
     // Applying a change clones this struct several times, so the large fields are behind an `Arc`.
@@ -44,7 +46,7 @@ pub struct RenderedConfig {
     pub(super) aux_files: Vec<AuxFile>,
     /// The entries of the spec's `files`.
     pub(super) spec_files: Vec<RenderedSpecFile>,
-    /// The spec path of each line of `body`.
+    /// For each line of `body`, the path of the spec field that produced it.
     origins: Arc<Vec<Origin>>,
     /// If the body comes from a template: the template's 1-based line number for each line of the body.
     pub(super) template_lines: Arc<Vec<usize>>,
@@ -123,8 +125,8 @@ impl RenderedConfig {
         &self.spec_files
     }
 
-    /// Returns whether a Lua script may read files. Such a script does not see changes that the Runtime API makes to a
-    /// map or ACL list, because it keeps the content that it has read.
+    /// Returns whether a Lua script might read files. A script that has read a map or ACL file keeps that content, and
+    /// does not see later changes that are made through the Runtime API.
     pub fn may_lua_read_files(&self) -> bool {
         // Every file that is not known to be data may be a script.
         let scripts = self.spec_files.iter().filter(|file| !file.is_data());
@@ -136,9 +138,8 @@ impl RenderedConfig {
         self.spec_files.iter().map(RenderedSpecFile::name)
     }
 
-    /// Returns the spec path of the body's 1-based `line`, such as `frontends[0].binds[1]`, `backends[0].servers[3]`,
-    /// `frontends[0].raw[2]`, `template`, `haproxy_cfg` or `raw`. The path is empty for a line that belongs to the spec
-    /// as a whole.
+    /// Returns the spec path of the body's 1-based `line`, such as `frontends[0].binds[1]`, `template` or `raw`. The
+    /// path is empty for a line that belongs to the spec as a whole.
     pub fn origin(&self, line: usize) -> Option<String> {
         let origin = self.origins.get(line.checked_sub(1)?);
         origin.map(Origin::to_string)
@@ -156,7 +157,7 @@ impl RenderedConfig {
                 Origin::Path(path) if origin.is_verbatim() => {
                     let count = lines_seen_by_field.entry(path).or_insert(0);
                     *count += 1;
-                    // The renderer writes a blank line before the top-level `raw`.
+                    // Do not count the blank line that the renderer writes before the top-level `raw`.
                     Some(*count - usize::from(path == "raw"))
                 }
                 _ => None,
@@ -204,7 +205,7 @@ impl RenderedConfig {
     }
 
     /// Returns how long to wait after a reload for the stick table transfer, or zero without a `peers` section. HAProxy
-    /// gives the old process this long to start the transfer (Configuration Manual, section 3.5).
+    /// allows the old process the same time to start the transfer (Configuration Manual, section 3.5).
     pub fn stick_table_sync_timeout(&self) -> Duration {
         const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
         let mut lines = self.body.lines().map(str::split_whitespace);
@@ -331,11 +332,11 @@ impl RenderedConfig {
     }
 
     /// Prepends `prefix` to each line that satisfies `is_match`. Unlike deletion, this preserves line numbers.
-    /// Every matching line must contain one of `keywords`, which are used to skip the scan.
+    /// Every matching line must contain one of `keywords`. If the body contains no keyword, its lines are not scanned.
     ///
-    /// Do not reword the prefixes, because that changes the digest. With a changed digest, an upgraded agent reloads
-    /// HAProxy unless the [`ReloadSignature`] is unchanged. The signature can differ between releases: hafleet 0.2.0
-    /// computed it differently for templates and `haproxy_cfg`.
+    /// Do not reword the prefixes, because an agent upgrade could then reload HAProxy. A new prefix changes the digest,
+    /// and the agent reloads if the [`ReloadSignature`] has changed too. The signature can differ between releases:
+    /// hafleet 0.2.0 computed it differently for templates and `haproxy_cfg`.
     fn comment_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
         // A keyword may have several words, with any whitespace between them.
         let may_occur = |keyword: &&str| {

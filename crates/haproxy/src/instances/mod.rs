@@ -38,7 +38,7 @@ pub struct HaproxyInstance {
     pub process: ProcessId,
     /// Whether it runs in master-worker mode (`-W`, `-Ws`) and can therefore reload on a signal.
     pub has_master: bool,
-    /// The process that serves traffic. Equal to `process` without a master.
+    /// The process that serves traffic. If there is no master, this is the same as `process`.
     pub worker: ProcessId,
     pub supervisor: Supervisor,
     /// The configuration files in load order, translated to paths that hafleet can open from outside a container.
@@ -57,7 +57,7 @@ pub struct HaproxyInstance {
 /// The executable of a process. The file is held open so that it cannot be swapped for another one.
 #[derive(Debug)]
 pub struct Executable {
-    /// The path from which HAProxy would next be started. After an upgrade, it names a newer file than the open one.
+    /// The path from which HAProxy was started. After an upgrade, the file at this path is newer than `open_file`.
     pub path: PathBuf,
     open_file: File,
 }
@@ -103,7 +103,7 @@ impl HaproxyInstance {
                 Self::inspect(*root, &children.collect::<Vec<_>>())
             })
             .collect();
-        // Without a master, a reload leaves the old process draining. Keep only the newest one per configuration.
+        // Without a master, a draining old process looks like another instance. Keep only the newest per configuration.
         let is_newest = |instance: &Self, all: &[Self]| {
             let mut same_config = all.iter().filter(|other| other.files == instance.files);
             same_config.all(|other| other.process.started <= instance.process.started)
@@ -168,13 +168,13 @@ impl HaproxyInstance {
     pub fn executable(&self) -> Result<Executable, ExecutableError> {
         let inaccessible = ExecutableError::Inaccessible;
         let running = File::open(format!("/proc/{}/exe", self.worker.pid)).map_err(inaccessible)?;
-        // `path` is filled in below. It is derived from the open file, so that it cannot name a different executable.
+        // `path` is filled in below from the open file's descriptor, so both fields refer to the same executable.
         let executable = Executable {
             path: PathBuf::new(),
             open_file: running,
         };
         let target = fs::read_link(executable.fd_path()).map_err(inaccessible)?;
-        // The kernel appends this suffix if an upgrade has replaced the file.
+        // The kernel appends " (deleted)" if an upgrade has replaced the file.
         let bytes = target.as_os_str().as_bytes();
         let bytes = bytes.strip_suffix(b" (deleted)").unwrap_or(bytes);
         let path = PathBuf::from(OsStr::from_bytes(bytes));

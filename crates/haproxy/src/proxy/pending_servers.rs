@@ -7,8 +7,8 @@
 //! A server is *pending* while it waits for that check. There are two special cases:
 //!
 //! - If no other server of the backend can take requests, a new server gets traffic immediately.
-//! - The servers of a new backend are not marked down. If the backend takes over existing routes, it is *published*
-//!   (made available to routes) only after their first checks.
+//! - The servers of a new backend are not marked down. If the backend takes over existing routes, the agent waits for
+//!   the servers' first checks before it *publishes* the backend, which makes the backend available to routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,8 +22,8 @@ use super::runtime_apply::commands;
 use crate::plan::{ServerRef, Step};
 use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 
-/// A server's polling interval is the time that it has been pending, divided by this number. The interval grows because
-/// each poll briefly blocks an HAProxy that has many servers.
+/// A server's polling interval is the time that it has been pending, divided by this number: 6 s after one minute.
+/// Polling slows down because each poll briefly blocks an HAProxy that has many servers.
 const POLL_BACKOFF_DIVISOR: u32 = 10;
 
 /// The longest wait for check results before a new backend is published. HAProxy starts the first check within 1 s.
@@ -136,7 +136,7 @@ impl CheckProgress {
             "DOWN" => Self::Pending,
             // For example, `DOWN 1/3` means that one of three required checks has passed.
             status if status.starts_with("DOWN ") && status.contains('/') => Self::Passed,
-            // `hold_back` drains a server before it marks the server down.
+            // `hold_back` drains a new server temporarily, so a draining server may still be waiting for its check.
             status if status.starts_with("DRAIN") => Self::Pending,
             _ => Self::NoLongerPending,
         }
@@ -172,8 +172,8 @@ pub(super) async fn servers_to_hold(
     if checked_in_existing_backends.is_empty() {
         return Ok(BTreeSet::new());
     }
-    // Count, per backend, the servers that are in service now and that `steps` take out of service. This excludes
-    // servers that `steps` add, and servers whose removal is already pending.
+    // Count, per backend, the servers that `steps` take out of service. Skip servers that are not in service now: those
+    // that `steps` add, and those whose removal is already pending.
     let mut leaving_counts: BTreeMap<&str, u64> = BTreeMap::new();
     for target in steps.iter().filter_map(server_taken_out_of_service) {
         if !added.contains(target) && !pending_removals.contains(target) {
@@ -235,7 +235,7 @@ fn may_move_traffic(steps: &[Step]) -> bool {
     });
     let added_keys: BTreeSet<_> = added_keys.collect();
     // Each route is a map entry. A new `HOST/PATH` entry takes requests away from an existing route with a shorter
-    // path. The exception is a new host, which has no existing routes.
+    // path. If `steps` also add an entry for `HOST` alone, the host is new and has no existing routes.
     let extends_served_host = |key: &&str| {
         key.split_once('/')
             .is_some_and(|(host, _)| !added_keys.contains(host))
@@ -291,8 +291,8 @@ fn server_taken_out_of_service(step: &Step) -> Option<&ServerRef> {
     }
 }
 
-/// Takes the new server `target` out of maintenance and marks it down. The server moves to drain instead of ready.
-/// Otherwise it would receive traffic in the moment before it is marked down.
+/// Moves the new server `target` from maintenance to drain, and then marks it down. Draining keeps traffic away from
+/// the server between these two commands. The caller sets the server to ready afterwards.
 pub(super) async fn hold_back(
     session: &mut Session,
     target: &ServerRef,

@@ -69,7 +69,7 @@ impl RingReader {
                     }
                 }
                 _ = self.idle_checks.tick() => {
-                    // Wait for a whole interval without data, so that the last lines are not lost.
+                    // End the stream only after a whole interval without data, so that the last lines are not lost.
                     if self.is_idle && self.is_replaced_and_drained() {
                         return Ok(None);
                     }

@@ -116,7 +116,7 @@ fn boxed(stream: impl Stream + 'static) -> Box<dyn Stream> {
 #[derive(Debug, Clone)]
 pub struct RuntimeSocket {
     kind: SocketKind,
-    /// The path of a UNIX socket. For a TCP socket, this field holds the address, which is used only in messages.
+    /// The path of a UNIX socket, or the address of a TCP socket as text. The latter is used only in error messages.
     path: PathBuf,
     timeout: Duration,
     max_reply: usize,
@@ -167,7 +167,7 @@ impl RuntimeSocket {
 
     /// Runs `command` and returns the reply without trailing empty lines.
     ///
-    /// The client remains usable if the future is cancelled, but HAProxy may have executed the command.
+    /// The client remains usable if the future is cancelled, but HAProxy may already have executed the command.
     ///
     /// # Errors
     /// Fails if the reply is incomplete, or if the command is unknown or not permitted.
@@ -195,10 +195,10 @@ impl RuntimeSocket {
         Ok(reply)
     }
 
-    /// Runs a command that modifies state. The command succeeds only if the reply is empty or a known confirmation.
+    /// Runs a command that modifies state.
     ///
     /// # Errors
-    /// Fails like [`Self::query`], and also if HAProxy rejects the command.
+    /// Fails like [`Self::query`], and also if the reply is neither empty nor a known confirmation message.
     pub async fn execute(&self, command: &Command) -> Result<(), RuntimeError> {
         let reply = self.query(command).await?;
         check_confirmation(command, &reply)
@@ -330,7 +330,7 @@ impl RuntimeSocket {
         }
         let mut reply = Vec::with_capacity(INITIAL_REPLY_CAPACITY);
         let limit = u64::try_from(self.max_reply).unwrap_or(u64::MAX);
-        // The extra byte reveals a reply that exceeds the limit.
+        // Read one byte more than the limit, to detect a reply that is too long.
         let mut bounded = stream.take(limit.saturating_add(1));
         bounded.read_to_end(&mut reply).await.map_err(io_error)?;
         if reply.len() > self.max_reply {
@@ -386,7 +386,6 @@ fn check_confirmation(command: &Command, reply: &str) -> Result<(), RuntimeError
     })
 }
 
-/// Returns a function that converts a parser's error message into [`RuntimeError::Malformed`].
 fn malformed(command: &Command) -> impl Fn(String) -> RuntimeError {
     let command = command.to_string();
     move |reason| RuntimeError::Malformed {

@@ -1,7 +1,7 @@
 //! The seccomp filter of a sandboxed child.
 //!
-//! Kernels before 5.13 lack Landlock, which restricts file and network access. This filter therefore repeats those
-//! restrictions where it can. It sees only system call numbers and flags, not paths.
+//! The sandbox restricts file and network access with Landlock, but kernels before 5.13 lack Landlock. This filter
+//! therefore enforces the same restrictions where it can. It sees only system call numbers and flags, not paths.
 
 use std::collections::BTreeMap;
 
@@ -115,8 +115,8 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
             libc::SYS_sendto,
             vec![SeccompRule::new(vec![has_destination])?],
         );
-        // HAProxy 3.3 and later respond with `sendmsg`, whose destination the filter cannot inspect. Allowing every
-        // `sendmsg` is acceptable, because a dry-run configuration contains no destination to send to.
+        // HAProxy 3.3 and later send responses with `sendmsg`, whose destination the filter cannot inspect. Allowing
+        // every `sendmsg` is acceptable, because a dry-run configuration contains no destination to send to.
         forbidden.remove(&libc::SYS_sendmsg);
     }
     // Opening for writing is allowed because HAProxy opens /dev/null that way. Creating and truncating are not.
@@ -130,7 +130,7 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
     forbidden.insert(libc::SYS_openat, open_rules(2)?);
     #[cfg(target_arch = "x86_64")]
     forbidden.insert(libc::SYS_open, open_rules(1)?);
-    // These calls take their arguments through a pointer. On `ENOSYS`, libc falls back to `clone` and `openat`.
+    // seccomp cannot inspect the flags of these calls. On `ENOSYS`, libc falls back to `clone` and `openat`.
     let unsupported = [libc::SYS_clone3, libc::SYS_openat2];
     let unsupported = unsupported
         .into_iter()

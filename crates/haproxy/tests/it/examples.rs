@@ -1,5 +1,5 @@
 //! Applies each spec that `hafleet spec examples` prints and sends requests through it. A second HAProxy provides the
-//! HTTP servers, and small echo servers provide the others.
+//! HTTP servers, and small echo servers provide the TCP servers.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -98,7 +98,7 @@ fn start_echo_server(address: SocketAddr, greeting: &'static [u8], reply_prefix:
         return;
     }
     let socket = TcpSocket::new_v4().unwrap();
-    // HAProxy binds the same port on the wildcard address.
+    // Share the port, because HAProxy may bind the same port on the wildcard address.
     socket.set_reuseport(true).unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind(address).unwrap();

@@ -22,7 +22,7 @@ use crate::web::{Traffic, served_by, spawn_app};
 
 /// The server port for specs that get no requests.
 const UNUSED_PORT: u16 = 9;
-/// The marker file that exists while firewall rules may be installed. Despite its name, `hold-syn` uses it too.
+/// The file that exists while firewall rules may be installed. The `hold-syn` strategy uses the same file name.
 const RULES_MARKER: &str = "drop-syn";
 
 fn web_ipv4() -> SocketAddr {
@@ -151,8 +151,8 @@ fn auto_passes_sockets_and_enables_migration() {
             "{handover}"
         );
         let home = Home::new();
-        // HAProxy 2.6 does not recognise an IPv6 socket that is passed to it, and `noreuseport` prevents it from
-        // binding its own. On that version, the agent falls back from `pass-fds` to `hold-syn`.
+        // HAProxy 2.6 does not recognise a passed IPv6 socket, and `noreuseport` prevents it from binding a new socket
+        // to the same port. On that version, the agent falls back from `pass-fds` to `hold-syn`.
         let handover = reload_under_traffic(home.settings(), "noreuseport").await;
         let is_expected = handover.starts_with("pass-fds: ") || handover.starts_with("hold-syn: ");
         assert!(is_expected, "{handover}");
@@ -201,7 +201,7 @@ fn failed_start_with_noreuseport_restores_last_configuration() {
         assert_eq!(home.config(), before);
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
         let restored_pid = proxy.observe().await.pid.unwrap();
-        // The old process had to stop first, so the last configuration now runs in a new process.
+        // `noreuseport` forced the old process to stop first, so a new process now runs the last configuration.
         assert_ne!(restored_pid, first.pid);
         drop(proxy);
         let mut proxy = home.open().await;

@@ -156,7 +156,6 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Returns the `instance_protocol` field, which defaults to `protocol` without TLS.
     pub fn instance_protocol(&self) -> Protocol {
         self.instance_protocol
             .unwrap_or(match self.protocol.is_http() {
@@ -338,7 +337,7 @@ impl LoadBalancer {
     /// Returns whether a discovered instance is excluded, individually or through its zone or subnet.
     pub fn excludes(&self, instance: &Endpoint) -> bool {
         let zone = instance.zone.as_ref();
-        // An `Endpoint` has no subnet field. Instead, discovery sets the weight to 0 if the subnet is excluded.
+        // An `Endpoint` has no subnet field. Discovery marks an instance in an excluded subnet with weight 0 instead.
         let is_subnet_excluded = !self.except_subnets.is_empty() && instance.weight == 0;
         is_subnet_excluded
             || self.except_instances.contains(&instance.name)

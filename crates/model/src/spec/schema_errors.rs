@@ -18,8 +18,8 @@ const MAX_ERRORS: usize = 20;
 /// The number of path segments that identify a top-level item, such as `frontends[0]`.
 const ITEM_PATH_LEN: usize = 2;
 
-/// A spec with at least this many values gets only its first error reported. Finding each further error would require
-/// deserializing the whole spec again.
+/// If a spec has at least this many YAML values, only its first error is reported. Finding each further error would
+/// require deserializing the whole spec again.
 const MAX_VALUES_FOR_RECOVERY: usize = 50_000;
 
 pub(super) type PathError = serde_path_to_error::Error<serde_json::Error>;
@@ -155,8 +155,8 @@ impl Repairs {
         true
     }
 
-    /// Removes the innermost field on `path`. If `path` ends at a list item, removes the whole list, because removing
-    /// only the item would shift the indexes in later errors.
+    /// Removes the innermost field on `path`. If `path` ends at a list element, removes the whole list, because
+    /// removing only the element would shift the indexes in later errors.
     fn remove_field(&mut self, value: &mut Value, path: &[Segment]) -> bool {
         let mut path = path.to_vec();
         while !path.is_empty() && mapping_key(path.last()).is_none() {
@@ -174,8 +174,8 @@ impl Repairs {
     fn record_repair(&mut self, path: &[Segment]) {
         let item = path.get(..ITEM_PATH_LEN).unwrap_or(path);
         self.changed_items.insert(format_path(item));
-        // Items refer to each other by name. A repair can break such references if it changes a name, a whole item or a
-        // whole top-level list.
+        // Top-level items refer to each other by name. A repair can break such references if it changes a name, a whole
+        // item or a whole top-level list.
         self.affects_references |=
             path.len() <= ITEM_PATH_LEN || mapping_key(path.last()) == Some("name");
     }
@@ -513,7 +513,7 @@ mod tests {
         // The invalid address is replaced with a placeholder, which must not cause a second error.
         let messages = error_messages("", ", servers: [{name: a, address: [1], port: 80}]");
         assert_eq!(messages.len(), 1, "{messages:?}");
-        // The reference to `app` is not reported as broken, because the user may have meant `backends` to define it.
+        // The invalid `backends` is replaced with an empty list. The reference to `app` must not be reported as broken.
         let text = "version: 1\nbackends: 5\nfrontends: [{name: web, binds: [{port: 80}], default_backend: app}]\n";
         assert_eq!(load(text).unwrap_err().0.len(), 1);
     }

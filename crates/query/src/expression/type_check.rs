@@ -1,8 +1,8 @@
 //! Type-checks a CEL expression, and collects its [`Dependencies`]: the statistics that nodes must send to evaluate it.
 //!
-//! A *record* is a value with named fields, such as a load balancer. `Type::join` returns the common type of two types,
-//! if they have one. `Type::Never` is the element type of an empty list, and joins with every type.
-//! `Type::Dyn` is a type that is known only at run time.
+//! A *record* is a value with named fields, such as a load balancer. Each field that the expression may read is a
+//! dependency. `Type::join` returns the common type of two types, if they have one. `Type::Never` is the element type
+//! of an empty list, and joins with every type. `Type::Dyn` is a type that is known only at run time.
 
 use cel::IdedExpr;
 use cel::common::ast::operators as op;
@@ -32,7 +32,7 @@ pub(super) fn check(
         dependencies: Dependencies::default(),
     };
     let ty = checker.type_of(root)?;
-    // The result is returned whole, so all fields of its records are needed.
+    // The user sees the entire result, so every field of every record in the result is a dependency.
     checker.dependencies.add_all_fields(&ty);
     Ok(Checked {
         ty,
@@ -110,8 +110,8 @@ impl<'a> Checker<'a> {
 
     /// Returns the common type of two values, such as the branches of a conditional.
     ///
-    /// Merging can turn a record type into `dyn`. The checker then requests all fields of that record, because it
-    /// cannot track which fields of a `dyn` value are used.
+    /// Merging can turn a record type into `dyn`. All fields of that record then become dependencies, because the
+    /// checker cannot track which fields of a `dyn` value are read.
     fn merge(&mut self, left: &Type, right: &Type) -> Option<Type> {
         let joined = left.join(right);
         if joined.as_ref().is_none_or(|ty| ty.records().is_empty()) {
@@ -137,7 +137,8 @@ impl<'a> Checker<'a> {
                 continue;
             };
             let (key, value) = (self.type_of(&entry.key)?, self.type_of(&entry.value)?);
-            // Only scalars may be keys. Otherwise, each `.map(a, {a: a})` would double the size of the type.
+            // Only scalars may be keys. If maps were allowed as keys, each `.map(a, {a: a})` in a chain would double
+            // the size of the type.
             if !key.is_key() {
                 let message = format!(
                     "a map key must be a string, int, uint or bool, found {} {key}",
@@ -279,7 +280,7 @@ impl<'a> Checker<'a> {
                 let name = call.args.first().and_then(string_literal);
                 self.dependencies.add_backend(name);
             }
-            // The server may be in any backend.
+            // The argument is a server, which may be in any backend. `None` adds a dependency on all backends.
             Function::SurvivesRestart => self.dependencies.add_backend(None),
             Function::Connections => self.dependencies.counters = true,
             Function::Sum
@@ -451,7 +452,7 @@ impl<'a> Checker<'a> {
                 self.dependencies.add_field(record, name);
                 match record.field(name) {
                     Some(field_type) => Ok(field_type),
-                    // Accept unknown statistics columns, because a newer HAProxy version may have added them.
+                    // Except in `Type::Lb`, fields are HAProxy statistics. A newer HAProxy may report unknown ones.
                     None if !matches!(record, Type::Lb) => Ok(Type::Dyn),
                     None => {
                         let hint = suggestion(name, &record.field_names());

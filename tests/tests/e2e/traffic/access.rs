@@ -8,11 +8,11 @@ use crate::EXIT_REFUSED;
 
 #[test]
 #[ignore = "needs root"]
-fn team_members_see_only_their_backends_while_granted() {
+fn team_members_need_view_traffic_and_see_only_their_own_backends() {
     let fleet = Fleet::builder().nodes(2).start();
     let _servers = fleet.start_servers([8101]);
 
-    // Both teams serve a part, but only `shop` has `view_traffic`.
+    // Each team applies a part, but only the team `shop` has the `view_traffic` permission.
     let spec_without_view_traffic = fleet.spec_with_teams("first", &["shop", "blog"]);
     let spec_with_view_traffic = spec_without_view_traffic.replace(
         "members: [shop-ci]",
@@ -27,7 +27,7 @@ fn team_members_see_only_their_backends_while_granted() {
             .expect_code(0);
         service.wait_served(&fleet, 8101);
     }
-    // Wait for the reload to finish. A new HAProxy process serves requests before then, and `tail` would miss them.
+    // Wait for the reload to finish. The new HAProxy process already serves requests, but `tail` would miss them.
     fleet.wait_converged(&fleet.spec_revision(fleet.wait_leader()));
 
     // `blog` may not watch any traffic. `shop` may watch only its own backends.

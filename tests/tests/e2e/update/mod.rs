@@ -77,7 +77,6 @@ frontend web
         fs::write(self.path("haproxy.j2"), template).unwrap();
     }
 
-    /// Returns a `hafleet update` command that uses these files and the mock cloud.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(hafleet_binary());
         command.arg("update").args(arguments);
@@ -126,7 +125,6 @@ frontend web
         text.trim().parse().ok()
     }
 
-    /// Returns the instance IDs that HAProxy responds with.
     fn served_ids(&self) -> io::Result<Vec<String>> {
         let stream = UnixStream::connect(self.path("web.sock"))?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
@@ -261,7 +259,7 @@ fn failed_update_changes_nothing() {
     expect_unchanged();
     fixture.cloud.clear_fault();
 
-    // A group without instances.
+    // The security group `nobody` has no instances. That is an error even if another group has some.
     let empty_group = ["--security-group", "nobody"];
     fixture.expect_failure(&empty_group, EXIT_REFUSED, &["nobody", "--allow-empty"]);
     expect_unchanged();
@@ -347,7 +345,7 @@ backend servers
         fixture.config()
     );
 
-    // The cron script's embedded Python and its `--eip` option are not supported.
+    // Two features of the cron script are not supported: Python code in templates, and `--eip`.
     fs::write(fixture.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
     fixture.expect_failure(
         &base_args,

@@ -74,7 +74,7 @@ pub(crate) async fn run(
 }
 
 /// Returns the provider that `--provider` names. Without that option, a CI job gets a provider for CI jobs, and a user
-/// gets a provider for users. If several fit, `previous` decides: it names the provider of the last sign-in.
+/// gets a provider for users. If several fit, the provider of the last sign-in (`previous`) is selected.
 fn select_provider<'a>(
     providers: &'a [Provider],
     args: &LoginArgs,
@@ -92,7 +92,7 @@ fn select_provider<'a>(
             )
         });
     }
-    // If the fleet has only one provider, select it for any caller. `obtain_token` fails if it cannot be used.
+    // Select a sole provider for both users and CI jobs. `obtain_token` fails later if the caller cannot use it.
     if let [provider] = providers {
         return Ok(provider);
     }
@@ -249,7 +249,7 @@ mod tests {
     use crate::args::{Cli, Command};
 
     #[test]
-    fn provider_is_selected_by_option_kind_or_previous_sign_in() {
+    fn provider_is_selected_by_name_then_caller_type_then_previous_sign_in() {
         let providers = [("company", "id"), ("github", ""), ("gitlab", "")];
         let providers = providers.map(|(name, client_id)| Provider {
             name: name.to_owned(),
@@ -266,7 +266,7 @@ mod tests {
                 Err(failure) => failure.to_string(),
             }
         };
-        // The arguments are the fleet's providers, the command's options and the provider of the previous sign-in.
+        // `--device` indicates a user, and `--token-env` a CI job. Only "company" has a client ID, so it is for users.
         assert_eq!(select(&providers, "--device", "gitlab"), "company");
         assert_eq!(select(&providers, "--token-env T", "gitlab"), "gitlab");
         assert_eq!(select(&providers, "--provider github", "gitlab"), "github");

@@ -57,7 +57,7 @@ pub async fn order(
         Err(not_managed(name))?;
     }
     let renewal = acme.renew(ordered.clone(), request.revoke, author.clone());
-    // `unrevoked` lists the certificates that the fleet can replace but not revoke, because a user uploaded them.
+    // The fleet cannot revoke a certificate that a user uploaded. `unrevoked` lists such certificates.
     let unrevoked = renewal.await.map_err(|error| match error {
         RenewError::NotLeading => leader_not_ready(),
         RenewError::UnknownCertificate(name) => not_managed(&name),
@@ -202,7 +202,7 @@ fn put_account(
 ) -> Result<bool, Failure> {
     let mut account = secrets.acme().unwrap_or(generated).clone();
     if let Some(imported) = imported.filter(|imported| imported.thumbprint != account.thumbprint) {
-        // The existing ACME accounts are tied to the old key, so forget them. Keep the external account bindings.
+        // The accounts at the CAs are tied to the old key, so forget them. Keep only the external account bindings.
         account
             .registrations
             .retain(|_, registration| registration.binding.is_some());

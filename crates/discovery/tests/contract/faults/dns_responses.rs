@@ -25,7 +25,7 @@ fn watch_records(
     record: DnsRecord,
     settings: SourceSettings,
 ) -> SourceWatcher {
-    // Omit the trailing dot of `NAME`, because the source must treat the name as fully qualified anyway.
+    // Pass `NAME` without its trailing dot, to test that the source still treats the name as fully qualified.
     SourceWatcher::spawn(Box::new(fixture.source_for("app.test", record, settings)))
 }
 

@@ -27,7 +27,7 @@ impl Inspector {
         limit: &SharedRateLimit,
         node_count: u32,
     ) -> Result<ClientRates, RuntimeError> {
-        // Even if every node omits a client, the fleet undercounts that client by at most a quarter of the limit.
+        // Counts up to `threshold` are omitted. A client's omitted counts thus total at most a quarter of the limit.
         let threshold = limit.requests / 4 / node_count.max(1);
         match self.live_process() {
             Some(current) => {

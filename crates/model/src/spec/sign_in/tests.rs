@@ -96,7 +96,7 @@ fn email_rule_needs_a_verified_email() {
 }
 
 #[test]
-fn denial_explains_that_the_provider_omitted_the_groups_claim() {
+fn denial_reports_when_a_user_has_too_many_groups_for_the_token() {
     let claims = json!({"sub": "1", "_claim_names": {"groups": "src1"}});
     let denial = evaluate(USER_PROVIDER, "{claims: {groups: shop}}", claims).unwrap_err();
     assert!(denial.contains("too many groups"), "{denial}");
@@ -187,7 +187,7 @@ fn overly_broad_rules_are_rejected() {
         assert!(error.to_string().contains(expected), "{claims}: {error}");
     }
 
-    // Rules that identify a customer of the issuer are valid. `spec()` panics if a rule is invalid.
+    // These issuers serve many customers, so a valid rule must identify one. `spec()` panics if a rule is invalid.
     spec(GITHUB, "{claims: {repository_owner_id: 7}}");
     spec(gitlab, "{claims: {project_id: '7'}}");
     spec(google, "{claims: {hd: example.com}}");
@@ -250,7 +250,7 @@ fn write_access_from_any_branch_causes_a_warning() {
 }
 
 #[test]
-fn replacing_haproxy_cfg_keeps_providers_and_their_files() {
+fn replacing_the_spec_with_haproxy_cfg_keeps_providers_and_their_files() {
     let settings = format!("{CI_PROVIDER}, keys: keys.json");
     let previous = spec(&settings, "{claims: {sub: ci}, role: admin, teams: [shop]}");
     let wrapped = load(&wrap_haproxy_cfg("global\n", &previous)).unwrap().spec;
