@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::host::hafleet_binary;
 
-/// A root CA and the identities (certificates with keys) that it has issued. Each is a subdirectory of `root`.
+/// A root CA and the identities (certificates with keys) that it has issued. Each has its own subdirectory of `root`.
 #[derive(Debug)]
 pub struct TestCa {
     root: PathBuf,
@@ -41,7 +41,7 @@ impl TestCa {
         self.issue(id, &["--node", id, "--address", &address.to_string()])
     }
 
-    /// Issues the node `id` a second identity with another address, and returns its directory, `directory_name`.
+    /// Issues a second identity for the node `id`, with another address. Returns the path of `directory_name`.
     pub fn issue_duplicate_node(
         &self,
         directory_name: &str,

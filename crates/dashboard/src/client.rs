@@ -23,8 +23,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time for which a snapshot is cached, regardless of the number of open pages.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
-/// Added to [`SNAPSHOT_TTL`] per server and node, because large fleets are expensive to query. With 50 nodes and 200
-/// servers, the total addition is 7.5 s.
+/// Added to [`SNAPSHOT_TTL`] for each server on each node, because large fleets are expensive to query. For example,
+/// 50 nodes with 200 servers each add 7.5 s.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
 /// The time for which the nodes' traffic samples ([`Activities`]) are cached.
@@ -97,8 +97,8 @@ pub struct Cache {
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     pub(crate) frontends: Vec<Frontend>,
-    /// The name of a spec field that contains HAProxy syntax: `haproxy_cfg`, `template` or `raw`. Such a field can add
-    /// routes that `frontends` does not show.
+    /// Set to `haproxy_cfg`, `template` or `raw` if the spec uses that field. These fields contain HAProxy syntax,
+    /// which can add routes that `frontends` does not show.
     pub(crate) custom_field: Option<&'static str>,
 }
 
@@ -149,7 +149,7 @@ impl FleetClient {
         let fetched_at = Instant::now();
         let mut status = status?;
         if self.connector.is_cache_shared() {
-            // A warning about this user's own certificate must not be shown to other users.
+            // Other users will read this snapshot, so remove any warning about this user's own certificate.
             let problems = &mut status.problems;
             problems.retain(|problem| problem.id != Problem::CALLER_CERTIFICATE_ID);
         }
@@ -223,7 +223,7 @@ impl FleetClient {
         Ok(routing)
     }
 
-    /// Lists the connected agent's blocklist. If `min_revision` is not empty, first waits briefly for that revision.
+    /// Lists the connected agent's blocklist. Unless `min_revision` is empty, the agent first waits briefly for it.
     pub(crate) async fn blocks(
         &self,
         min_revision: &str,

@@ -100,10 +100,10 @@ impl Engine {
         self.publish(node.clone(), Ok(SourceResponse::default()));
     }
 
-    /// Approves the removals that the [guard](crate::guard) has deferred, and returns whether there were any.
+    /// Approves the deferred server removals of `name`, and returns whether there were any.
     ///
-    /// The guard defers a mass removal of servers, because the source may be faulty. `name` is a backend's name, or
-    /// [`crate::evaluator::SERVICES`] for the services that are defined in etcd.
+    /// The [guard](crate::guard) defers a mass removal of servers, because the source may be faulty. `name` is a
+    /// backend's name, or [`crate::evaluator::SERVICES`] for the services that are defined in etcd.
     pub fn approve(&mut self, name: &str) -> bool {
         let state = self.evaluation.backends.get(name);
         let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));

@@ -2,8 +2,8 @@
 //! publishes has a TXT *ownership record*, which identifies the last writer. Every write replaces that record.
 //!
 //! A write is an atomic batch of changes. The batch deletes the old ownership record and creates a new one. The
-//! deletion fails unless the record still has the value that the writer read. If two writers read the same record, only
-//! one of them can therefore succeed. A random nonce ensures that a new record never equals an earlier record.
+//! deletion fails unless the record still has the value that the writer read. Of two writers that read the same record,
+//! only the first succeeds. A random nonce ensures that a new record never equals an earlier record.
 
 use std::fmt;
 use std::str::FromStr;
@@ -58,7 +58,7 @@ impl Ownership {
     /// Parses the TXT record set that was found at [`Self::record_name`].
     ///
     /// # Errors
-    /// Fails if the set is not an ownership record. The caller must then not modify the name, whose owner is unknown.
+    /// Fails if the set is not an ownership record. The name's owner is then unknown, so the caller must not modify it.
     pub fn from_record(record: &RecordSet) -> Result<Self, OwnershipError> {
         let invalid = || OwnershipError {
             found: format!("{:?}", record.data)

@@ -15,11 +15,11 @@ pub struct NodeObservation {
     pub weight: u8,
     /// Whether the membership protocol considers the node alive.
     pub is_live: bool,
-    /// Whether the agent reports that HAProxy is serving. The last report of an unreachable agent is ignored.
+    /// Whether the agent reports that HAProxy is serving. This field is ignored unless `is_live` is set.
     pub is_serving: bool,
     pub has_spec: bool,
     pub is_drained: bool,
-    /// The leader probes a node only if the node's agent reports no current HAProxy status. Otherwise this is `None`.
+    /// `None` if the node was not probed. The leader probes only nodes whose agent reports no current HAProxy status.
     pub probe: Option<ProbeResult>,
 }
 
@@ -27,7 +27,7 @@ pub struct NodeObservation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeResult {
     Succeeded,
-    /// HAProxy did not respond. If HAProxy has no port to probe, this means that a quorum cannot reach the node.
+    /// HAProxy did not respond. Also used if HAProxy has no port to probe and a quorum cannot reach the node.
     Failed,
     /// HAProxy has no port to probe, and the node may still be reachable from other nodes.
     Inconclusive,
@@ -85,8 +85,9 @@ pub struct NodeSelection {
 
 /// Selects the nodes to publish. `previous` contains the nodes that are currently published.
 ///
-/// The selection fails open (invariant I8). If removing nodes would leave fewer than `min_published` (at least 1), no
-/// member of the fleet is removed. Sending clients to a node that may be down is better than sending them nowhere.
+/// The selection fails open (invariant I8), because a node that may be down is better for clients than no node. If
+/// removals would leave fewer than `min_published` nodes (at least 1), all previous nodes stay published, except those
+/// that have left the fleet.
 pub fn select_nodes(
     nodes: &BTreeMap<NodeId, NodeObservation>,
     previous: &BTreeSet<NodeId>,

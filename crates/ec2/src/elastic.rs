@@ -237,7 +237,7 @@ fn convert_address(address: &Address, region: &str) -> Option<ElasticIp> {
     })
 }
 
-/// Returns the private addresses of a network interface. The list is empty unless it is attached to an instance.
+/// Returns the private addresses of a network interface, or nothing if the interface is not attached to an instance.
 fn interface_addresses(network_interface: &NetworkInterface, region: &str) -> Vec<PrivateAddress> {
     let attachment = network_interface.attachment();
     let Some(instance) = attachment.and_then(|attachment| attachment.instance_id()) else {

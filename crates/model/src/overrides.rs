@@ -94,8 +94,8 @@ pub struct Provenance {
     pub comment: String,
     /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.
     pub since_ms: i64,
-    /// The expiry time by the leader's clock, or `None` for no expiry. A node's clock may differ from the leader's.
-    /// Each node therefore takes only the remaining duration, and counts it down from when it stored the document.
+    /// The expiry time by the leader's clock, or `None` for no expiry. Clocks may differ, so a node does not use this
+    /// time directly. It counts down the entry's remaining duration from the moment when it stored the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
 }
@@ -184,8 +184,8 @@ pub struct Overrides {
     /// IPs and ACME certificates, because the original fleet may still be using them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hold: Option<Provenance>,
-    /// The current rollout. `rollout`, `rollback` and `promotion` are parsed separately, so that a newer version's
-    /// format cannot invalidate the whole document. An unparsable value leaves the field `None` and stays in `others`.
+    /// The current rollout. [`Self::parse`] parses this field and the next two individually, so that a newer version's
+    /// format cannot invalidate the whole document. An unparsable value stays in `others`, and its field is `None`.
     #[serde(skip)]
     pub rollout: Option<Arc<Rollout>>,
     /// The record of the last rollout that was rolled back. Its JSON key is `tried`.
@@ -243,7 +243,7 @@ impl Overrides {
 
     /// Serializes the document body deterministically.
     pub fn body(&self) -> String {
-        // serde skips these three fields, so they are written through `others`.
+        // serde skips `rollout`, `rollback` and `promotion`, so they are written through `others`.
         let mut stored = self.clone();
         let rollout = self.rollout.as_ref().map(serde_json::to_value);
         let rollback = self.rollback.as_ref().map(serde_json::to_value);
@@ -331,7 +331,7 @@ impl Overrides {
         self
     }
 
-    /// Converts the times of expiring entries to a clock that is `offset_ms` ahead. Their remaining time is unchanged.
+    /// Adds `offset_ms` to the timestamps of the entries that have an expiry, to convert them to another clock.
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let nodes = self.nodes.values_mut().map(|drain| &mut drain.provenance);
         let servers = self.servers.values_mut();

@@ -118,7 +118,7 @@ fn spec_edit_is_applied_to_candidate() {
         candidate
     );
 
-    // If the spec already contains the edit, only the candidate changes.
+    // An edit may leave the spec text as it is, and change only the candidate.
     let candidate_only = overrides_with(before.with_edit((OLD, OLD), &candidate));
     assert_eq!(
         desired_text("lb3", OLD, &candidate_only, BEFORE_DEADLINE_MS),
@@ -228,7 +228,8 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
         (Operation::Abort | Operation::Promote, None) => {}
         (Operation::Revert, _) => {
             let next_spec = history[0].spec.clone();
-            // An old rollout that started from the initial spec would become active again, so roll it back first.
+            // The overrides may still hold a rollout that started from the initial spec. Roll it back first, because
+            // restoring the initial spec would reactivate it.
             if next_spec != snapshot.spec
                 && snapshot.overrides.rollout_for(digest(&next_spec)).is_some()
             {
@@ -249,10 +250,10 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
 }
 
 /// A node may receive the revisions of the spec and of the overrides in any order, and may miss some. Its configuration
-/// depends only on which spec and which overrides it holds, so checking every such pair covers every delivery order.
+/// depends only on the two revisions that it holds. Checking every pair of revisions thus covers every delivery order.
 #[test]
 fn desired_config_is_correct_in_any_delivery_order() {
-    // Each base-5 number with five digits encodes one sequence of five operations.
+    // Try every sequence of five operations. Each base-5 digit of `code` is an index into `OPERATIONS`.
     let sequence_count = 5_usize.pow(5);
     for code in 0..sequence_count {
         let operations = (0..5).map(|digit| OPERATIONS[code / 5_usize.pow(digit) % 5]);
@@ -270,7 +271,8 @@ fn desired_config_is_correct_in_any_delivery_order() {
     }
 }
 
-/// For every pair of spec and overrides, checks that the canary lb3 has all of the spec's edits and lb1 runs the spec.
+/// Pairs each spec in `history` with the overrides of each snapshot. For every pair, the canary lb3 must run a text
+/// that has all of the spec's edits, and lb1 must run the spec itself.
 fn assert_no_edit_is_lost(history: &[Snapshot], operations: &[Operation]) {
     for spec in history.iter().map(|snapshot| &snapshot.spec) {
         for snapshot in history {
@@ -297,7 +299,7 @@ fn assert_candidate_runs_only_during_rollout(history: &[Snapshot], operations: &
             BEFORE_DEADLINE_MS,
         );
         let last_candidate = text.lines().rfind(|line| line.starts_with("candidate "));
-        // After a promotion, the spec itself has a `candidate` line. A node that runs the spec runs no candidate.
+        // A promotion leaves a `candidate` line in the spec, so that line alone does not prove that a candidate runs.
         let running = if text == snapshot.spec {
             None
         } else {
@@ -327,10 +329,11 @@ fn automatic_rollout_can_be_renewed_and_promoted() {
     assert!(!rollout.needs_renewal(1_000));
     assert!(rollout.needs_renewal(60_000));
 
-    // Until `plan.promoted` is set, `is_promoted_to` compares digests. Afterwards, it compares revisions.
+    // While `plan.promoted` is unset, any revision with the candidate's text counts as the promoted revision.
     assert!(
         rollout.is_promoted_to(revision_id(2, NEW)) && !rollout.is_promoted_to(revision_id(2, OLD))
     );
+    // Once `plan.promoted` is set, a later revision with the same text does not count.
     rollout.plan.as_mut().unwrap().promoted = Some(revision_id(2, NEW).revision);
     assert!(!rollout.is_promoted_to(revision_id(3, NEW)));
     // Even if the previous spec becomes current again, no node runs the candidate.

@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use crate::overview::{NodeView, Overview};
 
-/// The interval between stored samples. Rates are measured since the second-newest sample, so they cover one to two
-/// intervals. Until there are two samples, rates cover less than one interval.
+/// The minimum time between two stored [`Sample`]s of a node. The older of the last two samples is the *baseline*.
+/// Rates cover the time since the baseline: one to two windows, or less while there is only one sample.
 const WINDOW: Duration = Duration::from_secs(10);
 /// The age at which samples and response times are discarded as stale.
 const MAX_AGE: Duration = Duration::from_secs(60);
@@ -120,7 +120,7 @@ pub struct Counters {
     pub(crate) errors: u64,
     /// The number of responses from an HTTP server. Zero for backends and TCP servers.
     pub(crate) responses: u64,
-    /// HAProxy's average queue, connect and response time.
+    /// HAProxy's three averages: queue time, connect time and response time.
     pub(crate) timers_ms: [u64; 3],
     /// The time since a server last received a request.
     pub(crate) idle_for: Option<Duration>,
@@ -163,7 +163,7 @@ impl Counters {
     }
 }
 
-/// Returns the weight (0 to 1) of the first `old_count` responses in HAProxy's average of `total_count` responses.
+/// Returns how much (0 to 1) the first `old_count` responses contribute to HAProxy's average of all `total_count`.
 fn history_weight(old_count: u64, total_count: u64) -> f64 {
     let (old, total, limit) = (old_count as f64, total_count as f64, AVERAGED_RESPONSES);
     // Up to the limit, all responses weigh the same. Each response beyond it shrinks the weight of all earlier ones.
@@ -171,21 +171,22 @@ fn history_weight(old_count: u64, total_count: u64) -> f64 {
     decay * old.min(limit) / total.min(limit)
 }
 
-/// Returns the mean of the responses that moved HAProxy's average from `before` to `now`.
+/// Estimates the mean time of the new responses, which moved HAProxy's average from `before` to `now`.
 ///
-/// HAProxy's average lags by hundreds of responses, so it hides a server that has just become slow. HAProxy also rounds
-/// the average to milliseconds, so a range of means fits the data. The result is the mean that is closest to `now`.
+/// HAProxy's average lags by hundreds of responses, so it hides a server that has just become slow. This function
+/// removes the contribution of the old responses, whose weight in the average is `history_weight`.
 fn recent_mean(now: f64, before: f64, history_weight: f64) -> f64 {
     if history_weight >= 1.0 {
         return now;
     }
-    // Solve `now = history_weight * before + (1 - history_weight) * mean`, ignoring up to 1 ms of change as rounding.
+    // Solve `now = history_weight * before + (1 - history_weight) * mean`. HAProxy rounds its average to milliseconds,
+    // so ignore up to 1 ms of the change. The formula would otherwise amplify the rounding error.
     let change = now - before;
     let certain_change = change - change.clamp(-1.0, 1.0);
     (now + certain_change * history_weight / (1.0 - history_weight)).max(0.0)
 }
 
-/// The server name under which a [`Sample`] keeps a backend's own counters. No server has this name.
+/// The key of a backend's own counters in [`Sample::counters`]. It cannot collide with a server name.
 const BACKEND_ROW: &str = "";
 
 /// One node's counters at one time.
@@ -216,7 +217,7 @@ impl Sample {
     }
 }
 
-/// The recent samples by node ID, oldest first.
+/// The last two samples of each node, oldest first. Keyed by node ID.
 #[derive(Debug, Default)]
 pub struct PerformanceTracker(BTreeMap<String, Vec<Sample>>);
 
@@ -333,7 +334,7 @@ mod tests {
         // Ten responses of 2 s move an average of 5 ms to 44 ms.
         let slow = response_ms((0, 7, 9000, 0, 5), (5, 7, 9010, 0, 44)).unwrap();
         assert!((1900.0..2100.0).contains(&slow), "{slow}");
-        // The 2 s are also detected below `AVERAGED_RESPONSES`, where HAProxy's average is an arithmetic mean.
+        // The estimate is also 2 s with fewer than `AVERAGED_RESPONSES`, where HAProxy's average is an arithmetic mean.
         let early = response_ms((0, 7, 90, 0, 10), (5, 7, 100, 0, 209)).unwrap();
         assert!((1900.0..2100.0).contains(&early), "{early}");
         // A change of 1 ms may be due to rounding.
@@ -350,7 +351,7 @@ mod tests {
         let total: Performance = [busy, slow, Performance::default()].into_iter().sum();
         assert_eq!(total.error_percent, Some(5.0));
         assert_eq!(total.response_ms, Some(110.0));
-        // With two servers, the lower time (10 ms) is the median. The threshold adds `SLOW_MARGIN_MS`.
+        // With two servers, the lower time (10 ms) counts as the median. The threshold is 10 ms + `SLOW_MARGIN_MS`.
         assert_eq!(Performance::slow_threshold_ms([busy, slow]), 110.0);
     }
 }

@@ -7,9 +7,10 @@ use hafleet_model::report::DegradedBackend;
 
 use crate::counters::Sample;
 
-/// How long HAProxy may be unresponsive before the node fails.
+/// How long HAProxy may be unresponsive before the node counts as failed.
 const HAPROXY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an agent may be unreachable before the node fails. HAProxy gets the same time for its first response.
+/// How long an agent may be unreachable before the node counts as failed. Also applies to an HAProxy that has never
+/// responded.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of polling one node.
@@ -53,7 +54,7 @@ impl ProcessCheck {
         node: &NodeId,
         observation: &Observation,
     ) -> Option<String> {
-        // Assume a failure. The `Running` arm clears `failing_since` again.
+        // Start the failure timer unless it is already running. The `Running` arm below resets it.
         let failing_for = now.saturating_sub(*self.failing_since.get_or_insert(now));
         match observation {
             Observation::Running { .. } => {

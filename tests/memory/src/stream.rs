@@ -14,8 +14,8 @@ use crate::network::Path;
 /// The maximum number of bytes in flight in each direction.
 const BUFFER_SIZE: usize = 64 * 1024;
 
-/// One end of a connection. A write during a partition is discarded, and so are all later writes. If the process at
-/// either end dies, reads fail immediately.
+/// One end of a connection. The stream discards a write during a partition, and every later write even after the
+/// partition heals. If the process at either end dies, reads fail immediately.
 pub struct MemoryStream {
     /// Always `Some` until the stream is dropped.
     inner: Option<DuplexStream>,

@@ -34,7 +34,7 @@ impl Transcript {
         self.run_with_input(machine, line, None, EXIT_SUCCESS)
     }
 
-    /// Like [`Self::run`], but expects the exit status `code`. Any `input` is typed, but omitted from the transcript.
+    /// Like [`Self::run`], but expects the exit status `code`. `input` is typed at a terminal, and is not recorded.
     #[track_caller]
     fn run_with_input(
         &mut self,
@@ -76,7 +76,7 @@ fn without_progress(text: &str) -> String {
     final_lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Adds the machine `joining` to the fleet with a token from `member`. The transcript shows only the token's start.
+/// Adds the machine `joining` to the fleet with a token from `member`. The transcript abbreviates the token.
 fn join(transcript: &mut Transcript, member: &SiteMachine, joining: &SiteMachine) -> MachineOutput {
     let token = transcript
         .run(member, "hafleet node token")
@@ -105,7 +105,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     for (number, text) in [(1, &standard), (2, &shorter_timeout), (3, &reindented)] {
         let files = [("haproxy/haproxy.cfg", text.as_str())];
         let machine = match number {
-            // lb3 has the package installed; the others have only the binary.
+            // lb3 has the hafleet package with its systemd unit. lb1 and lb2 have only the hafleet binary.
             3 => site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files),
             _ => site.boot_with_haproxy(number, Distribution::Debian, &files),
         };
@@ -140,8 +140,8 @@ fn three_serving_load_balancers_become_a_fleet() {
         join(&mut transcript, lb1, other);
         transcript.run(other, "hafleet adopt --yes");
     }
-    // Reload lb3 just before the merge. Its new PID may arrive through gossip only during the merge, and the merge must
-    // not conclude that it caused the reload.
+    // Reload lb3 just before the merge, so that gossip may deliver lb3's new PID during the merge. `adopt --merge` must
+    // still report that the merge itself needed no reload.
     lb1.hafleet(&["node", "reload", "lb3"]).expect_code(0);
     let merged = transcript.run(lb1, "hafleet adopt --merge");
     merged.expect_output(&[

@@ -310,7 +310,7 @@ fn configured_limits_are_enforced() {
     let closed = attacker.run(|| {
         let connect = |_| TcpStream::connect(target).expect("the port is open");
         let streams: Vec<_> = (0..10).map(connect).collect();
-        // Check all connections concurrently, to finish before the handshake timeout.
+        // Check the connections concurrently, before the handshake timeout closes the others too.
         count_closed_concurrently(streams)
     });
     assert_eq!(closed, 5);

@@ -17,7 +17,7 @@ fn records_yaml() -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_without_credentials_yields_unless_it_is_the_last_node() {
+fn leader_without_credentials_steps_down_unless_it_is_the_last_node() {
     // The first node of a new fleet becomes its leader.
     let dns_fleet =
         DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |number, settings| {
@@ -65,7 +65,7 @@ fn term_is_learned_from_the_ownership_record() {
     dns_fleet.wait_owner(&fleet.node_numbers(), term + 40);
     dns_fleet.wait_published(&dns_fleet.others(follower));
 
-    // Pretend that an unknown node wrote in the current term, so the leader has to start a higher term.
+    // Pretend that an unknown leader wrote in the current term. The real leader then has to start a higher term.
     let (term, owner_id) = dns_fleet.owner();
     route53.rewrite_ownership(zone, DNS_NAME, |record| {
         record.replace(&format!("leader={owner_id},"), "leader=n9,")
@@ -78,7 +78,8 @@ fn term_is_learned_from_the_ownership_record() {
         leadership.term > term
     }));
 
-    // `authority` identifies the root CA. A fleet with the same name but another root CA is a different fleet.
+    // Pretend that another fleet with the same name wrote last. It differs only in `authority`, the fingerprint of its
+    // root CA. The leader must not overwrite its records, so the drained node stays published.
     route53.rewrite_ownership(zone, DNS_NAME, |record| {
         let (rest, _) = record.split_once(",authority=").unwrap_or_default();
         format!("{rest},authority=0123456789abcdef\"")
@@ -90,9 +91,9 @@ fn term_is_learned_from_the_ownership_record() {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_yields_to_a_node_that_can_reach_route53() {
-    // A leader tolerates an unreachable Route53 for a fixed 30 s before it yields, so only `make test-long` runs this
-    // test. Unit tests also cover the decision to yield.
+fn leader_that_cannot_reach_route53_steps_down() {
+    // A leader tolerates an unreachable Route53 for a fixed 30 s before it steps down, so only `make test-long` runs
+    // this test. Unit tests also cover the decision to step down.
     if !is_long_run() {
         return;
     }

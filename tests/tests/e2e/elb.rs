@@ -34,8 +34,8 @@ fn run_aws_elb(
     Some(elb::run_client(fleet, number, key, command))
 }
 
-/// Splits curl's output into pairs of a response body and a count of new connections. In the output, ` connects=N` and
-/// a newline follow each body. N is 0 if curl reused a connection.
+/// Splits curl's output into `(body, N)` pairs. Each response body is followed by ` connects=N` and a newline. N is the
+/// number of connections that curl opened for the request, so 0 means that curl reused a connection.
 fn responses_with_connect_counts(mut output: &str) -> Vec<(&str, &str)> {
     let mut responses = Vec::new();
     while let Some((body, rest)) = output.split_once(" connects=") {
@@ -283,8 +283,8 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
     });
 
     let key = elb::create_key(&fleet, "deploy", "admin");
-    // An instance registered through the ELB API may not point at an agent port either. The load balancer `bad` uses
-    // the agent port 6666 as its instance port.
+    // An instance registered through the ELB API may not point at an agent port either. Create two load balancers:
+    // `shop` forwards to the server's port 8101, and `bad` forwards to the agent's HTTP port 6666.
     let create = |name: &str, port: u16, instance_port: u16| {
         let listener =
             format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instance_port}");
@@ -333,8 +333,8 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         );
         assert!(rejected.stderr.contains("InvalidInstance"), "{rejected}");
     }
-    // The three-part form of an ordinary IPv4 address is accepted. Nodes treat `a.b.d` as a host name, and the resolver
-    // expands it to `a.b.0.d`, which is the server's address.
+    // An abbreviated address is accepted if it expands to an ordinary server. Register the server `a.b.0.d` as `a.b.d`.
+    // Nodes treat that form as a host name, and the resolver expands it.
     let [first, second, _, last] = fleet.outside_address().octets();
     register("shop", &format!("{first}.{second}.{last}")).expect_code(0);
     let wait = [
@@ -389,7 +389,7 @@ fn access_logs_are_private_and_complete_across_an_agent_restart() {
     };
     request("before");
     wait_logged("before");
-    // Wait until the agent has saved its log position. After a restart, it writes all lines past that position again.
+    // Wait until the agent has saved its log position. Otherwise the restarted agent would log `before` a second time.
     let checkpoint = node.settings().home.join("data/access-logs");
     wait_until("the log position is persisted", FLEET_TIMEOUT, || {
         fs::metadata(&checkpoint).is_ok_and(|checkpoint| checkpoint.len() > 0)

@@ -84,7 +84,7 @@ fn rolling_upgrade_loses_no_requests_or_writes() {
     let runner = FaultRunner::new(fleet);
     // Each override sets a higher weight, so the final weight identifies the last write.
     let mut weight = 0;
-    // The empty list (`disrupted_nodes`) means that no node may lose a request.
+    // The `[]` argument lists the nodes that may lose requests: none.
     let verdict = runner.run_scenario("a rolling upgrade", [], || {
         let mut outdated: BTreeSet<_> = runner.fleet().node_numbers().into_iter().collect();
         while let Some(number) = next_to_upgrade(runner.fleet(), &outdated) {
@@ -178,7 +178,7 @@ fn replicates_a_five_megabyte_spec() {
     rejected.expect_stderr(&["16777216"]);
 }
 
-/// Retries because a large spec can delay the leader's heartbeats, so that a write briefly finds no leader.
+/// Applies `spec` until it is accepted. A large spec can delay the leader's heartbeats, and a write then briefly fails.
 fn apply_with_retries(fleet: &Fleet, number: usize, spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
         let output = fleet.client_for(number).apply(spec, &[]);

@@ -89,7 +89,7 @@ fn minority_rejects_writes_unless_forced() {
             Err(format!("{markers:?}"))
         }
     });
-    // Only one of the two writes has won. Every node keeps the losing write as a conflict in its history.
+    // Only one of the two writes has won. Every node keeps the losing write as a conflict.
     for number in fleet.node_numbers() {
         wait_for("no write is lost", FLEET_TIMEOUT, || {
             let history = history(&fleet, number);

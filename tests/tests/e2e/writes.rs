@@ -1,4 +1,4 @@
-//! Spec writes: forwarding through any agent, history, plans, partial edits, and rejected writes that leave no trace.
+//! Spec writes: forwarding through any agent, history, plans, edit commands, and rejected writes that leave no trace.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
@@ -42,10 +42,10 @@ fn write_through_a_follower_reaches_every_node() {
     );
 }
 
-/// Makes n1 the leader while it still lacks the change that `write` makes.
+/// Calls `write` while n1 is down, then restarts n1 and kills the leader. n1 becomes the leader without that change.
 ///
-/// A restarted node fetches missed changes after a quarter of its gossip interval. `fleet` therefore needs a long
-/// interval, so that n1 is elected first.
+/// A restarted node fetches missed changes after a quarter of its gossip interval. `fleet` must have a long gossip
+/// interval, so that the election happens before that fetch.
 fn elect_n1_after_missed_write(fleet: &Fleet, write: impl FnOnce()) {
     fleet.kill_agent(1);
     let leader = fleet.wait_leader_among(&[2, 3]);
@@ -327,7 +327,7 @@ fn rejected_writes_change_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn concurrent_partial_edits_are_all_applied() {
+fn concurrent_server_edits_are_all_applied() {
     let fleet = Fleet::builder().start();
     let client = fleet.client();
     let backend = |name: &str| {
@@ -358,7 +358,7 @@ fn concurrent_partial_edits_are_all_applied() {
             });
         }
     });
-    // Repeating an edit writes nothing. All 20 servers and the comments are in the spec.
+    // Repeating an edit writes nothing.
     let repeated = client.run(&["server", "add", "a/n2", "10.9.9.2:80", "--wait", "30s"]);
     assert!(
         repeated
@@ -367,12 +367,13 @@ fn concurrent_partial_edits_are_all_applied() {
             .contains("nothing was written")
     );
     let text = client.run(&["spec", "get"]).expect_code(0).stdout;
+    // The spec has all 20 servers, and has kept its comments.
     assert_eq!(text.matches("name: n").count(), 20, "{text}");
     assert!(text.starts_with("# Header comment.") && text.matches("# inline comment").count() == 2);
     let servers = client.run(&["servers", "a"]).expect_code(0);
     assert!(servers.stdout.contains("a/n20"), "{servers}");
 
-    // `add` fails for an existing server or backend only if the values differ.
+    // Adding an existing server or backend fails if the values differ, and otherwise writes nothing.
     let conflicting = client.run(&["server", "add", "a/n2", "10.9.9.3:80"]);
     assert!(
         conflicting
@@ -420,7 +421,7 @@ fn spec_that_fails_a_routing_test_is_rejected() {
         spec.replace("\nbackends:\n", "\nbackends:\n  - {name: other}\n")
     };
     fleet.apply_and_wait(1, &with_route("b.test"));
-    // Changing only a route's host needs neither a reload nor validation by HAProxy. The routing tests must still run.
+    // Routing tests run even if only a route's host changes, which needs neither a reload nor validation by HAProxy.
     let rejected = client.apply(&with_route("a.test"), &[]);
     rejected.expect_failure(EXIT_INVALID, &["expected backend app, got backend other"]);
     fleet.apply_and_wait(1, &with_test("first", "app"));

@@ -122,8 +122,8 @@ fn ids_and_symptoms(view: &View, spec: &Header) -> Vec<(String, String)> {
     pairs.collect()
 }
 
-/// Returns a failure of a backend with two servers. `is_down` is `ALL_DOWN` if no server is up, or `SOME_DOWN` if one
-/// server is up. `down` names the servers that have failed their health check.
+/// Returns a failure of a backend with two servers. With `ALL_DOWN`, no server is up, and with `SOME_DOWN`, one server
+/// is up. `down` lists only the servers that failed their health check, not those that were taken out of service.
 fn backend_failure(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> DegradedBackend {
     DegradedBackend {
         backend: backend.into(),
@@ -256,7 +256,7 @@ fn canary_failure_is_not_blamed_on_the_spec() {
 fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
     let (mut view, spec) = fleet();
     let since_ms = spec.written_at_ms + 10_000;
-    // Makes all nodes report `failure`, and overrides the state or weight of the server `path` at the time `set_at_ms`.
+    // Makes all nodes report `failure`. The server `path` gets an override of its state or weight, dated `set_at_ms`.
     let mut is_spec_blamed = |failure: &DegradedBackend, path: &str, state, weight, set_at_ms| {
         report_failure(&mut view, &[0, 1, 2], failure);
         let provenance = provenance_since(set_at_ms);
@@ -281,7 +281,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
     };
     let (drain, maint) = (Some(AdminState::Drain), Some(AdminState::Maint));
 
-    // Overrides that took a server out of service just when the outage began.
+    // These three overrides explain the outage, because they took a server out of service just when it began.
     assert!(!is_spec_blamed(
         &none_failed,
         "site/s1",
@@ -304,8 +304,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         since_ms
     ));
 
-    // The next four overrides do not explain the outage. The first is on another backend, and the second has a nonzero
-    // weight. The third was set before the spec was written, and the fourth after the outage began.
+    // The remaining overrides do not explain the outage. This one is on another backend.
     assert!(is_spec_blamed(
         &none_failed,
         "api/s1",
@@ -313,6 +312,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         None,
         since_ms
     ));
+    // A nonzero weight leaves the server in service.
     assert!(is_spec_blamed(
         &none_failed,
         "site/s1",
@@ -320,6 +320,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         Some(5),
         since_ms
     ));
+    // This drain was set before the spec was written.
     assert!(is_spec_blamed(
         &none_failed,
         "site/s1",
@@ -327,6 +328,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         None,
         since_ms - 60_000
     ));
+    // This drain was set after the outage began.
     assert!(is_spec_blamed(
         &one_failed,
         "site/s1",
@@ -467,7 +469,7 @@ fn remedy_is_to_rejoin_if_peers_reject_this_node() {
 }
 
 #[test]
-fn remedy_for_revoked_peer_is_rejoin_instead_of_restart() {
+fn revoked_peer_is_advised_to_rejoin_not_restart() {
     let (mut view, spec) = fleet();
     let error = ConnectError::RejectedLocally {
         target: view.members[2].report.address.to_string(),
@@ -554,7 +556,7 @@ fn automatic_rollback_is_reported_for_a_day_or_until_next_spec() {
         problems.first().map(|problem| problem.symptom.clone())
     };
 
-    // The spec is older than each of the following rollbacks.
+    // Make the spec older than each of the following rollbacks. `STALE_OVERRIDE_MS` is one day.
     spec.written_at_ms = NOW - 2 * STALE_OVERRIDE_MS;
     let expected = "The canary spec by ada on lb3 was rolled back";
     assert_eq!(
@@ -585,7 +587,7 @@ fn paused_rollout_warns_after_an_hour() {
     // Returns the ID and cause of the first problem, for a rollout that has been paused for `paused_ms`.
     let first_problem = |paused_ms: i64| {
         let mut patch = rollout::SpecPatch::between("a", "b");
-        // The rollout counts only if `base` is the current spec's digest. `patch.result` is the candidate's digest.
+        // A rollout is active only if its patch applies to the current spec.
         patch.base = spec.id.digest;
         let mut rollout = Rollout {
             submitted: patch.result,
@@ -602,7 +604,7 @@ fn paused_rollout_warns_after_an_hour() {
                 until_ms: None,
             },
         };
-        // A rollout does not store when it was paused. That time is derived from the deadline, which `renew` sets.
+        // Backdate the pause. A rollout derives the time of its pause from its deadline, which `renew` sets.
         rollout.renew(NOW - paused_ms);
         let overrides = Overrides {
             rollout: Some(Arc::new(rollout)),

@@ -44,7 +44,7 @@ pub(crate) async fn status(
         };
         match update {
             Some(status) => {
-                // A terminal that accepts colours also accepts the escape sequence that clears it.
+                // Colour support indicates that the terminal also understands the escape sequence to clear the screen.
                 if printer.is_human_readable() && print::has_colour() {
                     print::clear_screen()?;
                 }
@@ -66,7 +66,7 @@ pub(crate) async fn status(
 }
 
 /// Adds an explanation to a connection error if the local agent is *standalone*. A standalone agent manages HAProxy
-/// without the fleet, and cannot be queried. It writes the reason for that state to a marker file, which is read here.
+/// without the fleet, and cannot be queried. The explanation comes from a marker file that the agent writes.
 fn add_local_diagnosis(failure: Failure, agent_config_path: &Path) -> Failure {
     let config = hafleet_agent::Config::load(agent_config_path).ok();
     let standalone = config.and_then(|config| hafleet_agent::StandaloneMarker::read(&config));
@@ -211,8 +211,8 @@ fn format_team(team: &v1::TeamStatus) -> String {
 
 const MAX_LISTED_CONFLICTS: usize = 5;
 
-/// Formats the revisions that were lost in conflicts, newest first. A joining node may have brought revisions from a
-/// different fleet, and those get a separate line.
+/// Formats the revisions that were lost in conflicts, newest first. Revisions that a joining node brought from another
+/// fleet get a separate line.
 fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
     let (from_other_fleets, from_this_fleet): (Vec<_>, Vec<_>) = status
         .conflicts
@@ -275,8 +275,8 @@ fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
     (!entries.is_empty()).then(|| format!("removed {}", entries.join(", ")))
 }
 
-/// Formats how many nodes have applied the latest discovered servers. Witnesses, which vote but run no HAProxy, are not
-/// counted. Returns `None` before the first discovery result.
+/// Formats how many nodes have applied the latest discovered servers. Returns `None` before the first discovery result.
+/// Witness nodes are not counted, because they only vote and run no HAProxy.
 fn format_discovery(status: &v1::FleetStatus) -> Option<String> {
     let latest = &status.endpoints.as_ref()?.revision;
     let is_current = |node: &&v1::NodeStatus| {
@@ -357,7 +357,7 @@ fn is_canary(node: &v1::NodeStatus) -> bool {
 fn local_config_note(node: &v1::NodeStatus) -> Option<String> {
     let config = node.own_configuration.as_ref()?;
     if is_canary(node) {
-        // A canary also reports its candidate in `own_configuration`.
+        // On a canary, `own_configuration` describes the candidate, not a local configuration.
         return None;
     }
     let (id, description) = (&node.id, describe_local_config(config));

@@ -13,11 +13,12 @@ const ACK: u8 = 2;
 const BAD_CLUSTER: u8 = 3;
 const UNKNOWN_MESSAGE_TYPE: u8 = 9;
 const LOCAL_GENERATION: u64 = 5;
+/// The deletion status of a key that is not deleted.
 const STATUS_SET: u8 = 0;
 /// The counters in a digest (see [`Message::digest`]) for a node that has sent one heartbeat and no values.
 const HEARTBEAT_ONLY: [u64; 3] = [1, 0, 0];
 
-/// Returns the validator of [`local_node`], in the fleet `shop`.
+/// Returns the rules with which [`local_node`], a member of the fleet `shop`, validates incoming frames.
 fn rules() -> FrameRules {
     FrameRules::new(
         FleetName::new("shop").unwrap(),
@@ -250,7 +251,8 @@ fn forged_state_is_rejected_only_for_the_current_generation() {
         .unwrap();
 }
 
-/// An *echo* is this node's own state, sent back by a peer that received an outdated digest from this node.
+/// A peer that received an outdated digest from this node may *echo* this node's own state back. A genuine echo never
+/// has a version above the highest that this node has published, which is 7 in this test.
 #[test]
 fn only_published_local_versions_may_be_echoed() {
     let rules = rules();
@@ -267,7 +269,7 @@ fn only_published_local_versions_may_be_echoed() {
     };
     let accepted = rules.check(&Message::new(ACK).delta(&echo(7)).0).unwrap();
     assert!(chitchat_survives(vec![accepted]));
-    // The unpublished version 8 appears in a value, as the maximum version, and as the last garbage-collected version.
+    // Version 8 is rejected in all three positions: a value's version, the maximum version, and `last_gc_version`.
     let cases: [&[Operation<'_>]; 3] = [
         &echo(8),
         &[
@@ -351,7 +353,7 @@ fn newer_local_generation_is_recorded() {
 }
 
 #[test]
-fn full_digest_accepts_no_new_nodes_until_some_are_forgotten() {
+fn node_limit_rejects_new_nodes_until_some_are_forgotten() {
     let rules = rules();
     let mut first_error = None;
     // Each generation of a node has its own digest entry, so every round adds 100 entries.
@@ -366,7 +368,7 @@ fn full_digest_accepts_no_new_nodes_until_some_are_forgotten() {
         }
     }
     assert_eq!(first_error, Some(FrameError::TooManyNodes));
-    // Nodes that chitchat has forgotten free their space.
+    // Once chitchat has forgotten all of those nodes, there is room for a new node.
     rules.set_known_nodes([].iter());
     let syn = Message::new(SYN)
         .digest(&[(node("y", 1), HEARTBEAT_ONLY)])

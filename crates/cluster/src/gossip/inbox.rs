@@ -13,10 +13,10 @@ use tonic::Streaming;
 use super::{FrameError, FrameRules};
 use crate::proto;
 
-/// The capacity of each queue. While the frame queue is full, this node stops reading, and peers drop their frames.
+/// The capacity of each queue. While the frame queue is full, this node stops reading, so peers drop unsent frames.
 const CAPACITY: usize = 256;
 
-/// The number of consecutive rejected frames that closes a peer's stream. A single rejection may be transient, but a
+/// A peer's stream is closed after this many consecutive rejected frames. A single rejection may be transient, but a
 /// series indicates an incompatible peer.
 const MAX_CONSECUTIVE_REJECTIONS: u32 = 8;
 
@@ -164,7 +164,7 @@ impl FrameReceiver {
         Ok(())
     }
 
-    /// Converts a stream error. Tonic reports an oversized frame as `OutOfRange`, which counts as a rejection.
+    /// Converts a stream error. An oversized frame, which tonic reports as `OutOfRange`, also counts as a rejection.
     fn stream_error(&self, status: tonic::Status) -> GossipStreamError {
         if status.code() == tonic::Code::OutOfRange {
             self.record_rejection(&status);

@@ -90,7 +90,7 @@ fn file_is_readable_only_by_its_owner() {
     );
 }
 
-/// Simulates `kill -9` by copying the open file between and during transactions.
+/// Simulates `kill -9` by copying the open file while another thread keeps writing.
 #[test]
 fn acknowledged_writes_survive_a_crash() {
     let directory = tempfile::tempdir().unwrap();
@@ -453,8 +453,8 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         Term(4),
         "the cached term remains available"
     );
-    // Two other stores at the same path are rejected. One has no owner, as if it had been created while the disk was
-    // unmounted. The other belongs to node `c`.
+    // A different store file at the same path is rejected. The first file has no owner, as if it had been created while
+    // the disk was unmounted. The second belongs to node `c`.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
         if let Some(owner) = owner {
@@ -486,7 +486,7 @@ fn outdated_copy_is_rejected_on_reopening() {
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     drop(store);
-    // Take three copies: from an earlier run, from this run before the term is raised, and of the current state.
+    // Take three copies: one from an earlier run, one from this run before the term is raised, and a current one.
     let earlier_run = copy("earlier run");
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), EPOCH_MS).unwrap();

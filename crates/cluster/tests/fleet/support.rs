@@ -253,7 +253,7 @@ impl Fleet {
     pub(crate) async fn kill(&mut self, id: &NodeId) {
         let node = self.running.remove(id).unwrap();
         drop(node);
-        // The store can be reopened once the node's last task has exited.
+        // Wait until the node's last task has exited. The store stays locked until then.
         let path = self.machines[id].directory.path().join("state.redb");
         let closed = tokio::time::timeout(WAIT_TIMEOUT, async {
             while Store::open(&path).is_err() {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use hafleet_api::v1;
 
 /// The resolution of latency histograms: bucket `i` starts at 2^(i/8) microseconds.
-/// The middle of a bucket is within 5 % of all its values.
+/// Every value in a bucket is within 5 % of the bucket's midpoint.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
 /// Adds `request` to `counts`. A request that was sampled at a rate of one in N counts N times.
@@ -26,7 +26,7 @@ pub(super) fn add_request(counts: &mut v1::TrafficCounts, request: &v1::Captured
     add_latency(counts, bucket_index, weight);
 }
 
-/// Adds `other` to `sum`. The additions saturate, because `other` may come from a peer.
+/// Adds `other` to `sum`. The additions saturate, because a peer may send arbitrarily large counts.
 pub(super) fn add_counts(sum: &mut v1::TrafficCounts, other: &v1::TrafficCounts) {
     sum.requests = sum.requests.saturating_add(other.requests);
     sum.max_uncounted = sum.max_uncounted.saturating_add(other.max_uncounted);
@@ -53,7 +53,7 @@ fn percentile_ms(counts: &v1::TrafficCounts, fraction: f64) -> f64 {
         remaining <= 0.0
     });
     bucket.map_or(0.0, |bucket| {
-        // Use the middle of the bucket.
+        // Use the bucket's midpoint.
         let log2_microseconds = (f64::from(bucket.index) + 0.5) / BUCKETS_PER_DOUBLING;
         log2_microseconds.exp2().round() / 1e3
     })
@@ -70,7 +70,7 @@ pub(super) fn rank(summaries: &[&v1::TrafficSummary], max_rows: usize) -> v1::Tr
     ranked.sort_by_key(|(_, requests)| std::cmp::Reverse(*requests));
 
     let mut total = merge_row(summaries, |summary| summary.total.as_ref());
-    // The share of the total is 1, or 0 if there were no requests.
+    // The total row's share is 1, or 0 if there were no requests.
     total.share = ratio(total.requests, total.requests);
     let rows = ranked
         .into_iter()
@@ -105,7 +105,7 @@ fn merge_row(
             continue;
         };
         add_counts(&mut sum, counts);
-        // Nodes that joined the stream later have counted for a shorter time.
+        // Compute each node's rate separately, because some nodes may have started counting later than others.
         requests_per_second += counts.requests as f64 / summary.seconds.max(1.0);
     }
     v1::TrafficRow {

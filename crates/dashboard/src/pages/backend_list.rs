@@ -26,7 +26,7 @@ const COLUMNS: [(&str, &str, &str); 6] = [
 /// A backend's servers and traffic on all load balancers.
 #[derive(Clone, Copy, Default)]
 pub(super) struct BackendSummary {
-    /// The fewest servers that any load balancer reports as up. `max_up` is the most.
+    /// Load balancers may disagree on how many servers are up. `min_up` is the lowest count, and `max_up` the highest.
     pub(super) min_up: usize,
     pub(super) max_up: usize,
     pub(super) total: usize,
@@ -63,7 +63,7 @@ impl BackendSummary {
 
     /// Returns the value in the column `sort` and a tie-breaker. Larger values are listed first.
     fn sort_key(&self, sort: &str) -> (f64, f64) {
-        // A missing metric sorts below zero.
+        // A backend without the metric is listed last.
         let metric = |value: Option<f64>| value.unwrap_or(-1.0);
         let errors = self.performance.errors_per_second.unwrap_or_default();
         match sort {
@@ -207,7 +207,7 @@ fn summary(context: &PageContext<'_>, backends: &BackendSummaries) -> Markup {
     let missing: BTreeSet<_> = missing.map(|node| node.node_id.as_str()).collect();
     let facts = [
         html! { @if !missing.is_empty() { "no data from " b { (formatting::names(missing.into_iter())) } } },
-        // Link to all failing requests, because a request that matches no route fails without appearing in any backend.
+        // A request that matches no route fails without appearing in any backend, so also link to all failing requests.
         html! { @if traffic::may_watch(context) { a href="traffic?status=5xx" { "All failing requests" } } },
     ];
     super::title(&headline, &facts)

@@ -85,7 +85,7 @@ impl CheckReconciler {
         self.error.as_deref()
     }
 
-    /// Forces a resync. Call this if the provider rejects records, because they may refer to a check that was deleted.
+    /// Forces a resync. Call this if the provider rejects records, which may refer to a check that no longer exists.
     pub(super) fn invalidate(&mut self) {
         self.synced_at = None;
     }
@@ -158,8 +158,8 @@ impl CheckReconciler {
         self.retry_at = Some(Instant::now() + self.backoff.next_delay());
     }
 
-    /// Schedules the pruning of checks that an earlier leader left behind. A sync normally schedules pruning, but no
-    /// sync runs if no checks are desired. In that case, this method looks for records that still refer to checks.
+    /// Schedules the pruning of checks that an earlier leader left behind. Pruning normally follows a sync, but no sync
+    /// runs if no checks are desired. A record that still refers to a check is then the only sign of leftover checks.
     ///
     /// Call this before writing the records, because the write removes their references to the checks.
     pub(super) fn detect_inherited_checks(&mut self, decisions: &Decisions) {
@@ -198,7 +198,8 @@ impl CheckReconciler {
             let task = tokio::spawn(sync);
             self.running = Some(CheckTask { task });
         } else if self.needs_pruning && are_all_names_converged(&decisions.names) {
-            // If the provider rejected a change, the old records are still in place. Keep the checks that they use.
+            // Keep the desired checks, and any check that a current record still uses. A record can use an obsolete
+            // check if the provider rejected the record's update.
             let sets = decisions.names.iter().flat_map(|name| &name.current.sets);
             let used_ids = sets.filter_map(|set| set.health_check.clone());
             let desired_ids = self.ids.iter().flat_map(BTreeMap::values);

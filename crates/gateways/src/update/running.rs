@@ -1,4 +1,4 @@
-//! Finds the running HAProxy and determines how to reload it. An update does this before it replaces the configuration.
+//! Finds the running HAProxy and determines how to reload it, before an update replaces the configuration file.
 //!
 //! A supervised process is never replaced by a new daemon, because the supervisor would then start a second HAProxy.
 //! If the supervisor cannot reload the process, the update fails.
@@ -21,7 +21,7 @@ const MAX_COMM_LEN: usize = 15;
 /// How HAProxy is running, which determines the reload method.
 #[derive(Debug)]
 pub(super) enum RunMode {
-    /// No HAProxy process uses the file.
+    /// No HAProxy process uses the configuration file.
     Stopped,
     /// Unsupervised processes, which a new daemon replaces.
     Daemons(Vec<ProcessId>),
@@ -117,12 +117,13 @@ impl HaproxyProcess {
         self.has_any_flag(&["-W", "-Ws"]) || !workers(self.id, binary).is_empty()
     }
 
-    /// Returns whether the process runs in the foreground under a live parent. Such a parent may restart it.
+    /// Returns whether the process runs in the foreground under its original parent, which may restart it.
     ///
     /// Two kinds of processes are unsupervised:
     ///
     /// - Daemons. A daemon either has `-D`, or is a session leader without a foreground flag (`-db`, `-d`).
-    /// - Orphans. An orphan's parent is PID 1, but the orphan is neither in PID 1's session nor a session leader.
+    /// - Orphans, which PID 1 has adopted. A child that PID 1 started itself is not an orphan. Such a child shares the
+    ///   session of PID 1, or is a session leader.
     fn is_supervised(&self) -> bool {
         let leads_session = self.session_id == self.id.pid;
         let has_foreground_flag = self.has_any_flag(&["-db", "-d"]);
@@ -174,8 +175,8 @@ impl HaproxyProcess {
     }
 }
 
-/// Returns the HAProxy processes in the PID file. For a worker, returns its master instead. Skips processes that are
-/// not HAProxy, because another program may have reused a stale PID and must not be signalled.
+/// Returns the HAProxy processes in the PID file, with each worker replaced by its master. A stale PID may now belong
+/// to another program. Such a process is skipped, because it must not be signalled.
 pub(super) fn processes_in_pid_file(
     pid_file: &Path,
     binary: &Path,

@@ -109,7 +109,8 @@ fn load_balancer_errors_include_the_field_path() {
         ),
         ("web1, 192", "'web 1', 192", "is not a valid instance"),
     ] {
-        // Without the wildcard record, only `hosts` can distinguish load balancers that share a port.
+        // Also remove the wildcard DNS record, which gives each load balancer a host name. Load balancers that share a
+        // port then need `hosts`.
         let text = TWO_BALANCERS.replace(from, to).replace("'*.lb.", "'lb.");
         let error = validation_error(&text);
         assert!(error.contains(expected), "{error}");
@@ -135,8 +136,8 @@ fn instances_in_excluded_subnets_get_weight_zero() {
             other => panic!("{other:?}"),
         })
         .collect();
-    // The instance list and the Auto Scaling group each get two sources. The first match wins, so the source that gives
-    // weight 0 to the excluded subnet comes first.
+    // The instance list and the Auto Scaling group each get two sources: one for the excluded subnet with weight 0, and
+    // one without a subnet filter. The order matters, because an instance gets the weight of the first matching source.
     let subnet_filter_and_weight = [(true, Some(0)), (false, None)];
     assert_eq!(
         sources,
@@ -146,7 +147,8 @@ fn instances_in_excluded_subnets_get_weight_zero() {
 
 #[test]
 fn health_checks_use_target_protocol() {
-    // Returns `(is_http_check, tls_override)` for a listener and a health check target.
+    // Returns `(is_http_check, tls)` for a listener and a health check target. `tls` is `None` if HAProxy's default
+    // is already correct.
     let check_for = |listener: &str, target: &str| {
         let spec = load_expanded(&format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 81, {listener}}}]\n  health_check: {{target: '{target}', interval: 30, timeout: 5, unhealthy_threshold: 2, healthy_threshold: 10}}\n"

@@ -26,8 +26,8 @@ fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     indices.collect()
 }
 
-/// Returns the index of the `defaults` section that most proxies inherit from, or `None` if most proxies inherit from
-/// none. The earliest section wins a tie.
+/// Selects the base and returns its index. The earliest section wins a tie. Returns `None` if the largest group of
+/// proxies inherits from no `defaults` section.
 ///
 /// `listen` sections count only if there are no frontends or backends. Without any proxies, the last `defaults` wins.
 fn most_used_defaults(
@@ -71,7 +71,8 @@ pub(super) struct ImportDraft<'t> {
     defaults_indices: Vec<Option<usize>>,
     /// The index of the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,
-    /// Maps a section's index to the reason why its conversion did not reproduce the original. These sections stay raw.
+    /// The sections that stay raw because rendering their fields did not reproduce the original, with the reason.
+    /// Keyed by section index.
     mismatch_reasons: BTreeMap<usize, String>,
     /// Whether any line uses `so_name`, the sample fetch that returns a bind's name.
     uses_bind_names: bool,
@@ -121,8 +122,8 @@ impl<'t> ImportDraft<'t> {
         self.base.is_some() && self.defaults_indices[index] == self.base
     }
 
-    /// Marks the frontends and backends in `mismatches` as raw. Each entry has a section's name and the reason why its
-    /// conversion did not reproduce the original. Returns whether any section was newly marked.
+    /// Marks the frontends and backends in `mismatches` as raw. Each entry has a section's name and the reason to keep
+    /// it raw. Returns whether any section was newly marked.
     pub(super) fn keep_as_raw(&mut self, mismatches: &[(SectionName, String)]) -> bool {
         let before = self.mismatch_reasons.len();
         for (index, section) in self.sections.iter().enumerate() {
@@ -140,7 +141,7 @@ impl<'t> ImportDraft<'t> {
         self.mismatch_reasons.len() > before
     }
 
-    /// Builds the spec for the current state, with notes on the parts that are kept as raw text.
+    /// Builds the spec, with notes on the text that stays raw.
     pub(super) fn to_spec(&self) -> (Value, Vec<ImportNote>) {
         let base = self.base;
         let lines_of = |index: usize| self.sections[index].lines.iter().map(|(_, line)| *line);
@@ -244,9 +245,10 @@ impl<'t> ImportDraft<'t> {
         append_verbatim(group_text, &self.sections[index], self.inherits_base(index));
     }
 
-    /// Returns the group of the raw section at `index`. A raw proxy keeps its inherited settings only if it still
-    /// follows its `defaults` section, so the group is the index of that section. The group is `None` for sections that
-    /// inherit from the base or from nothing.
+    /// Returns the key in `raw_groups` for the raw section at `index`.
+    ///
+    /// A raw proxy must stay below its `defaults` section to keep its inherited settings. Both therefore use the index
+    /// of the `defaults` section as their key. The key is `None` for sections that inherit from the base or nothing.
     fn raw_group(&self, index: usize) -> Option<usize> {
         match self.sections[index].kind() {
             "defaults" => Some(index),
@@ -295,8 +297,8 @@ impl<'t> ImportDraft<'t> {
         proxies::convert_frontend(section, inherited, &self.tls)
     }
 
-    /// Returns the timeouts that at least one proxy neither sets nor inherits from the base. The spec must disable
-    /// these timeouts explicitly, because hafleet would otherwise apply its own defaults.
+    /// Returns the timeouts that are unset both in the base and in at least one proxy that inherits from it. The spec
+    /// must disable these timeouts explicitly, because hafleet would otherwise apply its built-in values.
     fn unset_timeouts(&self) -> BTreeSet<&'static str> {
         let base = self.base;
         let sets_timeout = |index: usize, name: &str| {

@@ -54,7 +54,7 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
             None => raw.keep(line),
         }
     }
-    // Without `hard-stop-after`, old processes may run indefinitely. `0s` disables hafleet's default limit.
+    // If the original has no `hard-stop-after`, its old processes run without a time limit. `0s` preserves that.
     let hard_stop_after = fields.entry("hard_stop_after");
     hard_stop_after.or_insert_with(|| json!("0s"));
     raw.insert_into(&mut fields);
@@ -63,14 +63,14 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
 
 #[derive(Debug, Default)]
 pub(super) struct DefaultsContext {
-    /// The timeouts that some proxy leaves unset. They become `0s` (no timeout), to override hafleet's defaults.
+    /// The timeouts that some proxy leaves unset. They become `0s` (no timeout), to override hafleet's built-in values.
     pub(super) unset_timeouts: BTreeSet<&'static str>,
     /// Whether raw sections or raw servers inherit from `defaults`.
     pub(super) has_raw_dependents: bool,
     pub(super) has_global_log: bool,
 }
 
-/// Converts the `defaults` section, and overrides hafleet's own defaults where they would change behaviour.
+/// Converts the `defaults` section. Also overrides each built-in setting of hafleet that would change the behaviour.
 pub(super) fn convert_defaults<'t>(
     lines: impl Iterator<Item = &'t str>,
     context: &DefaultsContext,
@@ -102,7 +102,7 @@ pub(super) fn convert_defaults<'t>(
             // hafleet always sets this option.
             ["option", "idle-close-on-response"] => true,
             ["option", name] => DEFAULT_OPTIONS.contains(name),
-            // Each converted server gets a copy of these options. Only raw servers still need the line.
+            // A converted server gets a copy of the line's options. The line stays only if raw text may need it.
             ["default-server", ..] => !context.has_raw_dependents,
             _ => false,
         };
@@ -113,7 +113,7 @@ pub(super) fn convert_defaults<'t>(
         }
     }
 
-    // By default, hafleet enables `DEFAULT_OPTIONS`, logging and `mode http`. Undo each one that the original lacked.
+    // hafleet enables `DEFAULT_OPTIONS`, logging and `mode http`. Undo each of them unless the original had it too.
     for option in unmentioned_options {
         raw.add(format!("no option {option}"));
     }

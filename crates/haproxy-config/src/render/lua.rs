@@ -10,11 +10,11 @@ use super::prelude::MAPS_DIR_VAR;
 use super::spec_files::spec_file_path;
 use crate::text::split;
 
-/// The identifiers with which a script finds the directory of the spec's files.
+/// The Lua identifiers that a script can use to find the directory of the spec's files.
 const LOCATORS: [&str; 3] = [MAPS_DIR_VAR, "getinfo", "searchpath"];
-/// The identifiers with which a script reads a file or its entries.
+/// The Lua identifiers that read a file, or the entries of a map or ACL list.
 const READERS: [&str; 5] = ["io", "dofile", "loadfile", "Map", "get_patref"];
-/// The identifiers with which a script changes entries.
+/// The Lua identifiers that change the entries of a map or ACL list.
 const WRITERS: [&str; 5] = ["set_map", "del_map", "add_acl", "del_acl", "get_patref"];
 
 /// The combined access of all scripts that a configuration loads.
@@ -22,15 +22,15 @@ const WRITERS: [&str; 5] = ["set_map", "del_map", "add_acl", "del_acl", "get_pat
 pub(super) struct LuaAccess {
     pub(super) may_read: bool,
     pub(super) may_write: bool,
-    /// The text from each of the [`LOCATORS`] to the end of its line, such as `") .. "/files/hosts.map")`.
+    /// The source text that may build a path: the rest of the line after each use of one of the [`LOCATORS`].
     paths: BTreeSet<String>,
     /// Whether a script may use a path that is not in `paths`.
     has_unknown_paths: bool,
 }
 
 impl LuaAccess {
-    /// Inspects the scripts of `config`, or returns `None` if it loads no Lua. `names` lists all files of the spec, and
-    /// `scripts` has the content of those that could be Lua.
+    /// Inspects the scripts of `config`, or returns `None` if it loads no Lua. `names` lists all files of the spec.
+    /// `scripts` has the content of each file that could be a Lua script.
     pub(super) fn infer<'t>(
         config: &'t str,
         names: &[&str],
@@ -66,8 +66,8 @@ impl LuaAccess {
         self.has_unknown_paths || self.paths.iter().any(|path| mentions_file(path, name))
     }
 
-    /// Records the rest of the line after each of the [`LOCATORS`] in `text`. If that rest mentions no file in `names`,
-    /// the script computes the path elsewhere and could use any file.
+    /// Adds the paths that `text` builds to `paths`. If a line uses one of the [`LOCATORS`] but then mentions no file
+    /// in `names`, the script completes the path elsewhere. It could then use any file.
     fn add_paths(&mut self, text: &str, names: &[&str]) {
         for locator in LOCATORS {
             for rest in text.split(locator).skip(1) {
@@ -112,8 +112,8 @@ mod tests {
 
     /// Describes what `script` may do. For example, `ra wb` means that it may read `a.map` and write `b.map`.
     ///
-    /// `load_line` is the `lua-load` line, in which `$M/` stands for the directory of the spec's files. In `script`,
-    /// `$M` stands for the Lua expression that returns the maps directory.
+    /// Both arguments use the placeholder `$M`. In `load_line`, it expands to the directory of the spec's files. In
+    /// `script`, it expands to a Lua expression that returns the maps directory, whose `files/` holds those files.
     fn describe(load_line: &str, script: &str) -> String {
         let load_line = load_line.replace("$M/", &spec_file_path(""));
         let script = script.replace("$M", "os.getenv('HAFLEET_MAPS')");

@@ -15,13 +15,13 @@ use crate::process::{ListeningSocket, ProcessId, listening, max_rtt, still_open}
 
 /// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
 ///
-/// A `window` blocks SYNs with firewall rules while it is open. If there is a window, this function opens it and waits
-/// at least `settle` before it sends the signal. The window **stays open** until the caller calls [`Window::close`] or
+/// While a [`Window`] is open, firewall rules block SYNs. If `window` is given, this function opens it and waits at
+/// least `settle` before it sends the signal. SYNs **stay blocked** until the caller calls [`Window::close`] or
 /// `max_window` elapses.
 ///
 /// # Errors
 /// Fails if the process cannot be signalled or the window cannot be opened. The process is signalled even if the window
-/// fails to open. Otherwise the old and the new process would both keep accepting connections.
+/// fails to open, so that the old and the new process do not both keep accepting connections.
 pub(crate) async fn close_sockets(
     old: ProcessId,
     window: Option<&mut Window>,
@@ -33,7 +33,7 @@ pub(crate) async fn close_sockets(
     let mut open_result = Ok(());
     if let Some(window) = window {
         let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
-        // Query the RTTs before opening the window, because that takes tens of milliseconds on a busy machine.
+        // Querying the clients' RTTs takes tens of milliseconds on a busy machine, so do it before SYNs are blocked.
         let settle = settle_time(&addresses, settle);
         open_result = window.open(max_window).await;
         if open_result.is_ok() {

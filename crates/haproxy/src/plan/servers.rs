@@ -10,7 +10,7 @@ use crate::render::{RawServer, RenderedBackend, RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, ServerState};
 
 /// Adds the steps that reconcile the running servers with `desired`, or returns the reason why a reload is required.
-/// `applied` is what the agent last applied, and any difference between it and `running` is reported as *drift*.
+/// `applied` is what the agent last applied. Any difference between `applied` and `running` is reported as *drift*.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -51,8 +51,8 @@ fn compare_existing_backend(
     for server in &backend.servers {
         let applied_form = forms.get(&*server.name).copied();
         let was_applied = applied_form.is_some();
-        // An unchanged configuration implies an unchanged form, even if the recorded form differs: an older agent
-        // may have formatted the same options differently.
+        // An older agent may have recorded the same options in a different format. If the whole configuration is
+        // unchanged, the form is therefore unchanged too, whatever the record says.
         let keeps_form =
             applied_form == Some(&*server.fixed_options) || (is_unchanged && was_applied);
         match running.servers.get(&server.backend, &server.name) {
@@ -88,11 +88,14 @@ fn compare_existing_backend(
     remove_surplus_servers(builder, running, backend, was_applied)
 }
 
-/// Returns a reload reason if slow start would limit a new server's connections while no other server is up. A reload
-/// avoids the limit, because a new process skips slow start.
+/// Requires a reload if slow start would throttle a new server while no other server is up.
 ///
-/// Two other cases also trigger slow start and count as new: a removed server is put back in service before HAProxy has
-/// deleted it, or a server that is down gets a new address.
+/// Slow start reduces the `maxconn` of a server that comes up at runtime. A reload avoids that, because a new process
+/// skips slow start. A server counts as new if:
+///
+/// - HAProxy does not have it yet;
+/// - it was removed, and returns before HAProxy has deleted it; or
+/// - it is down and gets a new address.
 fn check_slow_start(
     running: &RuntimeState,
     applied: &AppliedConfig,
@@ -126,8 +129,8 @@ pub(super) fn slow_start_reason(target: &ServerRef) -> String {
     format!("slow start would reduce the maxconn of new server {target}, and no other server is up")
 }
 
-/// Checks whether HAProxy's existing server of the same name can be reused as `server`. The existing server must be
-/// awaiting deletion, and must have the same form. The error is the reason for a reload.
+/// Checks whether HAProxy's existing server of the same name can be reused as `server`. The existing server must be a
+/// removed server that HAProxy has not deleted yet, and must have the same form. The error is the reason for a reload.
 fn check_reusable(
     applied: &AppliedConfig,
     backend: &RenderedBackend,
@@ -159,7 +162,7 @@ fn steps_to_reuse(
         // Removing the server put it in maintenance.
         requested_admin: AdminState::Maint,
     };
-    // These differences are expected. Use a separate builder, so that they are not reported as drift.
+    // The removed server's state is expected to differ. Use a separate builder, to discard its reports of drift.
     let mut builder = PlanBuilder::default();
     compare_server(&mut builder, server, state, history);
     checks.compare(&mut builder, server, state)?;
@@ -191,8 +194,8 @@ fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Res
     }
 }
 
-/// Reconciles the admin state override of a *raw* server, which is a server written in HAProxy syntax. When the
-/// override is removed, the server returns to its configured state. Its other runtime state is left alone.
+/// Applies an override of the admin state to a *raw* server, which is a server written in HAProxy syntax. When the
+/// override is removed, the server returns to its configured admin state. Nothing else about a raw server is changed.
 fn compare_raw_override(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -225,7 +228,7 @@ fn compare_raw_override(
     });
 }
 
-/// Adds a server that HAProxy lacks. If the server `was_applied` before, its absence is drift.
+/// Adds a server that HAProxy lacks. `was_applied` means that the agent added it before, so its absence is drift.
 fn add_missing_server(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -349,7 +352,8 @@ fn remove_surplus_servers(
                 running.version
             ));
         }
-        // A surplus server in maintenance is not drift. An earlier plan removed it, and its deletion is pending.
+        // A server that is not in the applied configuration is drift, unless it is in maintenance. In that case, an
+        // earlier plan removed it, and its deletion is pending.
         if !was_applied(&state.name) && state.admin() != AdminState::Maint {
             builder.drift.push(format!("server {target} was added"));
         }

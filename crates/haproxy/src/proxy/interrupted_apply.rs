@@ -18,7 +18,7 @@ impl Proxy {
         &self,
         rendered: &RenderedConfig,
     ) -> Result<(), ApplyError> {
-        // The interrupted apply's file describes HAProxy only until this agent has applied a configuration itself.
+        // `interrupted_config` is the `haproxy.cfg` of the interrupted apply. It is outdated after the first new apply.
         let is_first_apply = self.inspector.shared.last_applied.lock().is_none();
         let interrupted_text = self.interrupted_config.as_ref().filter(|_| is_first_apply);
         let Some(interrupted_text) = interrupted_text else {

@@ -53,7 +53,7 @@ fn least_disruptive_apply_method_is_chosen() {
             "the file matches the running process"
         );
 
-        // A timeout cannot change at runtime. The default handover, `pass-fds`, passes the listening sockets on.
+        // Changing a timeout needs a reload. By default, the new process inherits the listening sockets (`pass-fds`).
         let timeouts = ", timeouts: {client: 77s}";
         let reloaded = apply(&mut proxy, &spec(timeouts, a, 50), 4).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
@@ -160,7 +160,7 @@ fn reload_without_handover_loses_few_requests() {
             failures,
             successes,
         } = reload_under_traffic(HandoverChoice::None).await;
-        // Without a handover, the connections in the old process's accept queue are reset. Allow 5% of failures.
+        // Without a handover, the connections in the old process's accept queue are reset. Up to 5% may fail.
         assert!(
             u64::try_from(failures.len()).unwrap() < successes / 20,
             "{failures:?}"

@@ -127,7 +127,7 @@ impl Bundle {
     }
 
     /// Checks that the leaf is valid at `now`. An expired CA certificate in the chain is not an error, because clients
-    /// may have a newer certificate for that CA. [`Self::warnings`] reports it.
+    /// may have a newer certificate for that CA. [`Self::warnings`] reports such an expiry.
     ///
     /// # Errors
     /// Fails if the leaf has expired or is not valid yet.

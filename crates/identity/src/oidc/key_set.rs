@@ -35,7 +35,7 @@ impl KeySet {
         }
     }
 
-    /// Returns the keys that may have signed a token with `header`. Key IDs are compared only if both are present.
+    /// Returns the keys that may have signed a token with `header`. A missing key ID, on either side, matches any ID.
     pub(super) fn candidates(&self, header: &Header) -> impl Iterator<Item = &DecodingKey> {
         let matching = self.0.iter().filter(|(id, key)| {
             let id_matches = id.is_none() || header.kid.is_none() || *id == header.kid;

@@ -115,11 +115,11 @@ impl Keyring {
         key.seal_to(recipient, &self.fleet)
     }
 
-    /// Returns the fleet key that encrypted `sealed`.
+    /// Returns the fleet key that encrypted the text `sealed`.
     ///
-    /// A [`SealedText`] may carry a copy of its fleet key, sealed to this node. If the keyring lacks the key, this
-    /// method decrypts that copy. It also stores the key, because later texts may carry no copy. A failure to store
-    /// the key is only logged, because the node can get the key again from the text or from another node.
+    /// A [`SealedText`] is encrypted with a fleet key, and may carry a copy of that key for this node. If the keyring
+    /// lacks the key, this method decrypts the copy. It also stores the key, because later texts may carry no copy.
+    /// A failure to store the key is only logged, because the node can get it again from the text or another node.
     ///
     /// # Errors
     /// Returns [`SealingError::UnknownKey`] if neither the keyring nor `sealed` has the key, or another error if the

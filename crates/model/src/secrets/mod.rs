@@ -41,9 +41,8 @@ pub enum SecretsError {
     #[error("the secrets document is malformed: {category} at line {line}, column {column}")]
     Malformed {
         category: &'static str,
-        /// The 1-based line.
+        /// 1-based, like `column`.
         line: usize,
-        /// The 1-based column.
         column: usize,
     },
     #[error(
@@ -68,11 +67,11 @@ pub enum SecretsError {
 
 /// The fleet's certificates, access keys for the ELB API, intermediate CA key and ACME account.
 ///
-/// All entries are serialized as if they were certificates, so that older agents preserve them.
+/// Every kind of secret is serialized as an entry of the `certificates` object, so that older agents preserve it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Secrets {
     certificates: BTreeMap<CertificateName, Confidential>,
-    /// The keys by access key ID. An ID is a `CertificateName`, because both are keys of the same JSON object.
+    /// Indexed by access key ID. IDs have the type `CertificateName`, because they share a namespace with certificates.
     access_keys: BTreeMap<CertificateName, AccessKey>,
     intermediate_ca: Option<IntermediateCaKey>,
     acme: Option<AcmeAccount>,
@@ -151,7 +150,7 @@ impl Secrets {
                 .map(|(name, text)| ((*name).to_owned(), Entry { pem: text.expose() }))
                 .collect(),
         };
-        // Serialization cannot fail: the body has only strings and numbers, under string keys.
+        // Serialization cannot fail: the body has only strings, numbers and maps with string keys.
         Zeroizing::new(serde_json::to_string(&body).unwrap_or_default())
     }
 

@@ -1,5 +1,5 @@
-//! Tests of the address list parser. `NetworkList::parse` skips and reports bad lines. `NetworkList::convert` fails on
-//! bad lines, and returns `Ok(None)` if HAProxy can already read the list.
+//! Tests of the address list parser. `NetworkList::parse` keeps what it understands and reports bad lines.
+//! `NetworkList::convert` fails on bad lines, and returns `Ok(None)` if HAProxy can already read the list.
 
 use proptest::prelude::*;
 
@@ -126,7 +126,8 @@ proptest! {
 
 #[test]
 fn cidr_with_implausibly_short_prefix_is_skipped() {
-    // The first `/4` has host bits set, so it is probably a typo for `/24`. A `/8` with host bits is still plausible.
+    // Line 1 is a `/4` with host bits set, so it is probably a typo for `/24`. Line 2 is a proper `/4`. Line 3 also has
+    // host bits set, but its `/8` is long enough to be plausible.
     let list = NetworkList::parse("198.51.100.9/4\n224.0.0.0/4\n10.1.2.3/8\n");
     assert_eq!(list.text, "224.0.0.0/4\n10.0.0.0/8\n");
     assert!(list.problems().unwrap().starts_with("line 1 is skipped"));

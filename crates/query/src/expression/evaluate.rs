@@ -25,7 +25,7 @@ use super::functions::Function;
 use super::operators::{self, TYPE_MISMATCH};
 use super::{extensions, snapshot};
 
-// Estimated memory use. The list, map and string constants are fixed overheads that exclude the contents.
+// Estimates of memory use. `LIST_BYTES`, `MAP_BYTES` and `STRING_BYTES` are fixed overheads that exclude the contents.
 const ELEMENT_BYTES: usize = size_of::<Value>();
 const LIST_BYTES: usize = 64;
 const ENTRY_BYTES: usize = 2 * (size_of::<Key>() + ELEMENT_BYTES);
@@ -84,7 +84,7 @@ impl<'a> Evaluator<'a> {
         value
     }
 
-    /// Evaluates one syntax node. [`Self::eval`] wraps this with the budget accounting.
+    /// Evaluates one node of the syntax tree. [`Self::eval`] wraps this to charge a step and refund unused memory.
     fn eval_node(&mut self, expression: &'a IdedExpr) -> EvalResult {
         match &expression.expr {
             Expr::Literal(literal) => self.literal(literal),
@@ -123,8 +123,8 @@ impl<'a> Evaluator<'a> {
         let binding = scope.find(|(bound_name, _)| *bound_name == name);
         let (_, value) =
             binding.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
-        // Move an accumulator out of the scope, because a shared list would have to be copied on each append. The move
-        // is safe because the loop body reads the accumulator only once.
+        // Reading an accumulator moves it out of the scope. A clone would share the list, and each append would then
+        // copy it. The move is safe because the loop body reads the accumulator only once.
         Ok(match name.starts_with('@') {
             true => std::mem::replace(value, Value::Null),
             false => value.clone(),
@@ -208,8 +208,8 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Evaluates `||` (`decisive` is true) or `&&` (`decisive` is false). An operand equal to `decisive` determines the
-    /// result even if the other operand fails.
+    /// Evaluates `||` or `&&`. `decisive` is the operand value that determines the result: true for `||`, and false for
+    /// `&&`. If either operand has that value, an evaluation error in the other operand is ignored.
     fn short_circuit(
         &mut self,
         left: &'a IdedExpr,
@@ -255,7 +255,7 @@ impl<'a> Evaluator<'a> {
         elements: &[Value],
         accumulator_index: usize,
     ) -> EvalResult {
-        // In `all` and `exists`, an element's error counts only if no other element decides the result.
+        // `all` and `exists` defer an element's error. They discard it if a later element decides the result.
         let mut pending_error = None;
         for element in elements {
             self.budget.charge_steps(1)?;
@@ -279,6 +279,7 @@ impl<'a> Evaluator<'a> {
             };
             self.scope[accumulator_index].1 = match step {
                 Ok(current) => {
+                    // The accumulator flips when `all` meets a false element, or `exists` meets a true element.
                     let decides_result = current != previous;
                     if decides_result {
                         pending_error = None;
@@ -298,7 +299,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Converts a value to JSON with sorted keys. JSON cannot share values, so each occurrence of a value is charged.
+    /// Converts a value to JSON with sorted keys. JSON cannot share values, so each copy is charged to the budget.
     fn convert_to_json(
         &mut self,
         value: &Value,

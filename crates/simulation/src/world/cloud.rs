@@ -1,6 +1,6 @@
 //! Executes the leaders' calls to the simulated Route 53 and EC2, and checks each change against invariant I21.
 //!
-//! Each DNS write renews the writer's *lease*. While a rival holds the lease, a leader needs a quorum to make a change.
+//! Each DNS write renews the writer's *lease*. While one leader holds the lease, others need a quorum to make a change.
 //! The checks determine the quorum from the actual state of the network, not from the leader's own view.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use crate::packet::{CloudReply, CloudRequest, QuorumContext};
 const RESPONSE_LOSS_PERCENT: u64 = 10;
 
 impl World<'_> {
-    /// Executes `request` and schedules its reply, which may be lost. `epoch` identifies the calling process.
+    /// Executes `request` and schedules its reply, which may be lost. `epoch` identifies one run of the node's process.
     pub(super) fn call_cloud(
         &mut self,
         node: usize,

@@ -11,8 +11,12 @@ use hafleet_tests::{Fleet, wait_for, wait_until};
 
 use super::{ATTACKER, assert_blocked, assert_served, list_blocks, send_request};
 
-/// A fail2ban server with its own host name. Its jails differ in their ban time: `logins` (10 minutes), `repeat`
-/// (permanent), `years` (above the maximum for a timed block) and `growing` (5 seconds first, then one hour).
+/// A fail2ban server with its own host name. It has four jails, which differ in their ban time:
+///
+/// - `logins`: 10 minutes
+/// - `repeat`: permanent
+/// - `years`: 1000 days, which exceeds the maximum duration of a timed block
+/// - `growing`: 5 seconds for the first ban, and one hour for the second
 struct Fail2ban<'a> {
     fleet: &'a Fleet,
     dir: PathBuf,
@@ -200,8 +204,8 @@ fn bans_of_any_form_become_blocks_and_survive_a_restart() {
     web1.run(&format!(
         "set logins banip 2001:db8::1 2001:db8::2 {ATTACKER}"
     ));
-    // The 1000-day ban becomes a permanent block. A ban of an IPv6 address blocks the whole /64. The owner then
-    // includes the address, so that two addresses in one /64 have separate blocks.
+    // The 1000-day ban becomes a permanent block. A ban of an IPv6 address blocks the whole /64. The owner of such a
+    // block includes the banned address, so that two addresses in one /64 have separate blocks.
     let still_banned = [
         "10.77.0.200/30 fail2ban/web1/years forever",
         "2001:db8::/64 fail2ban/web1/logins/2001:db8::2 10",
@@ -227,7 +231,7 @@ fn bans_of_any_form_become_blocks_and_survive_a_restart() {
 
 #[test]
 #[ignore = "needs root"]
-fn incremented_ban_extends_the_block() {
+fn repeated_ban_gets_a_longer_block() {
     let fleet = serving_fleet();
     let attacker = fleet.add_external_host(1);
     let web1 = Fail2ban::start(&fleet, "web1");
@@ -236,8 +240,8 @@ fn incremented_ban_extends_the_block() {
         web1.log().contains("Unban")
     });
     web1.wait_for_blocks(&[]);
-    // The block may have expired before the unban. An expiry creates no revision, so `wait_for_blocks` may have
-    // returned while HAProxy still enforced the block.
+    // `wait_for_blocks` waits for HAProxy only by comparing revisions. If the block expired before the unban, there is
+    // no new revision, and HAProxy may still enforce the block for a moment.
     wait_for("the client is served again", FLEET_TIMEOUT, || {
         send_request(&attacker, fleet.node(1).traffic_address())
     });

@@ -68,8 +68,8 @@ fn read_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)]) -> Vec<Va
     queries.iter().map(read).collect()
 }
 
-/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may grow. For example, after an upgrade
-/// from 0.1.0 the leader adds a revision that assigns the fleet ID.
+/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may have gained entries. For example, the
+/// leader adds a revision that assigns the fleet ID after an upgrade from 0.1.0.
 fn assert_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)], expected: &[Value]) {
     let actual = read_stored(binary, fleet, queries);
     for ((query, actual), expected) in queries.iter().zip(&actual).zip(expected) {
@@ -90,7 +90,7 @@ fn switch_agents(fleet: &Fleet, binary: &Path, check: impl Fn()) {
     }
 }
 
-/// Waits until node `number` has applied the spec or runs a candidate. A canary reports its candidate in `tries`.
+/// Waits until node `number` has applied the spec or runs a candidate. The status field `tries` names the candidate.
 fn wait_configured(fleet: &Fleet, number: usize) {
     wait_for("the node configures HAProxy", FLEET_TIMEOUT, || {
         let mut nodes = fleet.status_of(number)?.nodes.into_iter();

@@ -2,8 +2,10 @@
 //!
 //! Some protobuf fields have unclear names, which are kept for compatibility:
 //!
-//! - `nodes` and `others`: the traffic of the canaries, and of the *baseline* nodes, which run the current spec
-//! - `errors` and `refused`: the number of 5xx and of 4xx responses
+//! - `nodes`: the traffic of the canaries
+//! - `others`: the traffic of the *baseline* nodes, which run the current spec
+//! - `errors`: the number of 5xx responses
+//! - `refused`: the number of 4xx responses
 //! - `lasted`: the duration of the measurement
 //! - `suspicion`: the description of an unconfirmed regression
 

@@ -101,7 +101,8 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
         "{output}"
     );
 
-    // The redactor never sees a rejected spec. The scrubber must recognise its secrets from the surrounding error text.
+    // HAProxy's errors may also quote a rejected spec, which the redactor has never seen. The scrubber must then
+    // recognise the secrets by the wording of the error.
     for log in [
         r#"unmatched quote at position 40:\n  http-request set-header Authorization "Basic geheim"#,
         "'http-request set-header' expects either 'if' or 'unless' followed by a condition but found 'geheim'.",

@@ -58,10 +58,11 @@ fn invalid_parts_are_rejected_with_line_and_remedy() {
     let backend = |fields: &str| format!("backends: [{{name: shop.a, {fields}}}]");
     let route = |fields: &str| format!("routes: [{{{fields}}}]\nbackends: [{{name: shop.a}}]");
     let host = |host: &str| route(&format!("host: '{host}', backend: shop.a"));
-    // Each case is `(part body, expected remedy)`. `line` uses its text as the whole body.
+    // Uses `text` as the whole body.
     let line = |text: &str| text.to_owned();
     let admin_only = "which an admin applies";
     let extend = "extend the grant";
+    // Each case is `(part body, text expected in the error)`.
     #[rustfmt::skip]
     let cases = [
         (line("raw: 'listen x'"), admin_only),
@@ -159,7 +160,7 @@ fn invalid_grants_are_rejected() {
 }
 
 #[test]
-fn error_after_narrowing_or_removing_a_grant_names_the_part() {
+fn narrowed_or_removed_grant_causes_an_error_in_the_part() {
     let parts = [part("shop/cart", &body_with_server("10.20.9.1", 80))];
     merge(SPEC, &parts).unwrap();
     let narrowed = errors(&SPEC.replace("0.0/16", "0.0/24"), &parts);
@@ -195,7 +196,7 @@ fn conflict_is_reported_in_both_parts() {
     }
 }
 
-/// Merges the parts `shop/a` and `shop/b`. Both list the same certificate. Their routes are not sorted by specificity.
+/// Merges the parts `shop/a` and `shop/b`, which list the same certificate. Their routes are deliberately unsorted.
 fn two_parts() -> LoadedSpec {
     let certificate = "certificates: [{names: [shop.example.com]}]";
     let a = format!(
@@ -226,6 +227,7 @@ fn team_routes_follow_admin_routes_and_are_sorted_by_specificity() {
         format!("{part}:{}", located.line.unwrap())
     });
     let origins: Vec<_> = origins.collect();
+    // The order is: the admin's route, path prefix, header, share, host only, and wildcard host.
     assert_eq!(origins, ["spec:5", "b:5", "b:6", "b:4", "a:5", "a:4"]);
     // The admin's route for /status shadows the team's route for /status/b.
     let warnings = Diagnostics(merged.part_warnings()).to_string();
@@ -258,7 +260,7 @@ fn incremental_load_does_not_inherit_merged_parts() {
 }
 
 #[test]
-fn server_on_a_load_balancer_needs_an_explicit_grant() {
+fn server_at_a_node_address_needs_an_explicit_grant() {
     let agent = (
         NodeId::new("lb1").unwrap(),
         "10.20.0.5:7441".parse().unwrap(),
@@ -276,7 +278,7 @@ fn server_on_a_load_balancer_needs_an_explicit_grant() {
             "servers:",
             "health_check: {type: tcp, port: 7441}, servers:",
         );
-        // A wide CIDR does not grant the address. Even an explicit grant excludes the ports of agents and frontends.
+        // 0.0.0.0/0 is not an explicit grant. Even an explicit grant excludes the ports of agents and frontends.
         for (networks, body, expected) in [
             ("0.0.0.0/0", server, "address of a load balancer"),
             (
@@ -320,7 +322,8 @@ fn discovered_servers_outside_the_grant_are_ignored() {
 #[test]
 fn part_is_recognised_and_parsed_in_any_yaml_style() {
     let plain = part("shop/cart", &body_with_server("10.20.0.1", 80));
-    // CRLF line endings, `part` as the first key, document markers, indentation, and JSON.
+    // The styles are CRLF line endings, `part` as the first key, document markers, indentation, and JSON. Some texts
+    // also start with a byte order mark.
     for text in [
         format!("\u{feff}{}", plain.replace('\n', "\r\n")),
         format!("\u{feff}part: shop/cart\n{}", plain.replace("part:", "#")),
@@ -364,8 +367,9 @@ fn to_json(text: &str) -> Value {
     crate::spec::parse_yaml(text, 100).unwrap()
 }
 
-/// Before you add a field to `reviewed`, make sure that a team cannot use it to affect other teams' hosts, inject
-/// HAProxy syntax, read files or reach addresses outside the grant. Otherwise, give parts a type without the field.
+/// Fails when parts gain a field. Add the field to `reviewed` only if a team cannot use it to affect other teams'
+/// hosts, inject HAProxy syntax, read files or reach addresses outside the grant. An unsafe field must stay out of
+/// parts: give them a separate type without it.
 #[test]
 fn part_schema_has_only_reviewed_fields() {
     let reviewed = [

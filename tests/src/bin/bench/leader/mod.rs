@@ -7,7 +7,7 @@ mod false_alarms;
 use crate::dns::node_loss;
 use crate::measurement::{Measurement, log_results};
 
-/// `stress_secs` is the duration of the stress test. In a quick run, `scale` reduces it and the numbers of rounds.
+/// `stress_secs` is how long the check of slow leaders runs. In a quick run, `scale` shortens it and cuts the rounds.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, stress_secs: u32) -> Vec<Measurement> {
     let mut results = log_results(failover::measure(scale(20)));
     let (follower_rounds, leader_rounds) = (scale(12), scale(8));

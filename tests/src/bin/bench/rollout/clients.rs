@@ -34,7 +34,7 @@ pub(super) struct Request {
     pub(super) status: &'static str,
 }
 
-/// Counts of lost requests. The key is the node number, and the unexpected status line or the error.
+/// Counts of lost requests, keyed by `(node number, cause)`. The cause is an unexpected status line or an error.
 pub(super) type Losses = BTreeMap<(usize, String), u64>;
 
 /// Sends requests until it is dropped.
@@ -103,7 +103,7 @@ async fn send_traffic(
     let (mut rng, start) = (StdRng::seed_from_u64(1), Instant::now());
     for slot in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let due = Duration::from_secs(1) * slot / SLOTS_PER_SECOND;
-        // Sleeping in every fourth slot is precise enough. A late request is still sent and counted.
+        // Sleep only in every fourth slot (10 ms), which is precise enough. A late request is still sent and counted.
         if slot.is_multiple_of(4) {
             sleep_until(start + due).await;
         }
