@@ -25,7 +25,7 @@ fuzz_target!(|text: &str| {
         let reparsed = Endpoints::parse(&endpoints.body()).expect("endpoints do not round-trip");
         assert_eq!(reparsed.body(), endpoints.body());
     }
-    // Mutation breaks a backup's checksum. To bypass the checksum, also parse the last line, which is the JSON content.
+    // A mutated backup rarely has a valid checksum, so also parse its JSON content, the last line, directly.
     let content = text.lines().last().map(serde_json::from_str::<Backup>);
     if let Some(backup) = Backup::parse(text.as_bytes())
         .ok()

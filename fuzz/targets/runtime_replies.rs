@@ -19,7 +19,6 @@ use tokio::runtime::{Builder, Runtime};
 /// The client's reply size limit, which is small enough for inputs to exceed it.
 const MAX_REPLY_LEN: usize = 3000;
 
-/// The state that is reused across inputs.
 struct Harness {
     runtime: Runtime,
     listener: UnixListener,

@@ -65,7 +65,8 @@ impl Knot {
 
     /// Starts a server at `address`. Must be called in a network namespace; removing the namespace kills the server.
     ///
-    /// If the agent has a fake clock, pass that clock's variables in `environment`. TSIG requires matching clocks.
+    /// TSIG requires the agent's and the server's clocks to match. If the agent runs with a fake clock, pass the
+    /// environment variables that configure that clock in `environment`.
     ///
     /// # Panics
     /// Panics if Knot is not installed or fails to start.

@@ -13,7 +13,6 @@ fn record(subject: &str) -> v1::AuditRecord {
     }
 }
 
-/// Opens a log whose file is rotated at `max_bytes`, keeping `keep` old files.
 fn open_log(file: &Path, max_bytes: u64, keep: u32) -> AuditLog {
     let config = AuditConfig {
         file: Some(file.to_owned()),
@@ -59,7 +58,7 @@ fn unauthenticated_callers_do_not_evict_other_records() {
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
         ("stranger", "999")
     );
-    // Requests from many addresses do not evict authenticated records either. The total rate limit allows 30 records.
+    // Requests from many addresses evict no authenticated records either. All addresses share a limit of 30 records.
     (0..10).for_each(|_| (2..=250).for_each(record_unauthenticated));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 30);

@@ -16,7 +16,6 @@ pub(crate) const AGENT_UNIT: &str = "hafleet.service";
 const VRRP_PATH_UNIT: &str = "hafleet-vrrp.path";
 /// The service that performs VIP failover. By default, it runs as the agent's user.
 const VRRP_SERVICE: &str = "hafleet-vrrp.service";
-/// The drop-in file that runs the VRRP service as root.
 const VRRP_ROOT_DROP_IN: &str = "root.conf";
 /// The file name and content of each VRRP unit.
 const VRRP_UNITS: [(&str, &str); 2] = [
@@ -101,8 +100,8 @@ pub(crate) fn binary_for_new_unit() -> Result<Option<String>, Failure> {
     Ok(Some(binary_path.to_owned()))
 }
 
-/// Installs the agent and VRRP units, which run as root. Returns `false` and installs nothing if the agent unit exists
-/// or the machine has no systemd.
+/// Installs the agent and VRRP units, and configures both to run as root. Returns `false` and installs nothing if the
+/// agent unit exists or the machine has no systemd.
 pub(crate) fn install_agent() -> Result<bool, Failure> {
     let Some(binary) = binary_for_new_unit()? else {
         return Ok(false);

@@ -15,7 +15,7 @@ use crate::store::{Conflict, HistoryRecord, KnownMember, Store, StoreChange, Sto
 /// still stops the agent, whose panic hook observes every thread.
 ///
 /// The number of concurrent calls is bounded. There is at most one write and one repair per document, one term change,
-/// and one call per peer request. HTTP/2 limits the number of concurrent requests.
+/// and one call per peer request. HTTP/2 limits the number of concurrent peer requests.
 pub(crate) async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -50,8 +50,8 @@ pub trait Storage: Debug + Send + Sync + 'static {
 
     /// Promises to accept writes in `term` only from `leader`, and to reject writes from all earlier terms.
     ///
-    /// Returns `term` on success. If a later term or another promise prevents it, returns a higher term, which `leader`
-    /// must exceed in its next attempt.
+    /// Returns `term` on success. The promise is rejected if this node has seen a later term, or has promised `term` to
+    /// another leader. The result is then a higher term, which `leader` must exceed in its next attempt.
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
     /// Returns the fleet ID, if a quorum is known to have stored it.
@@ -90,7 +90,6 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns the conflicts of `kind`, lowest revision first.
     fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError>;
 
-    /// Applies `change` to `kind` atomically.
     fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError>;
 
     /// Erases the bodies of `kind` that match `should_erase`, leaving no trace on disk. The body of `newest` is always
@@ -133,8 +132,8 @@ impl Promises {
             Some((promised, promised_to)) if *promised == term && promised_to == leader => {
                 Some(term)
             }
-            // The term is already promised to another leader, so the request is rejected. `promised` may equal `term`,
-            // which the caller would read as success, so return the next term.
+            // Reject the request, because the term is already promised to another leader. A rejection must return a
+            // term above `term`. `promised` may equal `term`, so return the term after `promised`.
             Some((promised, _)) if *promised >= term => Some(promised.next()),
             _ => None,
         }

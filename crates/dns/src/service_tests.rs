@@ -72,7 +72,7 @@ fn unreachable_agent_and_failed_probe_remove_a_node() {
 }
 
 #[test]
-fn non_serving_node_is_removed_only_if_probe_failed_or_did_not_run() {
+fn non_serving_node_is_kept_if_its_probe_succeeds_or_is_inconclusive() {
     let down = NodeObservation {
         is_serving: false,
         ..healthy()

@@ -39,7 +39,7 @@ const PREFACE_LEN: usize = 24 + 9;
 /// The delay after `accept` fails, typically because file descriptors or memory are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The maximum number of authenticated connections that wait for the server to accept them.
+/// The capacity of the queue of authenticated connections that the server has not picked up yet.
 const READY_QUEUE_LEN: usize = 16;
 
 /// The authenticated sender of a request, stored in the request's extensions.
@@ -51,12 +51,13 @@ pub struct Caller {
     /// The IP addresses in the certificate's subject alternative names, if any.
     pub addresses: Vec<IpAddr>,
     pub certificate: Arc<CertificateDer<'static>>,
-    /// The node that forwarded the request, or `None` if the caller connected directly.
+    /// The other node that forwarded the request, or `None` if the request entered the fleet at this node.
     pub via: Option<NodeId>,
 }
 
 impl Caller {
-    /// Creates the caller for a request that a node makes on a user's behalf, without a TLS handshake by that user.
+    /// Creates the caller for a user who made no mTLS handshake with this node, such as the owner of an API token. If
+    /// another node forwarded the request, `via` must be set afterwards.
     pub fn delegated(
         identity: Identity,
         certificate: CertificateDer<'static>,
@@ -357,8 +358,8 @@ pub(crate) struct RejectionLog {
 }
 
 impl RejectionLog {
-    /// Logs a warning, unless the same warning was logged recently. If the client presented no certificate, logs
-    /// nothing; such failures appear only in metrics.
+    /// Logs a warning, unless the same warning was logged recently. Protocol errors and missing certificates are never
+    /// logged, and appear only in metrics.
     pub(crate) fn warn(&self, remote: IpAddr, rejection: &TlsRejection) {
         if matches!(
             rejection,

@@ -160,8 +160,8 @@ impl Credentials {
         }
     }
 
-    /// Replaces the fleet-wide intermediate CA. The new CA is trusted only if a root CA signed it and it is not
-    /// revoked. An intermediate CA in the local certificate's chain is trusted even without this call.
+    /// Replaces the fleet-wide intermediate CA. The new CA is trusted only if a root CA has signed it and the new CA is
+    /// not revoked. An intermediate CA in the local certificate's chain is trusted even without this call.
     pub fn set_intermediate_ca(&self, intermediate: impl Into<Arc<IntermediateCa>>) {
         let intermediate = intermediate.into();
         self.live
@@ -183,8 +183,8 @@ impl Credentials {
         leaf.is_some_and(|leaf| certificate::is_signed_by_any(leaf, &[intermediate.certificate()]))
     }
 
-    /// Installs a CRL and closes the connections of revoked peers. Returns whether anything changed. A CRL is ignored
-    /// if it has no new entries and is not newer than the installed CRLs from the same CA.
+    /// Installs a CRL and closes the connections of revoked peers. Returns `false` if the CRL was ignored, because an
+    /// installed CRL from the same CA is at least as new and covers all of its entries.
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
@@ -244,7 +244,7 @@ impl Credentials {
     pub fn root_ca_digest(&self) -> Option<Digest> {
         let material = self.live.material();
         let (leaf, intermediates) = material.certified.cert.split_first()?;
-        // A fleet's root CAs all have the same subject, so only verifying against each CA in turn identifies the root.
+        // A fleet's root CAs all have the same subject, so the issuer name does not identify the root. Try each CA.
         let verify_against = |ca: &&CertificateDer<'static>| {
             let root_store = root_store(std::slice::from_ref(ca), &self.files.ca).ok()?;
             let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
@@ -323,8 +323,8 @@ impl Credentials {
     /// Verifies the certificate of a *token owner*: the user on whose behalf an API token or access key acts. `pem`
     /// starts with that certificate. Returns the owner's identity, and a certificate to forward to other nodes.
     ///
-    /// A token must keep working until its owner is revoked. If the certificate has expired but is otherwise valid, the
-    /// fleet-wide intermediate CA therefore issues a one-day substitute.
+    /// A token must keep working until its owner is revoked, even after the owner's certificate expires. An expired
+    /// certificate is therefore replaced by a one-day substitute from the fleet-wide intermediate CA.
     ///
     /// # Errors
     /// Returns the reason for rejecting the certificate, with a remedy.
@@ -347,7 +347,7 @@ impl Credentials {
     }
 
     /// Issues a short-lived substitute for a user certificate that has expired but passes every other check. Returns
-    /// `None` if the certificate is temporary, or if this node has no fleet-wide intermediate CA.
+    /// `None` for a temporary certificate from a sign-in, or if this node has no fleet-wide intermediate CA.
     fn substitute_for_expired(&self, leaf: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
         let details = certificate::parse_der(leaf).ok()?;
         if details.not_after > Timestamp::now() {
@@ -359,7 +359,7 @@ impl Credentials {
             .ok()?;
         let intermediate = self.intermediate_ca.lock();
         let request = IssueRequest {
-            // Copy `held_since`, so that a revocation of the user also covers the substitute.
+            // Revocation cutoffs are compared with `held_since`. Copy it, so that they also cover the substitute.
             held_since: Some(details.held_since),
             ..IssueRequest::renewal_of(&details, SUBSTITUTE_VALIDITY).ok()?
         };
@@ -435,7 +435,7 @@ impl Credentials {
 /// Installs aws-lc-rs as the process-wide rustls provider, unless one is installed already. Only third-party libraries
 /// need this; hafleet's own connections specify the provider explicitly.
 pub fn install_default_provider() {
-    // An error means that an earlier call installed the same provider.
+    // An error only means that a provider is already installed.
     let _ = aws_lc_rs::default_provider().install_default();
 }
 

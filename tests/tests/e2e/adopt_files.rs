@@ -100,7 +100,7 @@ fn referenced_files_are_adopted_with_the_config() {
         (lb3, "other hello"),
     ] {
         wait_for_who_response(machine, expected);
-        // HAProxy now reads the fleet's copy, so changing the original has no effect.
+        // Overwrite the original file. HAProxy now reads the fleet's copy, so this has no effect until `--undo` below.
         machine
             .systemd
             .write("/etc/haproxy/who.map", "/who nobody\n");
@@ -112,8 +112,8 @@ fn referenced_files_are_adopted_with_the_config() {
         "-f /etc/haproxy/secret.lst",
     ]);
 
-    // The merge reported `who.map` as difference 1. `--settle 1=NODE` gives all nodes the version of NODE. Choosing two
-    // nodes for the same difference is an error.
+    // The merge reported `who.map` as difference 1. `--settle 1=NODE` makes all nodes use NODE's copy of that file.
+    // Choosing two nodes for the same difference is an error.
     let conflicting_choices = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
     let conflicting_choices = conflicting_choices.expect_code(EXIT_INVALID);
     assert!(
@@ -134,7 +134,7 @@ fn referenced_files_are_adopted_with_the_config() {
     assert_eq!(lb3.read(CONFIG), text);
     wait_for_who_response(lb3, "nobody hello");
 
-    // `spec import` also copies referenced files into the spec. Here it reads lb1's `who.map`, which now says "nobody".
+    // `spec import` also copies referenced files into the spec. It reads lb1's original `who.map`, which says "nobody".
     let import =
         "cd /root && hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml";
     lb1.run("sh", &["-c", import]).expect_code(0);

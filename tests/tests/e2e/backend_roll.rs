@@ -1,5 +1,6 @@
-//! `hafleet backend roll` runs a user's command, such as a deployment, for each server of a backend. It takes each
-//! server out of service while the command runs, stops at the first failure, and can be resumed.
+//! `hafleet backend roll` runs a user's *command*, such as a deployment, for each server of a backend. The roll takes
+//! each server out of service while the command runs. It handles `--at-a-time` servers per *batch*, and keeps at least
+//! `--min-up` percent of the servers up. A roll stops at the first failure, and can be resumed.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -26,7 +27,7 @@ struct RollFixture {
     state_dir: PathBuf,
 }
 
-/// The file in the state directory in which scripts record the servers that they ran for.
+/// The file in `state_dir` that lists the servers for which a script has run.
 const RECORD_FILE: &str = "ran";
 
 /// Short timeouts that suit the 100 ms health check interval.
@@ -259,7 +260,7 @@ fn rolls_all_servers_without_failed_requests() {
             .filter(|event| event["event"] == kind)
             .collect()
     };
-    // A `safe` event reports a passed safety check. Each batch of two servers has one such check.
+    // A `safe` event reports that the `--min-up` check passed. That check runs once for each of the two batches.
     assert_eq!(
         (events_of_kind("safe").len(), events_of_kind("up").len()),
         (2, 4),
@@ -353,11 +354,11 @@ fn stops_at_the_first_failure_and_resumes() {
         "{provenance:?}"
     );
 
-    // A new roll is rejected while the failed one can be resumed.
+    // A new roll is rejected, because the failed roll is still unfinished.
     let restarted = fixture.roll(&args).expect_code(EXIT_REFUSED);
     restarted.expect_stderr(&["1 done; it left s8102 out of service", "--resume"]);
 
-    // The resumed roll repeats the failed server, but not the completed one.
+    // The resumed roll reruns the command for s8102, which failed, but not for s8101.
     fs::write(&fixed_marker, "").expect("marker should be writable");
     let output = fixture.roll(&["--resume"]).expect_code(0);
     assert!(output.stdout.contains("app: 4 servers done"), "{output}");
@@ -405,7 +406,7 @@ fn unsafe_roll_is_rejected_before_any_change() {
     assert_eq!(fixture.recorded_servers(), ["s8101", "s8102", "s8103"]);
     assert_eq!(fixture.overrides().len(), 1);
 
-    // If a node does not respond, the roll cannot verify that it is safe.
+    // If a node does not respond, the roll cannot verify that enough servers are up.
     fixture.fleet.kill_agent(3);
     let rejected = fixture.roll(&args).expect_code(EXIT_REFUSED);
     rejected.expect_stderr(&["did not respond: n3"]);
@@ -437,7 +438,7 @@ fn unsafe_roll_is_rejected_before_any_change() {
 #[ignore = "needs root"]
 fn server_that_stays_down_is_left_out_of_service() {
     let mut fixture = RollFixture::with_static_servers();
-    // The test stops the server while its command runs, as if the command had broken it.
+    // The test stops s8101 while the command runs, as if the command had broken that server.
     let server = fixture.servers.remove(0);
     let running_marker = fixture.state_dir.join("running");
     let script = format!(
@@ -482,9 +483,9 @@ fn server_that_stays_down_is_left_out_of_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn interrupt_finishes_the_current_server() {
+fn interrupted_roll_stops_after_the_current_server() {
     let fixture = RollFixture::with_static_servers();
-    // `$PPID` is the `hafleet roll` process.
+    // The command sends SIGINT to its parent (`$PPID`), which is the `hafleet roll` process.
     let interrupt_once = fixture.recording_script("kill -INT $PPID; sleep 0.3");
     let options = ["--at-a-time", "1", "--min-up", "50%"];
     let output = fixture.roll(&[&options[..], &["--", "sh", "-c", &interrupt_once]].concat());
@@ -551,7 +552,7 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
         "sticky sessions return to the server"
     );
 
-    // After a failed command the server's state is unknown, so it gets no traffic.
+    // If the command fails, the server may be broken, so not even sticky sessions reach it.
     let failed = fixture.roll(&["--server", "s8103", "--", "false"]);
     failed.expect_code(EXIT_FAILED);
     for _ in 0..10 {
@@ -561,7 +562,7 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
 
 #[test]
 #[ignore = "needs root"]
-fn down_servers_are_rolled_first_even_if_all_are_down() {
+fn down_servers_are_rolled_first_and_do_not_block_a_roll() {
     let mut fixture = RollFixture::with_static_servers();
     // s8103 is down, so it is rolled before s8101.
     drop(fixture.servers.remove(2));

@@ -1,7 +1,8 @@
 //! Tests DNS publication while the leader, the network or Route53 fails. DNS must converge on the nodes in service.
 //!
 //! - A *batch* is one Route53 change request.
-//! - The *recorder* is a proxy in front of Route53 that logs each batch. In the mode `HoldBatches`, it delays them.
+//! - The *recorder* is a proxy in front of Route53 that logs each batch. If a node's mode is `HoldBatches`, the
+//!   recorder delays that node's batches.
 //! - A leader is *fenced* if Route53 applies none of its writes once a successor has written (`assert_fenced`).
 //! - The *owner* of a DNS name is the term and leader in its ownership TXT record. `wait_owner(nodes, term)` waits
 //!   until one of `nodes` owns the name, with a term above `term`.
@@ -27,7 +28,7 @@ fn write_of_a_paused_leader_is_fenced() {
     let (old_term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
-    // Drain a node, and delay the resulting DNS write. An undrain under the next leader makes that write stale.
+    // Drain a node, and delay the resulting DNS write. The next leader undrains the node, which makes that write stale.
     dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
     dns_fleet.run_node_command("drain", follower, &others);
     dns_fleet.wait_batch_held(leader);
@@ -82,9 +83,9 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         let (term, owner_id) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
-        // The test needs the old leader to see a newer term in DNS while it still considers its peers live. A real
-        // successor does not always write that early, so the test writes the newer term itself. It then releases a
-        // delayed write of the old leader, which Route53 rejects.
+        // The old leader must find a newer term in DNS while it still considers its peers live. A real successor is not
+        // always that fast, so the test itself makes the fictitious leader `n9` the owner. The test then releases a
+        // delayed write of the old leader, and Route53 rejects that write.
         dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
         dns_fleet.run_node_command("drain", follower, &others);
         dns_fleet.wait_batch_held(leader);
@@ -125,7 +126,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
 
 #[test]
 #[ignore = "needs root"]
-fn minority_publishes_itself_when_only_it_reaches_route53() {
+fn minority_publishes_if_the_majority_cannot_reach_route53() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
@@ -211,8 +212,9 @@ const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_from_40_names_while_additions_fail() {
-    // The later switch to weighted routing and health checks must fail. This emulator rejects weighted record sets, and
-    // Route53 health checks cannot reach the nodes' private addresses.
+    // Below, the spec switches half of the names to weighted routing, and adds health checks to the other half. Both
+    // changes must fail. This Route53 emulator is configured to reject weighted record sets. The health checks fail
+    // because Route53 cannot reach the nodes' private addresses.
     let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
     let dns_fleet = DnsFleet::prepare("shop", 3, service);
     let fleet = &dns_fleet.fleet;

@@ -89,7 +89,7 @@ fn files_are_versioned_with_the_spec() {
     fleet.wait_converged(&third);
     fleet.wait_served("second");
 
-    // A full export can be applied to an empty fleet.
+    // `spec get --into` also exports the files, so its output can be applied to an empty fleet.
     let copy = spec_dir.path("copy");
     client.run(&["spec", "get", "--into", &copy]).expect_code(0);
     let empty_fleet = Fleet::builder().named("other").nodes(1).start();
@@ -206,17 +206,18 @@ fn edits_work_on_a_long_spec_with_a_block_scalar_and_an_alias() {
     let edited = edited
         .strip_prefix(&padding)
         .expect("the comments are kept");
-    // `file put` replaced the value that had the anchor `&first`. The anchor and the old value therefore moved to where
-    // the alias `*first` was.
+    // `file put` replaced the value that the alias `*first` referred to. To keep `vars.copy` unchanged, the edit moved
+    // the old value and its anchor `&first` to `vars.copy`.
     for expected in [r#"{copy: &first "site first\n"}"#, "192.0.2.1"] {
         assert!(edited.contains(expected), "{edited}");
     }
 }
 
-/// A *feed* is a job that replaces one file regularly. Rollbacks skip its revisions and keep its newest content.
+/// A *feed* is a job that replaces one file regularly. A rollback undoes the last change that did not come from a feed,
+/// and keeps the newest content of the feed's file.
 #[test]
 #[ignore = "needs root"]
-fn rollback_undoes_the_operators_change_and_keeps_the_feed() {
+fn rollback_undoes_a_manual_change_and_keeps_feed_updates() {
     let fleet = Fleet::builder().nodes(1).start();
     let spec_dir = SpecDir::new(&fleet);
     let first = spec_dir.apply("first");
@@ -263,7 +264,8 @@ fn rollback_undoes_the_operators_change_and_keeps_the_feed() {
     run("rollback").expect_failure(EXIT_INVALID, &[&undone, "--yes"]);
     assert!(has_mistake());
 
-    // `--expect` fails because ada's change came after `first`. The feed updates alone would not make it fail.
+    // `--expect REVISION` rejects the rollback if the spec has changed since REVISION, ignoring feed updates. Here,
+    // ada's change came after `first`.
     run(&format!("rollback --yes --expect {first}")).expect_code(EXIT_REFUSED);
     let rolled_back = run("rollback --yes --wait 30s").expect_code(0);
     rolled_back.expect_stderr(&[&format!("undoes {undone}"), "keeps marker.map"]);
@@ -335,7 +337,7 @@ fn files_are_rejected_until_all_agents_support_them() {
 
 #[test]
 #[ignore = "needs root"]
-fn viewer_cannot_change_a_file_that_haproxy_evaluates() {
+fn viewer_cannot_preview_a_change_to_a_file_that_haproxy_evaluates() {
     let fleet = Fleet::builder().nodes(1).start();
     let spec = |format_page: &str, static_page: &str| {
         format!(
@@ -376,7 +378,8 @@ fn diagnostics_have_the_line_numbers_of_the_submitted_spec() {
     let fleet = Fleet::builder().nodes(1).start();
     let spec_dir = SpecDir::new(&fleet);
     spec_dir.apply("first");
-    // The port conflict is on line 5. The agent inserts a `sha256` line above it, which must not shift that number.
+    // The conflicting bind is on line 5. The agent inserts a `sha256` line into the `files` section, but the diagnostic
+    // must still report line 5.
     let spec = "version: 1
 files:
   marker.map:

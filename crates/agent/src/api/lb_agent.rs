@@ -29,7 +29,6 @@ const MAX_ATTEMPTS: u32 = 3;
 /// The time allowed for this node's HAProxy to apply a spec: two reloads and the delay between them.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The gateway's access to this agent.
 struct LbAgentAdapter {
     api: AdminApi,
     scope: Scope,
@@ -69,7 +68,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Returns a function that finds the Unix user who opened a connection, or `None` if loopback callers are not trusted.
+/// Returns a function that finds the Unix user behind a connection. Returns `None` if loopback callers are not trusted.
 fn uid_lookup(auth: AuthConfig, api: &AdminApi) -> Option<UidLookup> {
     let inspector = api.local.renderer.inspector.clone();
     let users = auth.users;
@@ -150,8 +149,8 @@ impl LbAgentAdapter {
         })
     }
 
-    /// Writes `configuration` as the fleet's spec, retrying on conflicts, and waits until this node has applied it.
-    /// Fails if this node runs a node-local configuration, or if no quorum stores the spec.
+    /// Writes `configuration` as the fleet's spec, and waits until this node has applied it. Retries after a concurrent
+    /// write. Fails if this node runs a node-local configuration, or if no quorum stores the spec.
     async fn configure_fleet(
         &self,
         configuration: &str,

@@ -28,8 +28,8 @@ struct ExpiryWarning<'a> {
     expiry_ms: i64,
 }
 
-/// Extends the problems about failing ACME orders so that they list all affected certificates. The leader gossips only
-/// one certificate name. The other names come from `progress`, which every node has in its secrets.
+/// Makes each problem about failing ACME orders list all affected certificates. The leader gossips only one
+/// certificate name per problem. The other names come from `progress`, which every node has in its secrets.
 pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &AcmeProgress) {
     for problem in problems {
         let kind = match problem.id.as_str() {
@@ -61,8 +61,8 @@ impl HealthSnapshot<'_> {
         problems
     }
 
-    /// Reports expiring TLS certificates and host names that no certificate covers. Identical reports from several
-    /// nodes are merged.
+    /// Reports TLS certificates that expire soon, and host names without a certificate. Identical warnings from several
+    /// nodes become one problem.
     fn served_certificate_problems(&self) -> Vec<Problem> {
         // Both maps have a warning as the key, and the nodes that report it as the value.
         let mut expiring: BTreeMap<_, Vec<String>> = BTreeMap::new();
@@ -155,7 +155,6 @@ impl HealthSnapshot<'_> {
         }
     }
 
-    /// Reports the live nodes whose own certificate has an error or expires soon.
     fn node_certificate_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for member in self.live_members() {

@@ -1,4 +1,4 @@
-//! Validates `Query` requests and converts them to domain types. `QuestionTerms` is the wire name of the options.
+//! Validates `Query` requests and converts them to domain types. `QuestionTerms` is the wire form of `QueryOptions`.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use super::QueryOptions;
 use crate::v1::least_servers::Least;
 use crate::{Failure, convert, v1};
 
-/// The maximum duration in a query: 100 years.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The maximum number of servers that one request may name.

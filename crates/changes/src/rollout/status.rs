@@ -71,7 +71,7 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
 }
 
 /// Builds the API message that compares the canaries (`nodes`) with the nodes on the old spec (`others`). `settled`
-/// means that there is a verdict. `suspicion` describes a suspected regression that has suspended the wave.
+/// means that there is a verdict. `suspicion` is the reason why the wave is suspended (see [`RolloutStatus`]).
 pub(crate) fn comparison_message(status: RolloutStatus) -> v1::RolloutComparison {
     let traffic = |counts: Counts| v1::RolloutTraffic {
         requests: counts.responses,
@@ -111,7 +111,8 @@ pub(crate) fn rollback_message(rollback: RollbackRecord) -> v1::TakenBack {
     }
 }
 
-/// The progress of the wave that the leader is analysing.
+/// The progress of the wave that the leader is analysing. If the leader suspects a regression, it *suspends* the wave:
+/// the canaries return to the old spec until a retry.
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutStatus {
     pub(crate) candidate_digest: Digest,

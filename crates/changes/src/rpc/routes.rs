@@ -1,7 +1,7 @@
 //! The `GetRoute` handler, which reports how HAProxy would route a request. It sends the request through a temporary
 //! HAProxy process (a *dry run*). A witness node has no HAProxy, so it forwards the call.
 //!
-//! A trace's `differences` are the reasons why a real request might be routed differently from the dry run.
+//! The result of a dry run is a *trace*. Its `differences` list reasons why a real request might be routed differently.
 
 use std::mem::take;
 
@@ -42,8 +42,8 @@ pub async fn get<A: Admin>(
 
     let renderer = &changes.local.renderer;
     let uses_stored_spec = text.is_empty();
-    // Resolving a submitted spec inserts the digests of its files, which moves lines. `shift` maps line numbers back to
-    // the text that the caller sent.
+    // `resolve_proposal` inserts file digests into a submitted spec, which changes its line numbers. `shift` maps line
+    // numbers back to the text that the caller sent.
     let (spec, shift) = if uses_stored_spec {
         let document = changes.fleet.revision(None)?;
         let spec = renderer.read(document.body(), SpecOrigin::Stored);
@@ -112,7 +112,7 @@ async fn forward_to_peer<A: Admin>(
     client: &InProcessClient<A>,
     request: v1::GetRouteRequest,
 ) -> RpcResult<v1::GetRouteResponse> {
-    // The caller asked for this node in particular, so no other node may respond.
+    // A non-empty `node_id` means that the caller asked for this witness, so no other node may respond.
     if !request.node_id.is_empty() {
         return Err(Failure::invalid(
             "node_id",
@@ -136,7 +136,6 @@ async fn forward_to_peer<A: Admin>(
     Err(no_haproxy_error(&reasons).into())
 }
 
-/// Converts `request` to a validated routing test, which is the input of a dry run.
 fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     let address = |field, text: &str| match text {
         "" => Ok(None),
@@ -167,8 +166,8 @@ fn invalid_field(name: &str, problem: String) -> Failure {
     Failure::invalid(field.unwrap_or("url"), problem)
 }
 
-/// Combines the `traces` of a request into one response. There is a trace for each HTTP version. Traces that differ
-/// from the first are listed in `other_protocols`. Returns `None` if there are no traces.
+/// Combines a request's `traces`, one per HTTP version, into one response. The response describes the first trace, and
+/// lists any traces with another result in `other_protocols`. Returns `None` if there are no traces.
 pub fn route_message(traces: Vec<RouteTrace>) -> Option<v1::GetRouteResponse> {
     let mut traces = traces.into_iter();
     let first = traces.next()?;

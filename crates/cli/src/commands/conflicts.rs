@@ -40,8 +40,8 @@ pub(crate) async fn run(
 }
 
 fn format_conflicts(history: &v1::ListSpecHistoryResponse) -> String {
-    let mut parts = Vec::new();
-    parts.push(match history.conflicts.is_empty() {
+    let mut sections = Vec::new();
+    sections.push(match history.conflicts.is_empty() {
         true => "no conflicts".to_owned(),
         false => format!(
             "{}\n\nRestore a revision with `hafleet rollback REVISION`, or dismiss it with `hafleet \
@@ -50,12 +50,12 @@ fn format_conflicts(history: &v1::ListSpecHistoryResponse) -> String {
         ),
     });
     if !history.dismissed.is_empty() {
-        parts.push(format!(
+        sections.push(format!(
             "dismissed:\n{}",
             dismissed_table(&history.dismissed)
         ));
     }
-    parts.join("\n\n")
+    sections.join("\n\n")
 }
 
 fn dismissed_table(dismissed: &[v1::DismissedConflict]) -> String {

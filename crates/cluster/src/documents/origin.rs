@@ -44,8 +44,8 @@ impl Documents {
 
     /// Returns whether a revision belongs to another fleet.
     ///
-    /// A revision has no fleet ID if an older agent wrote or relayed it. Such a revision is foreign if `ancestry` (the
-    /// list of its ancestors) is complete and shares no revision with the local history.
+    /// Normally the fleet IDs decide this, but a revision has no fleet ID if an older agent wrote or relayed it. Such a
+    /// revision is foreign if its `ancestry` goes back to sequence number 1 and shares no revision with `history`.
     pub(super) fn is_foreign(
         &self,
         history: &History,

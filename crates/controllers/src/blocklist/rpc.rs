@@ -40,7 +40,7 @@ struct EditOutcome {
     remaining: BTreeSet<Network>,
 }
 
-/// Blocks CIDRs. Unless the request sets `force`, fails if a block would cause a lockout, for example of the caller.
+/// Blocks CIDRs. Fails if a block would lock out an address such as the caller's, unless the request sets `force`.
 pub async fn block(
     blocklist: &BlocklistHandle,
     request: Request<v1::BlockNetworksRequest>,
@@ -115,7 +115,7 @@ fn add_block<'n>(
     })
 }
 
-/// Removes blocks. Unless the request sets `exact`, fails if a requested CIDR would still overlap a block.
+/// Removes blocks. Fails if another block would still overlap a requested CIDR, unless the request sets `exact`.
 pub async fn unblock(
     blocklist: &BlocklistHandle,
     request: Request<v1::UnblockNetworksRequest>,
@@ -206,8 +206,8 @@ impl BlocklistHandle {
         Ok(written.await?.into_inner().committed)
     }
 
-    /// Applies `change` to the active blocks, writes the result as the leader, and waits briefly for the nodes to apply
-    /// it. `change` receives the blocks and the current Unix time in milliseconds.
+    /// Edits the unexpired blocks with `change`, and writes the new blocklist as the leader. Then waits briefly for the
+    /// nodes to apply that blocklist. `change` receives the blocks and the current Unix time in milliseconds.
     async fn change_blocks(
         &self,
         intent: &WriteIntent,
@@ -222,7 +222,7 @@ impl BlocklistHandle {
             comment => format!("{summary}: {comment}"),
         };
         let mut remaining = Vec::new();
-        // `cache.update` calls `draft` again after a concurrent write. `draft` returns `None` if nothing has to change.
+        // `draft` returns `None` if nothing has to change. After a concurrent write, `cache.update` calls it again.
         let mut draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
             let mut blocks = self.blocks_for_edit(current)?;
             let outcome = change(&mut blocks, now_ms())?;
@@ -270,8 +270,8 @@ impl BlocklistHandle {
             let parsed = Blocklist::parse(current.body());
             parsed.map_err(|error| Failure::Internal(with_causes(&error)))?;
         }
-        // Stored expiry times use the previous writer's clock. Convert them to this leader's clock, keeping the
-        // remaining time.
+        // Stored expiry times use the previous writer's clock. Convert them to this leader's clock, so that each block
+        // keeps its remaining TTL.
         let cache = &self.fleet.blocks;
         cache.sync_clock(now_ms());
         let stored = cache.newest();
@@ -314,10 +314,8 @@ impl BlocklistHandle {
         response
     }
 
-    /// Waits up to [`APPLY_TIMEOUT`] for `revision` to be applied to HAProxy, and then returns this node's blocklist.
-    /// The wait ends early if applying fails.
-    ///
-    /// A node without HAProxy has no `blocker`. Such a node does not wait, and reports no node status.
+    /// Returns this node's blocklist. First waits up to [`APPLY_TIMEOUT`] until applying `revision` succeeds or fails.
+    /// A node without HAProxy (`blocker` is `None`) does not wait, and reports no node status.
     async fn wait_for_local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
         let mut status = self.status.subscribe();
         let applied_or_failed =

@@ -19,7 +19,7 @@ use crate::fields::{Fields, url_encode};
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext, duration_select};
 
-/// Maximum number of table rows. A table is folded before it grows this large, so only folded tables are truncated.
+/// Maximum number of rows shown. Only a folded table can reach this limit, because folding starts at fewer rows.
 const MAX_ROWS: usize = 60;
 /// Maximum number of links in the picker. With more backends, the page adds a search field, and the picker lists only
 /// the selected backend and the unhealthy backends.
@@ -149,7 +149,6 @@ fn describe_override(item: &v1::ServerOverride) -> Option<String> {
     ))
 }
 
-/// Returns the description of the server's override, or else its last health check result.
 fn row_detail<'r>(row: &'r Row, overrides: &'r OverrideDescriptions) -> &'r str {
     let description = row.servers.first().and_then(|server| overrides.get(server));
     description.unwrap_or(&row.check_detail)
@@ -205,7 +204,7 @@ fn picker(backends: &BackendSummaries, selected: &str, find: Option<&str>) -> Ma
 }
 
 /// Returns the page's headline, which describes the backend's *outliers* if there are any. An outlier is a server that
-/// some nodes report as DOWN, but no more than half of them.
+/// is DOWN on at least one load balancer, but on no more than half of them.
 fn health_summary(name: &str, matrix: &Matrix) -> String {
     let outliers_by_column = count_outliers_by_column(matrix);
     let up = matrix
@@ -246,7 +245,7 @@ fn health_summary(name: &str, matrix: &Matrix) -> String {
     }
 }
 
-/// Returns the number of outliers per column index, omitting columns without outliers. Each column is a node.
+/// Maps each load balancer's column index to the number of outliers that are DOWN there. Omits counts of zero.
 fn count_outliers_by_column(matrix: &Matrix) -> BTreeMap<usize, usize> {
     let outliers = matrix.rows.iter().filter(|row| row.has_outlier());
     let mut outliers_by_column: BTreeMap<usize, usize> = BTreeMap::new();
@@ -345,8 +344,8 @@ fn render_cell(cell: &Cell) -> Markup {
 
 /// Renders a folded row as an SVG strip with one segment per load balancer. Both shape and colour show the state.
 fn state_strip(row: &Row) -> Markup {
-    // Returns an SVG path with a segment in each column that has `state`. Each segment starts at x = column + 0.06.
-    // `shape` continues the path from there: the y coordinate of the start, then the drawing commands.
+    // Returns an SVG path with a segment in each column that has `state`. A column is a unit square. A segment is 0.88
+    // wide and centred, so it starts at x = column + 0.06. `shape` is the starting y, followed by the drawing commands.
     let segments = |state: CellState, shape: &str| {
         let mut path = String::new();
         for (column, _) in row
@@ -360,7 +359,7 @@ fn state_strip(row: &Row) -> Markup {
         }
         path
     };
-    // Each state's CSS class and SVG path. A column is a unit square, and a segment is 0.88 wide and centred in it.
+    // Each state's CSS class and SVG path.
     // Shapes: a low line for up, a full block for down, a half block for a transition, a middle bar for an override.
     let states = [
         ("up", segments(CellState::Up, ".9h.88")),
@@ -398,8 +397,8 @@ fn state_summary(matrix: &Matrix, row: &Row) -> Markup {
     }
 }
 
-/// Renders the form that changes the selected servers. The form has no confirmation dialog. Instead, a CSS counter
-/// writes the number of servers that would remain up into `b.left` (see [`row_label`]).
+/// Renders the form that changes the selected servers. Instead of a confirmation dialog, the form shows how many
+/// servers would remain up. A CSS counter writes that number into the element `b.left` (see [`row_label`]).
 fn change_form(matrix: &Matrix) -> Markup {
     html! {
         fieldset.change {

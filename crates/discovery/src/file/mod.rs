@@ -17,7 +17,7 @@ use crate::response::{SourceError, SourceResponse};
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// The maximum file size in bytes. A list of as many servers as a fleet supports fits within this size.
+/// The maximum file size in bytes. It is enough for the largest server list that a fleet supports.
 pub const MAX_SIZE: u64 = 16 * 1024 * 1024;
 
 /// A source that reads a JSON array of objects with `address` and optional `name`, `port`, `weight` and `zone`.
@@ -39,7 +39,7 @@ impl FileSource {
 
 #[async_trait]
 impl Source for FileSource {
-    /// Sends the result of every periodic read. A read that a file system event triggers is sent only if it differs.
+    /// Sends the result of every periodic read. After a file system event, sends the result only if it has changed.
     async fn discover(&self, sender: &ResponseSender) {
         let mut schedule = PollSchedule::new(self.settings.interval);
         let mut watch = DirectoryWatch::for_file(&self.path);

@@ -107,9 +107,9 @@ impl Publisher {
         }
     }
 
-    /// Takes over the spec's names from a *predecessor*, which is a fleet with the same fleet name but another root CA.
-    /// Returns the DNS names that were taken over. The next round replaces their records, and the predecessor can no
-    /// longer write them.
+    /// Takes over the spec's DNS names from a *predecessor*: a fleet with the same fleet name but a different root CA.
+    /// Returns the DNS names that were taken over. The predecessor can no longer write their records, and the next
+    /// round replaces those records.
     ///
     /// # Errors
     /// Fails if a zone is inaccessible. The names in the other zones are still taken over.
@@ -182,8 +182,8 @@ fn check_adoptable(
         ownership: Some(new_ownership.clone()),
         ..current.clone()
     };
-    // Compute the diffs only for their errors. The first fails if the ownership record is invalid, and the second if
-    // the name has records that hafleet never modifies.
+    // `diff_records` is called only for its errors. The first call fails if an existing ownership record is invalid.
+    // The second call fails if the name has records that hafleet never modifies.
     if current.ownership_record.is_some() {
         plan::diff_records(name, current, &[], &new_ownership.fleet)?;
     }
@@ -192,7 +192,7 @@ fn check_adoptable(
 }
 
 impl ZoneReconciler {
-    /// Returns the spec's zone for `name`, as of the last decision. Callers use it to select the provider client.
+    /// Returns the spec's zone for `name`, as of the last round or plan. The zone selects the provider client.
     fn spec_zone_of(&self, name: &str) -> Option<SpecZone> {
         let mut decisions = self.decisions.names.iter();
         decisions
@@ -259,7 +259,7 @@ impl ZoneReconciler {
     ) -> Result<(), ProviderError> {
         let claimant = &input.claimant;
         self.read().await?;
-        // Without cached records, the next round reads the zone again.
+        // `take` also invalidates the cached records, so that the next round reads the zone.
         let records = self.records.take().unwrap_or_default();
         let is_predecessor =
             |ownership: &Ownership| ownership.fleet == claimant.fleet && !claimant.owns(ownership);
@@ -281,7 +281,6 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Like [`Publisher::release`], but for this zone only.
     async fn release(
         &mut self,
         input: &PublicationInput,

@@ -4,8 +4,10 @@
 //! its batch also does a compare-and-swap on the ownership record, so the batch fails if another leader wrote first.
 //!
 //! A *removal* is a change that only unpublishes nodes. Normally, many names share a batch. If the provider rejects a
-//! batch, its names are *isolated*: their removals are sent first in one shared batch, and their other changes are sent
-//! one name at a time. A rejected batch is never resent as it is. The reconciler plans again from the current records.
+//! shared batch, its names are *isolated*. The removals of isolated names are sent first, and still share one batch.
+//! Their other changes are sent one name at a time. If the batch of removals fails too, each name gets its own batch.
+//!
+//! A failed batch is never resent unchanged. Instead, the reconciler plans again from the current records.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -24,17 +26,17 @@ use crate::plan::{self, NameChanges};
 use crate::provider::{Change, ChangeId, Provider, ProviderError};
 use crate::record::RecordData;
 
-/// The delay before rejected records are retried, unless the desired records change.
+/// The delay before rejected records are sent again. A change of the desired records ends the delay.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
 const REJECTED_REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The time limit for sending one batch per name. The remaining names are postponed, so that they cannot hold up the
-/// removal of a node that fails in the meantime.
+/// The total time that a client may spend on single-name batches in one round. The remaining names wait for the next
+/// round, so that they cannot delay the removal of a node that fails in the meantime.
 const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
 
-/// The fenced changes for one name, with a nonce that is unique to this attempt.
+/// One attempt to write the fenced changes of one name. Each attempt puts a unique nonce in the ownership record.
 struct Attempt {
     decision: Decision,
     fenced: NameChanges,
@@ -55,8 +57,8 @@ enum NextStep {
 }
 
 impl ZoneReconciler {
-    /// Executes `decisions`, using the client that the spec configures for each name. A client's *identity* is the name
-    /// of the key that authorises its changes.
+    /// Executes `decisions`. The spec selects a provider client for each name. A client's *identity* is the name of its
+    /// credential, such as a TSIG key.
     pub(super) async fn write(
         &mut self,
         input: &PublicationInput,
@@ -89,7 +91,7 @@ impl ZoneReconciler {
             match (result, self.clients.by_identity(&identity)) {
                 (Ok(()), Some(client)) => client.retry.reset(),
                 (Ok(()), None) => {}
-                // A denied key must not block names that use other keys.
+                // This credential lacks permission. Back off only this client, so that the other clients can continue.
                 (Err(error @ ProviderError::Denied { .. }), Some(client)) if has_other_clients => {
                     client.retry.record_failure(&error, jitter);
                 }
@@ -107,7 +109,7 @@ impl ZoneReconciler {
         decisions: Vec<Decision>,
     ) -> Result<(), ProviderError> {
         let deadline = Instant::now() + ISOLATED_WRITES_TIME_LIMIT;
-        // The single-name batches that the provider denied, with their errors.
+        // The single-name batches that failed for lack of permission, as `(decision, error)`.
         let mut denied = Vec::new();
         for batch in self.build_batches(provider, claimant, decisions) {
             let is_single_name = batch.len() == 1;
@@ -144,7 +146,7 @@ impl ZoneReconciler {
         }
 
         for (decision, error) in denied {
-            // If none of this client's writes succeeded in this round, assume that the whole zone is denied.
+            // If none of this client's writes succeeded in this round, assume that it may not write to the zone at all.
             if !self.authorized_identities.contains(provider.identity()) {
                 return Err(error);
             }
@@ -177,7 +179,7 @@ impl ZoneReconciler {
         Ok(NextStep::SendNextBatch)
     }
 
-    /// Raises the isolation level of the names in `batch`. The remaining batches must then be replanned.
+    /// Moves the names in `batch` to the next stricter [`Isolation`]. The remaining batches must then be replanned.
     fn isolate(&mut self, batch: &[Attempt]) {
         for attempt in batch {
             let state = self.name_states.entry(attempt.decision.name.clone());
@@ -185,8 +187,7 @@ impl ZoneReconciler {
         }
     }
 
-    /// Sends one batch. After an [indeterminate](ProviderError::is_indeterminate) error, reads the zone to learn
-    /// whether the batch was applied.
+    /// Sends one batch. If an error leaves the outcome unknown, reads the zone to learn whether the batch was applied.
     async fn send(
         &mut self,
         provider: &dyn Provider,
@@ -202,7 +203,7 @@ impl ZoneReconciler {
             (_, RecordData::Values { .. }) => 1,
             (_, RecordData::Alias { .. }) => 2,
         });
-        // Record each attempt first, so that a later read can recognise the write if the response is lost.
+        // Remember each attempt before sending, so that a later read can recognise the write if the response is lost.
         for attempt in batch {
             let state = self
                 .name_states
@@ -214,7 +215,7 @@ impl ZoneReconciler {
         }
 
         let sent_at = Instant::now();
-        // The zone's state is unknown until the response arrives, and must stay unknown if this future is dropped.
+        // Take the cached records out while the request is pending. If this future is dropped, the cache stays empty.
         let cached_records = self.records.take();
         match provider.change(&changes).await {
             Ok(id) => {
@@ -325,8 +326,8 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend_ownership_writes(until);
         }
-        // The name's next removal or ownership-only write may fail like this one, so it gets a separate batch.
-        // Any other rejected change is left out of the name's writes until the retry. Those writes can share a batch.
+        // A rejected removal or ownership-only write may be rejected again, so the name needs its own batch. Any other
+        // rejected change is omitted from the name's writes until `until`, so the name can share a batch again.
         state.isolation = if is_ownership_only || decision.is_removal() {
             Isolation::SeparateBatch
         } else {
@@ -389,8 +390,8 @@ impl ZoneReconciler {
         ordered
     }
 
-    /// Adds the compare-and-swap of the ownership record to a decision's changes. Returns `None` for `Action::Skip`,
-    /// and for a release that is blocked by records that the fleet does not own.
+    /// Adds the compare-and-swap of the ownership record to a decision's changes. Returns `None` for `Action::Skip`.
+    /// Also returns `None` if a release is impossible, because the name has records that the fleet does not own.
     fn prepare_attempt(&mut self, decision: Decision, claimant: &Claimant) -> Option<Attempt> {
         let Decision { name, current, .. } = &decision;
         let (fenced, next) = match &decision.action {
@@ -412,7 +413,6 @@ impl ZoneReconciler {
         })
     }
 
-    /// Returns the ownership record that replaces `current`.
     pub(super) fn next_ownership(
         &mut self,
         current: Option<&Ownership>,

@@ -1,9 +1,9 @@
 //! `/getBackends` of the emulated lb-agent API: the states of a backend's servers, on one node or across the fleet.
-//! By default, states have HAProxy's names, as in lb-agent. They can also have the names of AWS ELB (Elastic Load
-//! Balancing API, `InstanceState`).
+//! By default, the response uses HAProxy's state names, as lb-agent does. It can also use the state names of AWS ELB
+//! (Elastic Load Balancing API, `InstanceState`).
 //!
-//! A server is in service if HAProxy sends it new traffic. A fleet-wide request reports a server as in service only
-//! if all nodes do. Such a request fails if any node does not respond.
+//! A server is *in service* on a node if that node's HAProxy sends it new traffic. Across the fleet, a server counts as
+//! in service only if it is in service on every node. A fleet-wide request fails if any node does not respond.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,6 @@ use super::response::RequestError;
 /// The statistics columns that describe the result of the last health check.
 const CHECK_COLUMNS: [&str; 2] = ["check_desc", "last_chk"];
 
-/// Builds the request that asks a node for the statistics of `backends` and their servers.
 pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
     let mut columns = Columns::default();
     for column in ServerState::COLUMNS.into_iter().chain(CHECK_COLUMNS) {
@@ -55,7 +54,6 @@ pub enum StateFormat {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ElbState {
-    /// The server receives new traffic.
     InService,
     OutOfService,
     /// HAProxy reported an unrecognized status.

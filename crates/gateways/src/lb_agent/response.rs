@@ -197,8 +197,8 @@ impl From<Failure> for RequestError {
     }
 }
 
-/// Formats validation errors, without the field path `haproxy_cfg`. The agent stores the posted file in that field of
-/// the spec, but the caller knows only the file. HAProxy's messages already refer to the file's line numbers.
+/// Formats validation errors, but omits the field path `haproxy_cfg`. That is the spec field in which the agent stores
+/// the posted file, so it means nothing to the caller. HAProxy's messages already refer to the file's line numbers.
 fn format_diagnostics(diagnostics: &[Diagnostic]) -> String {
     let lines = diagnostics
         .iter()

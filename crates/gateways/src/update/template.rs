@@ -20,7 +20,7 @@ pub struct Template {
     text: String,
 }
 
-/// The variables that a template can use: all instances, and the instances of each security group.
+/// The variables that a template can use. `groups` has the instances of each security group.
 #[derive(Debug, Serialize)]
 struct Context<'a> {
     instances: Vec<TemplateInstance<'a>>,
@@ -61,8 +61,8 @@ impl Template {
         }
     }
 
-    /// Returns whether the built-in template would render no servers, because no instance has a private IPv4 address.
-    /// Always returns `false` for a custom template.
+    /// Returns whether this is the built-in template and no instance has a private IPv4 address. The configuration
+    /// would then have no servers.
     pub(super) fn would_have_no_servers(&self, inventory: &Inventory) -> bool {
         let mut instances = inventory.instances.iter();
         self.text == BUILT_IN_TEMPLATE && instances.all(|instance| instance.private_ip.is_none())

@@ -27,8 +27,8 @@ pub(super) struct AuxFiles {
     pub(super) block_counting_frontends: Vec<String>,
 }
 
-/// A bind's crt-list that can be updated at runtime. It holds only fleet certificates, and its first entry cannot
-/// change without a reload.
+/// A crt-list that can be updated at runtime. It holds only certificates from the fleet's secrets. Changing its first
+/// entry still needs a reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateList {
     /// `FRONTEND.INDEX`, where `INDEX` is the position of the bind.

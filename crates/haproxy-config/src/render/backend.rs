@@ -1,6 +1,7 @@
 //! Renders a `backend` section: the balancing algorithm, the health check and the servers.
 //!
 //! The *signature* is the part of the configuration that cannot change at runtime. Changing it forces a reload.
+//! A backend is *dynamic* if servers can be added to it and removed from it at runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,16 +20,15 @@ use super::{HaproxyPlatform, global_defaults, strip, validate_name};
 use crate::render::AdminState;
 
 /// Backends with at least this many servers get an explicit `id` on each server line. Without IDs, HAProxy compares all
-/// pairs of server names, and takes seconds to start with 10,000 servers. The IDs equal those that HAProxy would
-/// assign.
+/// pairs of server names, which takes seconds for 10,000 servers. Each ID is the one that HAProxy would assign anyway.
 const EXPLICIT_IDS_THRESHOLD: usize = 500;
 
 /// A rendered backend from the spec's `backends`, with the details needed to plan runtime changes to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedBackend {
     pub name: String,
-    /// Whether servers can be added and removed at runtime.
     pub is_dynamic: bool,
+    /// The digest of the health check's settings, or `None` without a health check.
     pub check_digest: Option<Digest>,
     /// Whether health checks that HAProxy has loaded can be enabled and disabled at runtime.
     pub can_toggle_checks: bool,
@@ -43,8 +43,8 @@ pub struct RenderedBackend {
     pub drain_timeout: Option<Duration>,
     /// The name of the backend template from which HAProxy can create this backend at runtime, if there is one.
     pub template: Option<Arc<str>>,
-    /// Whether clients get errors while the backend has no server. True if a frontend routes to the backend, unless the
-    /// backend has raw lines, which might respond without a server.
+    /// Whether clients get errors while the backend has no server. False if no frontend routes to the backend. Also
+    /// false if the backend has raw lines, because those might respond without a server.
     pub needs_servers: bool,
     /// For each entry of `servers`, its index in the spec.
     spec_indices: Vec<usize>,
@@ -52,8 +52,8 @@ pub struct RenderedBackend {
 }
 
 impl RenderedBackend {
-    /// Returns the number of servers that should be able to receive requests. The number includes
-    /// [`Self::last_resorts`], which HAProxy does not count as usable.
+    /// Returns the number of servers that are ready and have a weight above 0 in the spec. The number includes the
+    /// [`Self::last_resorts`], although HAProxy does not count those as usable.
     pub fn expected_servers(&self) -> u64 {
         let servers = self.servers.iter();
         let serving =
@@ -71,8 +71,8 @@ impl RenderedBackend {
             .then(|| names.collect())
     }
 
-    /// Returns whether HAProxy would accept the servers of `other` in this backend. This backend must be dynamic, and
-    /// both must have the same server settings apart from the backend name. No other setting matters.
+    /// Returns whether the servers of `other` could also be added to this backend at runtime. This backend must be
+    /// dynamic, and the `server_settings` of both backends may differ only in the backend name.
     pub fn accepts_same_servers(&self, other: &Self) -> bool {
         let settings = ServerSettings {
             backend: Arc::clone(&other.server_settings.backend),
@@ -148,7 +148,7 @@ pub(super) fn write_backend(
         ca_files: Arc::clone(context.ca_files),
     };
 
-    // Last resorts need `use-server` rules. A backend template is a `defaults` section, which cannot contain those.
+    // A backend template is a `defaults` section, so it cannot contain the `use-server` rules that last resorts need.
     let can_add_at_runtime =
         server_settings.is_dynamic && backend.raw.is_empty() && !has_last_resort;
     let template = if can_add_at_runtime {
@@ -225,8 +225,8 @@ fn write_settings(
         .end();
     }
     global_defaults::write_timeouts(lines, path, &backend.timeouts);
-    // Error page files are named after `page_owner`. Backends can share a template only if their lines are equal, so
-    // all backends use the same name if HAProxy supports templates.
+    // `page_owner` is part of the file name of each error page. Backends can share a backend template only if their
+    // lines are equal. If HAProxy supports backend templates, all backends therefore use the same `page_owner`.
     let page_owner = match context.platform.supports_dynamic_backends {
         true => "backends",
         false => &backend.name,
@@ -259,8 +259,9 @@ fn write_settings(
 ///
 /// 1. The servers in this node's zone are HAProxy's active servers.
 /// 2. The servers in other zones are HAProxy's backups, and share the load.
-/// 3. The spec's explicit backups are *last resorts*. They have weight 0, so that load balancing and `nbsrv` ignore
-///    them. Each has a `use-server` rule that applies when `nbsrv` is 0. HAProxy skips the rule of a down server.
+/// 3. The servers that the spec marks as backups are *last resorts*. They are rendered with weight 0, so that load
+///    balancing and `nbsrv` ignore them. Each has a `use-server` rule that applies when `nbsrv` is 0. HAProxy skips
+///    the rule of a server that is down.
 ///
 /// Returns whether there is a last resort.
 fn write_zone_failover(lines: &mut Lines, path: &str, backend: &Backend) -> bool {
@@ -283,7 +284,7 @@ fn write_zone_failover(lines: &mut Lines, path: &str, backend: &Backend) -> bool
 fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
     let servers = &backend.servers;
     let sort_key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
-    // Start from the previous order. That is impossible if servers were removed, because some indices are out of range.
+    // Start from the previous order, unless the list has shrunk. Some of the old indices would then be out of range.
     let previous = previous.filter(|previous| previous.spec_indices.len() <= servers.len());
     let mut order = previous
         .map(|previous| previous.spec_indices.clone())
@@ -428,8 +429,8 @@ fn render_servers(
     }
 }
 
-/// Writes the servers in name order. Backups must keep their spec order, because HAProxy uses the first healthy backup.
-/// The lines that backups would occupy are therefore filled with the backups in spec order.
+/// Writes the servers in name order, except that backups keep their spec order among themselves. The order of backups
+/// matters, because HAProxy uses the first healthy backup.
 fn write_server_lines(
     lines: &mut Lines,
     backend_path: &Arc<str>,
@@ -453,8 +454,10 @@ fn write_server_lines(
 
 /// Returns whether servers can be added and removed at runtime. This requires that:
 ///
-/// - the algorithm is dynamic and, unlike `first`, ignores server order;
-/// - there is no agent check, and no `default-server` line, whose options `add server` does not inherit;
+/// - the algorithm allows weight changes at runtime;
+/// - the algorithm is not `first`, which depends on the order of the servers;
+/// - there is no `agent-check`;
+/// - there is no `default-server` line, because `add server` does not inherit its options;
 /// - there is no `cookie`, unless this HAProxy version accepts it in `add server`;
 /// - no raw line defines servers.
 ///
@@ -474,8 +477,8 @@ pub(super) fn has_cookie(backend: &Backend) -> bool {
     backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie "))
 }
 
-/// Returns whether health checks can be enabled and disabled at runtime. Agent checks and raw server lines prevent
-/// that. Lines such as `option httpchk` do not, because they have no effect on unchecked servers.
+/// Returns whether health checks can be enabled and disabled at runtime. An `agent-check` or a raw line about servers
+/// rules this out. Lines such as `option httpchk` are harmless, because they have no effect while checks are disabled.
 fn can_toggle_checks(backend: &Backend, context: BackendContext<'_>) -> bool {
     !has_raw_servers(backend) && !context.has_agent_check && !context.has_default_server
 }
@@ -503,7 +506,7 @@ pub fn algorithm(balance: &str) -> &str {
     balance.split([' ', '(']).next().unwrap_or_default()
 }
 
-/// Returns whether weights can change at runtime. That requires a dynamic algorithm or consistent hashing
+/// Returns whether weights can change at runtime. Only some algorithms and consistent hashing allow that
 /// (Configuration Manual, section 4.2, `balance`). Returns `false` if a raw line may override the algorithm.
 fn has_dynamic_weights(backend: &Backend) -> bool {
     let algorithm = algorithm(&backend.balance);

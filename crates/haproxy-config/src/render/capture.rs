@@ -1,8 +1,8 @@
 //! Renders traffic capture: HTTP rules that write one record per request to a ring buffer, which the agent reads.
 //!
 //! The rules use `debug()` instead of a log target, so they neither depend on the user's logging nor change it. They
-//! match only while [`CAPTURE_MAP`] has a *lease*. A lease is a map entry whose key is a time range in Unix
-//! microseconds. Its value N means "sample one request in N". The agent adds leases at runtime; the file stays empty.
+//! match only while [`CAPTURE_MAP`] has a *lease*: an entry whose key is a time range in Unix microseconds. The entry's
+//! value N means "sample one request in N". The agent adds leases at runtime, so the map's file stays empty.
 //!
 //! A record is a JSON array of strings. Its format avoids log aliases such as `%Tr`, which delay the user's log lines.
 
@@ -27,7 +27,8 @@ const RING_SETTINGS: [&str; 3] = ["format raw", "maxlen 8192", "size 1048576"];
 /// Saves the request's fields before other rules rewrite them. `field(-1,@)` removes any userinfo from the host. The
 /// `path` fetch is avoided, because HAProxy 2.6 returns part of the query for `http://host?a=/b`.
 ///
-/// The first condition looks up the current time in the lease map, and stores N. The second matches one request in N.
+/// The rule has two conditions. The first finds the lease for the current time, and stores the lease's value N in a
+/// variable. The second randomly matches one request in N.
 const REQUEST_RULE: &str = concat!(
     r#"http-request set-var-fmt(txn.hafleet_capture) '"%[date(0,us)]","%[var(txn.hafleet_capture_n)]","#,
     r#""%[method,bytes(0,16),json]","%[req.fhdr(host),field(-1,@),bytes(0,255),json]","%[url,field(1,?),bytes(0,512),json]"'"#,
@@ -41,7 +42,8 @@ const TIMER_FIELDS: &str = r#","%[req.timer.queue]","%[bc.timer.connect]","%[res
 
 const FORMAT_ACTION: &str = "http-after-response set-var-fmt(txn.hafleet_capture)";
 const IF_SAMPLED: &str = "if { var(txn.hafleet_capture) -m found }";
-/// Writes the record to the ring, as a side effect of `debug()`. The variable is unset for requests that were not sampled.
+/// Writes the record to the ring, as a side effect of `debug()`. A request that was not sampled writes nothing, because
+/// its variable is unset.
 const WRITE_RULE: &str = "http-after-response set-var(txn.hafleet_capture) var(txn.hafleet_capture),debug(capture,hafleet_capture)";
 
 /// The fields that an HAProxy version can capture.
@@ -131,7 +133,7 @@ pub(super) fn write_ring(lines: &mut Lines, spec: &Spec, level: CaptureLevel) {
     }
 }
 
-/// Writes the rules that complete the record. They follow the user's rules, which may change the status.
+/// Writes the rules that complete the record. They come after the user's rules, so that they capture the final status.
 pub(super) fn write_response_rules(lines: &mut Lines, path: &str, level: CaptureLevel) {
     if let Some(format) = level.record_format() {
         let line = lines.line(path, FORMAT_ACTION).word(format);

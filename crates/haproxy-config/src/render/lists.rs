@@ -49,7 +49,8 @@ impl<'a> FrontendMaps<'a> {
         list
     }
 
-    /// Stores `number` under `key` in the `numbers` map. Appends a lookup of `key` and then `converters` to `line`.
+    /// Stores `number` under `key` in the `numbers` map. Appends to `line` an HAProxy expression that looks up `key`
+    /// and passes the result to `converters`.
     pub(super) fn append_number<'l>(
         &mut self,
         line: Line<'l>,

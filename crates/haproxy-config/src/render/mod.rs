@@ -105,10 +105,10 @@ pub enum AutomaticSni {
     /// HAProxy 3.2 and older send no SNI by default.
     #[default]
     Never,
-    /// HAProxy 3.3 sends SNI by default to servers in the configuration file, but not to servers added at runtime. Its
-    /// `add server` command rejects the keywords that disable automatic SNI.
+    /// HAProxy 3.3 sends SNI by default to servers in the configuration file, but not to servers added at runtime. In
+    /// this version, `add server` also rejects the keywords that disable automatic SNI.
     ConfigFileOnly,
-    /// HAProxy 3.4 and newer send SNI to all servers by default.
+    /// HAProxy 3.4 and newer send SNI by default to all servers.
     Always,
 }
 
@@ -202,7 +202,8 @@ pub fn render_with(
     let (mut rendered, file_registry) =
         render_body(spec, node, platform, certificates, engine, previous)?;
 
-    // Templates and raw text need two checks: no capture rules if capture is disabled, and no missing ACME rules.
+    // Check the rules that users write in templates and raw text. Capture rules are an error if capture is disabled.
+    // ACME rules are required if the spec uses the HTTP-01 challenge.
     if let Some(diagnostic) = capture::leftover_rules_error(spec, rendered.body_without_servers()) {
         return Err(Diagnostics::from(diagnostic).into());
     }
@@ -245,8 +246,8 @@ pub fn render_with(
     Ok(rendered)
 }
 
-/// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections. Also
-/// returns the registry of how the body uses the spec's `files`.
+/// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections. The
+/// returned `FileRegistry` records how the body uses the spec's `files`.
 fn render_body(
     spec: &Spec,
     node: &NodeContext,

@@ -73,8 +73,8 @@ pub(crate) struct HeldSocket {
     pub(crate) user: u32,
 }
 
-/// Returns the socket at `local` that is connected to `remote`. Returns `None` if the connection is not established or
-/// no process holds the socket. Fails if sock_diag is unavailable, or if neither the connection nor a listener exists.
+/// Returns the socket at `local` that is connected to `remote`, if it is established and a process holds it. Fails if
+/// sock_diag is unavailable. Also fails if there is no such connection and nothing listens at `local`.
 pub(super) fn connected_socket(
     local: SocketAddr,
     remote: SocketAddr,
@@ -220,7 +220,7 @@ fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
     put(0, &length.to_ne_bytes());
     put(4, &SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     put(FLAGS_OFFSET, &FLAGS_DUMP.to_ne_bytes());
-    // The request has the address family, the protocol, the extensions, the states and the local port.
+    // The body has the address family, the protocol, the extensions, the states and the local port.
     let [family_byte, _] = family.as_raw().to_le_bytes();
     put(HEADER_LEN, &[family_byte]);
     put(HEADER_LEN + 1, &[IPPROTO_TCP, query.extensions]);
@@ -229,7 +229,7 @@ fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
     message
 }
 
-/// Processes one datagram and returns whether the response is complete. Only a multipart response can continue.
+/// Processes one datagram and returns whether the response is complete. Only a multipart response spans datagrams.
 fn read_messages(
     mut bytes: &[u8],
     on_socket: &mut impl FnMut(&[u8]) -> Option<()>,
@@ -462,14 +462,14 @@ mod tests {
             remote = client.local_addr().unwrap();
             let (accepted, _) = listener.accept().unwrap();
             inodes.push(rustix::fs::fstat(accepted.as_fd()).unwrap().st_ino);
-            // Both connections have the same addresses, but a peer must be found only for the newest one.
+            // Both connections have the same addresses. Only the inode of the open connection may yield a peer.
             let matches = inodes
                 .iter()
                 .map(|inode| peer_socket_of(*inode, local, remote).is_some());
             let matches: Vec<_> = matches.collect();
             assert_eq!(matches.iter().filter(|is_found| **is_found).count(), 1);
             assert_eq!(matches.last(), Some(&true));
-            // Close the server end first, because the end that closes first keeps its port in TIME_WAIT.
+            // The end that closes first enters TIME_WAIT. Close the server end first, to free the client's port.
             drop(accepted);
             client.readable().await.unwrap();
         }

@@ -108,7 +108,7 @@ fn certificate_is_replaced_and_repaired_at_runtime() {
         );
         assert_eq!(served_cn(8443).await, "two.example.com");
 
-        // Restore the first certificate without the agent's knowledge.
+        // Restore the original certificate through the Runtime API, bypassing `proxy`. The next apply must undo this.
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
         let path = home.path().join("certificates/www.pem");
         let path = path.display().to_string();
@@ -124,7 +124,7 @@ fn certificate_is_replaced_and_repaired_at_runtime() {
         );
         assert_eq!(served_cn(8443).await, "two.example.com");
 
-        // A process started from the files also has the new certificate.
+        // After a reload, the new process reads the renewed certificate from disk.
         let reloaded = apply(
             &mut proxy,
             &spec("www.pem", ", timeouts: {client: 7s}", app),
@@ -177,7 +177,8 @@ fn bind_certificates_change_at_runtime_where_supported() {
             return;
         }
 
-        // Remove a certificate manually while no agent runs. After two reloads, the third process is active.
+        // Remove certificate `c` through the Runtime API while no agent runs. The loop above caused two reloads, so
+        // the active socket is that of the third process.
         drop(proxy);
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
         let show_crt_lists = RuntimeCommand::new(&["show", "ssl", "crt-list"]).unwrap();
@@ -210,7 +211,7 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
         let text = spec(&names.join(", "), "", app);
         let with_cleartext_bind = text.replace("binds: [", "binds: [{port: 8080}, ");
         let first = apply(&mut proxy, &with_cleartext_bind, 1).await;
-        // Lose one certificate in a reboot. `simulate_reboot` can delete only a directory, so delete the file here.
+        // Lose one certificate in a reboot. `simulate_reboot` removes only directories, so `remove_file` deletes it.
         let file = home.path().join("certificates/c9");
         simulate_reboot(proxy, first.pid, &file).await;
         std::fs::remove_file(&file).unwrap();
@@ -338,7 +339,7 @@ fn certificate_too_large_for_runtime_api_is_still_served() {
         oversized.pem = Confidential::new(format!("{}{chain}", oversized.pem.expose()));
         store(&proxy, &[&oversized]);
         let applied = apply(&mut proxy, &text, 1).await;
-        // HAProxy versions after 3.2 have a larger command buffer and accept the certificate at runtime.
+        // HAProxy 3.2 and older need a reload. Newer versions have a larger buffer, and accept the change at runtime.
         let is_runtime_change = applied.change == ApplyMethod::Runtime && applied.pid == first.pid;
         let is_reloaded = applied.change == ApplyMethod::Reload && applied.pid != first.pid;
         assert!(is_runtime_change || is_reloaded, "{applied:?}");

@@ -13,7 +13,7 @@ use crate::harness::{
 };
 use crate::web::{Traffic, served_by, spawn_app};
 
-/// The number of background clients. `Traffic::stop` returns their failed requests.
+/// The number of background clients in a `Traffic`. `Traffic::stop` returns the failed requests of these clients.
 const CLIENTS: usize = 4;
 
 fn web() -> SocketAddr {
@@ -197,7 +197,7 @@ fn crashed_haproxy_is_detected_and_restarted() {
 }
 
 #[test]
-fn haproxy_without_runtime_socket_is_down_until_reloaded() {
+fn haproxy_without_runtime_socket_is_reported_down_until_reloaded() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, app, first) = start_serving(home.settings()).await;
@@ -209,7 +209,7 @@ fn haproxy_without_runtime_socket_is_down_until_reloaded() {
         );
         let repaired = apply(&mut proxy, &spec(app, ""), 2).await;
         assert_eq!(repaired.change, ApplyMethod::Reload);
-        // The `pass-fds` handover is not used, because it fetches the listening sockets over the runtime socket.
+        // The reload cannot use the `pass-fds` handover, which fetches the listening sockets over the runtime socket.
         assert!(!repaired.handover.unwrap().starts_with("pass-fds"));
         wait_until("the old process exits", async || !is_running(first.pid)).await;
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
@@ -225,7 +225,7 @@ fn apply_fails_safely_if_required_handover_is_unavailable() {
         settings.handover = HandoverChoice::PassFds;
         let mut proxy = Proxy::open(settings).await.unwrap();
         let first = apply(&mut proxy, &spec(app, ""), 1).await;
-        // The required handover, `pass-fds`, fetches the listening sockets over the runtime socket.
+        // Remove the runtime socket. The required handover, `pass-fds`, needs it to fetch the listening sockets.
         std::fs::remove_file(home.path().join("run/haproxy-1.sock")).unwrap();
         let error = apply_err(&mut proxy, &spec(app, ", {port: 8085}")).await;
         assert!(
@@ -327,7 +327,6 @@ fn replaced_binary_is_used_only_if_it_works() {
         let config = home.path().join("haproxy.cfg");
         let desired = render_spec(&proxy, &spec(app, ", {port: 8081}"));
 
-        // An unsupported version is rejected.
         let too_old = "echo 'HA-Proxy version 1.8.0 2017/11/26'";
         install_script(too_old);
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();

@@ -84,7 +84,6 @@ fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
             "localhost is not a trusted proxy"
         );
 
-        // Add the test client to the trusted proxies.
         let with_localhost_trusted = "forwarded: {trusted: [10.0.0.0/8, 127.0.0.1]}";
         let applied = apply(&mut proxy, &spec(with_localhost_trusted), 4).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
@@ -284,7 +283,7 @@ fn client_over_limit_is_locked_out_only_if_rejections_count() {
 }
 
 #[test]
-fn rejected_client_is_served_after_retry_after() {
+fn client_that_honours_retry_after_is_served() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         home.write_certificate("site.pem", "site.example");
@@ -299,7 +298,8 @@ fn rejected_client_is_served_after_retry_after() {
         }
         assert_eq!(get("/api").await.status, 200);
 
-        // Only `/form` counts rejections. On both paths, a client far over the limit is served after `Retry-After`.
+        // The `/form` limit counts rejections, and the `/api` limit does not. In both cases, a client that is far over
+        // the limit is served again after waiting for `Retry-After`.
         for path in ["/api", "/form"] {
             for _ in 0..50 {
                 get(path).await;
@@ -329,8 +329,8 @@ fn retry_after_covers_every_exceeded_limit() {
         for _ in 0..2 {
             assert_eq!(get("/").await.status, 200);
         }
-        // The fleet-wide limit requires the longer wait: the client's counters must expire. The local counter expires
-        // after two 1 h periods, and the other nodes' count after another 5 s (`PEER_COUNT_EXPIRY`).
+        // Both limits are exceeded, and the fleet-wide limit has the longer wait. That wait is 7200 s (twice `per`) for
+        // this node's counter to expire, plus 5 s for the other nodes' count to expire (`PEER_COUNT_EXPIRY`).
         assert_eq!(header(&get("/").await, "retry-after"), "7205");
     });
 }

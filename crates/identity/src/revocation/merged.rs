@@ -1,6 +1,6 @@
 //! The union of all installed certificate revocation lists (CRLs). A CRL entry names either a serial number or a
-//! certificate *holder*, such as a node or user. A holder's entry has a *cutoff* time. It revokes the holder's
-//! certificates from before that time, and their renewals.
+//! certificate *holder*, such as a node or user. An entry for a holder has a *cutoff* time. The entry revokes the
+//! holder's certificates that were issued before the cutoff, and all renewals of those certificates.
 //!
 //! An entry stays in force even if a later CRL from the same CA omits it, because the omission may be accidental. For
 //! example, two admins may revoke concurrently, an admin's copy of the CA directory may be outdated, or an older CLI
@@ -99,7 +99,8 @@ impl Revocations {
             .collect()
     }
 
-    /// Returns a copy that includes `list`. Returns `None` if an installed CRL supersedes `list`.
+    /// Returns a copy that includes `list`. Returns `None` if an installed CRL from the same CA is at least as new as
+    /// `list` and covers all of its entries.
     pub fn with_list(&self, list: RevocationList) -> Option<Self> {
         let installed = self.lists_from(list.signer().as_str());
         let supersedes = |newer: &RevocationList, older: &RevocationList| {
@@ -116,7 +117,6 @@ impl Revocations {
         Some(Self::from(lists).with_removed_nodes(self.removed_nodes.clone()))
     }
 
-    /// Returns a copy with only the CRLs that one of `cas` signed.
     pub(crate) fn signed_by(&self, cas: &[CertificateDer<'_>]) -> Self {
         let ids = CaId::from_certificates(cas);
         let mut lists = self.lists.clone();

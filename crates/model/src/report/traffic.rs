@@ -8,7 +8,7 @@ use crate::rollout::Conclusion;
 /// The proxies of one HAProxy that have an elevated failure rate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficFailures {
-    /// The running spec revision, set once the node has analysed its traffic. The 0.3.0 CLI waits for this field.
+    /// The running spec revision, once the node has analysed traffic under that revision. The 0.3.0 CLI waits for this.
     #[serde(rename = "watched")]
     pub analysed_revision: Option<Revision>,
     /// Frontends whose requests match no route, and backends whose servers do not respond.
@@ -19,12 +19,11 @@ pub struct TrafficFailures {
     pub server_errors: Vec<ProxyFailures>,
 }
 
-/// The failed requests of one proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyFailures {
     pub name: String,
     pub is_frontend: bool,
-    /// The number of requests or TCP connections since the failures started. Only the last minute is counted.
+    /// The number of requests or TCP connections since the failures started, but from at most the last minute.
     pub requests: u64,
     /// The number of those requests that failed.
     #[serde(rename = "unanswered")]
@@ -41,8 +40,8 @@ pub struct ChangeReport {
     pub revision: Revision,
     /// The node's requests per second before the change.
     pub load: u64,
-    /// `None` during the analysis. Afterwards, the verdict is `Passed` or `Inconclusive`. A node never reports
-    /// `Failed`, because that verdict also depends on the `alarms` of the other nodes.
+    /// `None` during the analysis, and then `Passed` or `Inconclusive`. A node never reports `Failed` itself. That
+    /// verdict is derived from the `alarms` of all nodes.
     pub conclusion: Option<Conclusion>,
     /// The metrics that have become worse.
     pub alarms: Vec<TrafficAlarm>,
@@ -56,14 +55,14 @@ pub struct TrafficAlarm {
     pub description: String,
     /// Whether the regression started with the change, and is not the intended effect of a deny rule or a timeout.
     pub is_attributable: bool,
-    /// Whether at least 90% of the proxy's requests fail. If so, one node's report is enough for the verdict `Failed`.
+    /// Whether at least 90% of the proxy's requests fail. Such an alarm needs no confirmation from other nodes.
     pub is_outage: bool,
 }
 
 /// The connection failures and latency of one backend, as seen by one HAProxy.
 ///
-/// A node reports each backend that is degraded on this node. For comparison, it also reports each backend that is
-/// degraded on another node.
+/// A node reports each backend that is degraded locally (see [`Self::is_degraded`]). For comparison, the node also
+/// reports its own metrics for each backend that is degraded on another node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendPerformance {
     pub backend: String,

@@ -71,7 +71,7 @@ pub(super) fn certificate_errors(spec: &Spec) -> Vec<Diagnostic> {
     validator.diagnostics
 }
 
-/// Returns whether `servers[range]` are valid, and whether their names are unique among all of a backend's `servers`.
+/// Returns whether each server in `servers[range]` is valid and has a unique name. `servers` is a backend's full list.
 /// The servers outside `range` must have been validated already.
 pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
     // `check_server` does not read the spec.
@@ -82,7 +82,7 @@ pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) ->
         // The path is empty because the diagnostics are never shown.
         validator.check_server("", server);
     }
-    // If more servers have these names than there are distinct names, some name is used twice.
+    // Each changed server's name must occur exactly once in the full list.
     let names: BTreeSet<_> = changed.iter().map(|server| server.name.as_str()).collect();
     let same_name = servers
         .iter()
@@ -119,7 +119,7 @@ fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
     let sections = sections(spec.raw.as_deref().unwrap_or_default()).into_iter();
     let raw = sections.filter(|section| ["backend", "listen"].contains(&section.kind()));
     let raw = raw.filter_map(|section| Some((section.name()?, None)));
-    // If two backends have the same name, keep the first. Reverse the list, because `collect` keeps the last entry.
+    // If two backends have the same name, the first must win. `collect` keeps the last entry, so reverse the list.
     let declared = spec.backends.iter().rev();
     raw.chain(declared.map(|backend| (backend.name.as_str(), Some(backend.mode))))
         .collect()
@@ -130,7 +130,7 @@ fn has_global_log(spec: &Spec) -> bool {
     lines.any(|line| line.split_whitespace().next() == Some("log"))
 }
 
-/// Collects the errors in a spec. Each `check_*` method takes the path at which to report its errors.
+/// Collects the errors in a spec. Each `path` parameter is the spec field to report errors at, such as `backends[0]`.
 struct Validator<'a> {
     spec: &'a Spec,
     backend_modes: BTreeMap<&'a str, Option<Mode>>,
@@ -491,7 +491,7 @@ impl<'a> Validator<'a> {
 
     /// Checks that no two binds use the same address and port. `*` conflicts with every address.
     fn check_bind_conflicts(&mut self) {
-        // Each map's value is the `(address, field path)` of the first bind that had the key.
+        // Both maps record the first bind for each key, as `(address, path in the spec)`.
         let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
         let mut by_address: BTreeMap<(u16, String), (BindAddress, String)> = BTreeMap::new();
         for (index, frontend) in self.spec.frontends.iter().enumerate() {
@@ -589,8 +589,8 @@ impl<'a> Validator<'a> {
     }
 }
 
-/// Returns the `known` name that is most similar to the misspelled `word`. Names with a Jaro-Winkler similarity of 0.7
-/// or less are ignored (1 means identical).
+/// Returns the `known` name that is most similar to the misspelled `word`. The Jaro-Winkler similarity must be above
+/// 0.7, where 1 means identical.
 pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // Long names are skipped, because a comparison takes time proportional to the product of both lengths.
     let is_short = |name: &str| name.len() <= 128;

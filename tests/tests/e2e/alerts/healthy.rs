@@ -46,7 +46,6 @@ fn healthy_fleet_fires_no_alerts() {
             fleet.wait_formed();
         }
         round += 1;
-        // Sleep until the next change is due.
         let next_change_at =
             started + CHANGE_INTERVAL * u32::try_from(round).expect("round should fit in u32");
         hafleet_tests::repeat_for(
@@ -70,7 +69,8 @@ fn healthy_fleet_fires_no_alerts() {
     replaced.start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
-    // No alert may have fired. Restarts briefly cause `node-silent` and `no-leader`, but no other problem may occur.
+    // Verify that no alert has fired. The only permitted problems are `node-silent` and `no-leader`, which restarts
+    // cause briefly.
     for expression in [
         "count_over_time(ALERTS{alertstate=\"firing\"}[15m])",
         "count_over_time(hafleet:problem{id!~\"node-silent|no-leader\"}[15m])",

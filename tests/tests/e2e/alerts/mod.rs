@@ -46,8 +46,9 @@ const SCENARIOS: &[&[Scenario]] = &[
 
 /// The IDs of problems that have no scenario here.
 ///
-/// Most need a special HAProxy or special clients, so other end-to-end tests trigger them. Four have only unit tests,
-/// because they take at least ten minutes to appear, clear too quickly, or cannot coexist with the problem `rollout`.
+/// Most need a special HAProxy or special clients, so other end-to-end tests trigger them. Four have only unit tests.
+/// Each of those four takes at least ten minutes to appear, clears too quickly, or cannot occur while the problem
+/// `rollout` is active.
 const TESTED_ELSEWHERE: [&str; 20] = [
     "address-not-served",
     "address-nowhere",
@@ -76,7 +77,7 @@ fn every_documented_problem_is_tested() {
     let tested = SCENARIOS.iter().flat_map(|scenarios| scenarios.iter());
     let tested: BTreeSet<_> = tested.map(|scenario| scenario.id.to_owned()).collect();
     let mut documented = rules::documented_problems();
-    // No agent can report `no-agent`, so the `healthy` module tests it without a scenario.
+    // `no-agent` means that all agents are down, so no agent can report it. The `healthy` module tests its alert.
     documented.remove("no-agent");
     documented.retain(|id| !TESTED_ELSEWHERE.contains(&id.as_str()));
     assert_eq!(tested, documented);
@@ -189,7 +190,7 @@ fn delayed_reload_problems() {
 #[test]
 #[ignore = "needs root"]
 fn dns_problems() {
-    // Use one node, because a leader that cannot publish would hand over to another.
+    // Use a single node. Otherwise a leader that cannot publish would transfer the leadership to another node.
     let fleet = monitored_fleet_with(cluster::tsig_key_config)
         .nodes(1)
         .start();

@@ -97,7 +97,6 @@ fn join(fleet: &Fleet, token: &str, out: &Path, args: &[&str]) -> hafleet_tests:
     client.run(&[&base_args[..], args].concat())
 }
 
-/// Returns a scratch path called `name`, to which a joining node can write its identity.
 fn identity_dir(fleet: &Fleet, name: &str) -> PathBuf {
     fleet.scratch().directory("joined").join(name)
 }
@@ -124,8 +123,8 @@ fn node_joins_with_a_token_and_renews_automatically() {
     fleet.node(4).start_agent();
     fleet.wait_formed();
     fleet.apply_and_wait(4, &fleet.spec("joined"));
-    // n4's certificate expires soon (`ending`), because it comes from n2's short-lived intermediate CA. n1's
-    // intermediate CA issues a long-lived replacement.
+    // n4's first certificate comes from n2's short-lived intermediate CA, so the status flags it as `ending` (expires
+    // soon). n1's intermediate CA then issues a long-lived replacement.
     wait_until("the expiring certificate is renewed", FLEET_TIMEOUT, || {
         let certificate = wait_for_certificate(&fleet, 4);
         certificate.serial != first_serial && !certificate.ending && certificate.error.is_empty()
@@ -191,8 +190,8 @@ fn node_joins_with_a_token_and_renews_automatically() {
 /// Revokes the running node 4, whose identity is in `identity`, and lets it rejoin with a new certificate.
 fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
     let token_before_revocation = create_token(fleet, &["--node", "n4"]);
-    // Remove n4 from the root CA's ledger of issued certificates. `pki revoke --node n4` then finds n4's certificates
-    // only with `--publish`, which also queries the fleet.
+    // Remove n4 from the root CA's ledger of issued certificates, so that a plain `pki revoke` finds nothing to revoke.
+    // With `--publish`, the command also queries the fleet, and finds n4's certificates there.
     let ca_directory = fleet.ca().directory();
     let ledger =
         fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");

@@ -32,8 +32,8 @@ fn filters_select_requests_from_all_nodes() {
     );
     fleet.apply_and_wait(1, &(spec + &backend));
 
-    // Each case has a filter and the paths that it must select. Each case runs its own `tail`, which exits once it has
-    // printed as many requests as the case has paths.
+    // Each case is a filter and the paths that the filter must select. Each case runs its own `tail`, and `--count`
+    // makes that `tail` exit after the expected number of requests.
     let cases: [(&str, &[&str]); 8] = [
         ("--host *.shop.test", &["/a/1"]),
         ("--path /a/", &["/a/1", "/a/2"]),

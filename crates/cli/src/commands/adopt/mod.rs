@@ -53,7 +53,6 @@ struct AdoptionReport {
     version: String,
     ports: Vec<u16>,
     files: Vec<PathBuf>,
-    /// The paths of the backups.
     #[serde(rename = "kept")]
     backups: Vec<PathBuf>,
     /// The PID of the serving HAProxy process.
@@ -63,7 +62,6 @@ struct AdoptionReport {
     changed: bool,
 }
 
-/// Adopts the local HAProxy, or runs `--merge`, `--settle` or `--undo`.
 pub(crate) async fn run(
     args: &AdoptArgs,
     target: &Target,
@@ -104,7 +102,6 @@ pub(crate) async fn run(
     adopt(args, &config, printer).await
 }
 
-/// Checks that the local HAProxy can be adopted, asks for confirmation, takes it over, and starts the agent.
 async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<(), Failure> {
     // Fail early if the hafleet binary cannot be used in a systemd unit.
     systemd::binary_for_new_unit()?;
@@ -128,7 +125,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
         return Err(preflight_failure(&inspection.blockers));
     }
 
-    // Without `--yes` or a terminal to confirm on, only show what would change.
+    // The adoption needs a confirmation, from `--yes` or from a prompt. If neither is available, do a dry run.
     let is_dry_run = args.dry_run || !(args.yes || printer.can_prompt());
     let mut report = AdoptionReport {
         name: inspection.name.clone(),
@@ -154,9 +151,9 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     report.pid = take_over(&inspection, &config.data_dir, &new_config, &record).await?;
     agent_config::write(&args.config, &new_agent_toml)?;
 
-    // HAProxy is now adopted even if the agent fails to start, so print the report before returning a start error.
-    // Save the record again, because `start_agent` may have added the path of a systemd drop-in to it.
+    // HAProxy is now adopted even if the agent fails to start, so print the report before returning `start_result`.
     let start_result = start_agent(&inspection, &mut record).await;
+    // Save the record again, because `start_agent` may have added the path of a systemd drop-in to it.
     record.write(&config.data_dir)?;
     report.backups = record.files.into_iter().map(|(_, backup)| backup).collect();
     report.changed = true;
@@ -229,7 +226,8 @@ async fn reload_haproxy(
 ) -> Result<u32, Failure> {
     inspection.files_dir.create()?;
     record.join_files(&inspection.text)?;
-    // Without a runtime socket, the reload cannot read the server states. Pass in the states from the stats page.
+    // If HAProxy has no runtime socket yet, `adopt_haproxy` cannot query which servers are out of service. Pass in the
+    // states that the inspection read from the stats page.
     let out_of_service = inspection.stats_page_states.clone();
     let adoption =
         hafleet_agent::adopt_haproxy(config, &inspection.text, author(), out_of_service).await;
@@ -240,7 +238,7 @@ async fn reload_haproxy(
     })
 }
 
-/// Returns whether an agent is running that this command cannot stop, because the machine has no systemd.
+/// Returns whether an agent is running on a machine without systemd. This command cannot stop such an agent.
 fn is_unmanaged_agent_running(config: &Config) -> bool {
     !systemd::is_booted() && is_in_use(&config.haproxy.files_in(&config.data_dir))
 }

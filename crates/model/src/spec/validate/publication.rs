@@ -9,8 +9,8 @@ use crate::spec::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, NodeAddress, PublishedName, Routing,
 };
 
-/// The maximum length of a published name. DNS allows 253 characters (RFC 1035, section 2.3.4), but the name of the
-/// ownership record is up to 16 longer: the prefix `_hafleet.` adds 9, and replacing `*` with `wildcard` adds 7.
+/// The maximum length of a published name. DNS allows 253 characters (RFC 1035, section 2.3.4). The ownership record's
+/// name needs up to 16 more characters: 9 for the prefix `_hafleet.`, and 7 for replacing `*` with `wildcard`.
 const MAX_NAME_LEN: usize = 253 - 16;
 
 /// The maximum TTL, one week. RFC 2181, section 8, allows more, but many resolvers cap TTLs at this value.
@@ -19,8 +19,8 @@ const MAX_TTL_SECS: u64 = 604_800;
 /// The maximum length of a health check path (Amazon Route 53 API Reference, `HealthCheckConfig`, `ResourcePath`).
 const MAX_PATH_LEN: usize = 255;
 
-/// The valid values of `lease_ttl`. With a shorter TTL, one slow request could cost the leader its lease on a name.
-/// With a longer TTL, a leader without a quorum would wait too long for the previous leader's lease to expire.
+/// The valid durations of a leader's lease on a name. A shorter lease could expire during one slow request. The upper
+/// limit exists because a leader without a quorum must wait for the previous leader's lease to expire.
 const LEASE_TTL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(20)..=Duration::from_secs(600);
 
@@ -146,7 +146,7 @@ impl Validator<'_> {
             && is_publishable_name(zone)
             && !is_in_zone(name, zone)
         {
-            // Zone IDs are skipped, because this check needs a name. `check_zone_and_provider` reports invalid names.
+            // This check needs a valid zone name, not a zone ID. `check_zone_and_provider` reports invalid zone names.
             let message =
                 format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
             self.error(path, message);

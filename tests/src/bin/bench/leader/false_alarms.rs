@@ -35,8 +35,8 @@ struct MonitoredFleet {
 
 /// Runs four three-node fleets for `seconds`, with all cores busy. Each fleet publishes DNS records.
 ///
-/// Three of the fleets also have a fault of their own: agents limited to 5% of a core, a slow and lossy network, or
-/// periodically suspended agents. The busy cores make each of these faults more severe.
+/// The fleet `busy` has no other fault. The agents of `throttled` are limited to 5% of a core, `distant` has a slow and
+/// lossy network, and the agents of `paused` are periodically suspended. The busy cores make these faults more severe.
 pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let duration = Duration::from_secs(seconds.into());
     let [mut busy, mut throttled, mut distant, mut paused] =
