@@ -1,5 +1,5 @@
 //! Fuzzes the decoding of the RPC messages that agents send each other, and their conversion to domain types (`wire`).
-//! A document that decodes must round-trip. Where a result is discarded, only panics are detected.
+//! A document that decodes must round-trip. For all other messages, the target only checks that nothing panics.
 
 #![no_main]
 
@@ -29,7 +29,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(request) = proto::FetchDocumentRequest::decode(bytes) {
         let _ = wire::kind(&request.kind);
-        // `stamp` is the wire name of a revision ID.
+        // `stamp` is the protobuf field's name for a revision ID.
         let _ = request.stamp.as_ref().map(wire::revision_id);
     }
     if let Ok(request) = proto::StoreDocumentRequest::decode(bytes) {

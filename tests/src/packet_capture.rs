@@ -12,7 +12,7 @@ use crate::namespace::Namespace;
 
 /// `ETH_P_ALL` in network byte order (packet(7)).
 const ALL_PROTOCOLS: u32 = 0x0003_u16.to_be() as u32;
-/// Far above the MTU, because the kernel coalesces segments into larger packets on a virtual link.
+/// The receive buffer's size. It is far above the MTU, because the kernel coalesces segments on a virtual link.
 const MAX_PACKET_LEN: usize = 1 << 17;
 
 /// A packet capture, which keeps all packets in memory and stops on drop.

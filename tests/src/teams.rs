@@ -59,7 +59,7 @@ tests:
         Ok(response.body)
     }
 
-    /// Returns whether every node forwards the service's requests to the server on `port`.
+    /// Returns whether every node forwards the service's requests to the server on `port`, which responds `s<port>`.
     pub fn is_served(&self, fleet: &Fleet, port: u16) -> bool {
         let mut numbers = fleet.node_numbers().into_iter();
         numbers.all(|number| self.get(fleet, number) == Ok(format!("s{port}")))
@@ -166,7 +166,6 @@ impl Fleet {
                 .collect()
         });
 
-        // Bring the former leader back, and wait until all nodes run the new leader's latest revision.
         let new_leader = self.wait_leader();
         self.node(leader).start_agent();
         self.wait_formed();

@@ -47,7 +47,6 @@ impl Transport {
     }
 }
 
-/// A complete response from a CA.
 pub(crate) struct CaResponse {
     pub(crate) status: StatusCode,
     headers: HeaderMap,
@@ -75,8 +74,8 @@ impl CaResponse {
         let problem = self.json::<Problem>().ok();
         let mut error = match problem.filter(|problem| !problem.short_type().is_empty()) {
             Some(problem) => problem.to_error(),
-            // A body that is not an ACME problem document comes from a reverse proxy in front of the CA, and says
-            // nothing about the order.
+            // The body is not an ACME problem document, so it comes from a reverse proxy in front of the CA. Only the
+            // HTTP status is meaningful.
             None => {
                 let kind = match self.status {
                     StatusCode::TOO_MANY_REQUESTS => AcmeErrorKind::AccountRateLimited,

@@ -1,8 +1,9 @@
 //! Updates the rollout record, which is a field of the overrides document. This module never writes the spec.
 //!
 //! A stored candidate is a patch against one spec text, its *base*. The candidate becomes inactive once the spec
-//! changes. Writing the base again would *revive* the candidate. In the *last wave*, the candidate has been promoted to
-//! the spec, but the leader is still analysing the traffic.
+//! changes. If the base were written again, nodes would run the candidate again. This is called *reviving* it.
+//!
+//! The *last wave* follows the promotion: the candidate has become the spec, but the leader still analyses the traffic.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -110,7 +111,7 @@ impl RolloutStore {
             .unwrap_or_default()
     }
 
-    /// Aborts `rollout` because `author` reapplied the fleet's current spec. Returns a warning for the author.
+    /// Aborts `rollout` because `author` reapplied the committed spec. Returns a warning for the author.
     pub(crate) async fn abort_for_current_spec(
         &self,
         rollout: &Rollout,
@@ -132,8 +133,8 @@ impl RolloutStore {
 
     /// Ensures that writing `spec` cannot revive a candidate on any node. Returns a warning if `spec` ends a canary.
     ///
-    /// If `spec` is the base of the stored candidate, that candidate is rolled back. If no candidate is stored here,
-    /// another node may still have an old one. The current overrides are then replicated to a quorum first.
+    /// If `spec` is the base of the stored candidate, that candidate is rolled back. If this node stores no candidate,
+    /// its overrides are replicated to a quorum, because another node may still store an old candidate.
     pub(crate) async fn prepare_spec_write(
         &self,
         spec: &str,
@@ -167,13 +168,13 @@ impl RolloutStore {
         }))
     }
 
-    /// Replicates the current overrides to a quorum, unless the write is forced. Otherwise, a node that missed the end
-    /// of a canary could revive its candidate.
+    /// Replicates the current overrides to a quorum, so that a node that missed the end of a canary cannot revive its
+    /// candidate. A forced write skips this step.
     async fn ensure_quorum_has_overrides(&self, author: Author<'_>) -> Result<(), Failure> {
         if author.force {
             return Ok(());
         }
-        // Without the lock, a concurrent update could replace the revision before it is confirmed.
+        // The lock keeps concurrent updates from replacing the overrides while they are being replicated.
         let _lock = self.fleet.overrides.lock().await;
         if let Some(overrides) = self.fleet.overrides.document() {
             let replication = self
@@ -212,7 +213,7 @@ impl RolloutStore {
     /// the number of nodes that have stored those overrides.
     fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
         let view = self.fleet.view();
-        // Without leadership or a quorum, the spec write itself fails with a more precise error.
+        // Also succeed without leadership or a quorum. The subsequent spec write then fails with a more precise error.
         if is_committed || !view.leadership.is_leader() || !view.has_quorum() {
             return Ok(());
         }
@@ -318,7 +319,6 @@ impl RolloutStore {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let mut overrides = stored.clone();
             let author = &rollout.provenance.author;
-            // End any earlier rollout first.
             overrides.roll_back(format!("{author} applied another spec"), now_ms());
             overrides.rollout = Some(Arc::clone(&rollout));
             Ok(Some(OverridesUpdate::new(
@@ -333,9 +333,11 @@ impl RolloutStore {
 
     /// Returns the verdict of a whole rollout.
     ///
-    /// This is normally the verdict of the last wave. That wave can be inconclusive, for example if its nodes are idle.
-    /// The preceding wave's verdict (`plan.conclusion`) is then used instead, unless a node reports a suspected
-    /// regression (an *alarm*). Alarms are ignored for the frontends and backends in `plan.accept`.
+    /// This is normally the verdict of the last wave. If the last wave is inconclusive, for example because its nodes
+    /// are idle, the preceding wave's verdict (`plan.conclusion`) is used instead.
+    ///
+    /// An *alarm* is a node's report of a suspected regression. If there is an alarm, the inconclusive verdict stands.
+    /// Alarms about the frontends and backends in `plan.accept` are ignored.
     fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         if last_wave.verdict == Verdict::Passed {
             return last_wave.clone();

@@ -31,8 +31,8 @@ pub(crate) fn record_start_time() {
     LazyLock::force(&STARTED_AT);
 }
 
-/// Returns the time since the command started, for an optional field of write requests. `hafleet spec explain` shows
-/// this value as the time spent in the CLI.
+/// Returns the time since the command started. Write requests carry this value in an optional field, and
+/// `hafleet spec explain` shows it as the time spent in the CLI.
 pub(crate) fn elapsed_since_start() -> Option<pbjson_types::Duration> {
     Some(STARTED_AT.elapsed().into())
 }
@@ -53,7 +53,7 @@ pub(crate) struct Client {
 impl Client {
     /// Connects to the first reachable endpoint, and renews the caller's certificate if that is due and allowed.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
-        // If both the endpoint and the identity are missing, report the endpoint.
+        // Check for an endpoint first, so that a missing endpoint is reported before a missing identity.
         endpoints(target)?;
         let (credentials, files) = load_credentials(target.identity.as_deref())?;
         let mut client = Self::connect_as(&credentials, target).await?;
@@ -117,8 +117,10 @@ impl Client {
         Err(connection_failure(&failures))
     }
 
-    /// Sleeps between two polls, then fails if the client certificate has expired. After expiry, every poll fails.
-    /// Without this check, a loop that ignores failed polls would run until its deadline and could miss a rollback.
+    /// Sleeps between two polls, then fails if the client certificate has expired.
+    ///
+    /// Every poll fails after the expiry, but some loops ignore failed polls. This error ends such a loop, which could
+    /// otherwise run until its deadline without noticing a rollback.
     pub(crate) async fn pause(&self, interval: Duration) -> Result<(), Failure> {
         tokio::time::sleep(interval).await;
         if Timestamp::now() < self.expires_at {
@@ -280,7 +282,6 @@ fn is_ipv6(host: &str) -> bool {
     host.parse::<std::net::Ipv6Addr>().is_ok()
 }
 
-/// Combines the connection errors of all endpoints, and selects the exit status.
 pub(crate) fn connection_failure(failures: &[ConnectError]) -> Failure {
     let is_rejection = |error: &ConnectError| {
         matches!(

@@ -16,11 +16,11 @@ use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The maximum length of a value, in bytes. A larger value could crowd the node's other keys out of gossip messages.
+/// The maximum length of a gossip value, in bytes. A longer value could crowd other keys out of gossip messages.
 pub(crate) const MAX_VALUE_LEN: usize = 1024;
 /// The highest valid term. Only a forged term can be higher, and accepting it could make later terms overflow.
 pub(crate) const MAX_TERM: Term = Term(1 << 53);
-/// The maximum length of a string within a value.
+/// The maximum length of a string within a gossip value.
 const MAX_TEXT_LEN: usize = 480;
 /// The maximum length of the message of a *condition*: a fault that a node reports about itself.
 const MAX_CONDITION_LEN: usize = 240;
@@ -30,7 +30,7 @@ const MAX_KEY_CHARS_IN_ERROR: usize = 64;
 /// The bytes reserved for each condition's name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
-// The gossip keys. Released keys cannot be renamed, so the constant's name is often clearer than the key.
+// The gossip keys. Some have obscure names, because a key cannot be renamed once it has been released.
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
 const WEIGHT: &str = "weight";
@@ -78,9 +78,9 @@ const OTLP_ERROR: &str = "unsent_traces";
 const CONDITIONS: &str = "troubles";
 /// The key prefix for each document's newest revision.
 const NEWEST_REVISION_PREFIX: &str = "held.";
-/// The comma-separated documents for which the node has no revision. When a node switches fleets, it drops its
-/// documents, but its `held.` keys remain. This key overrides them. The `held.` keys cannot be set to an empty value,
-/// because older agents would then reject the whole report.
+/// The comma-separated documents for which the node has no revision. Peers ignore the `held.` keys of these documents.
+/// A node that switches fleets drops its documents, but cannot clear their `held.` keys: older agents would reject the
+/// whole report if such a key were empty.
 const MISSING_DOCUMENTS: &str = "missing_documents";
 /// The key prefix for the digest of each document's conflicts.
 const CONFLICTS_PREFIX: &str = "lost.";
@@ -98,7 +98,7 @@ pub(crate) const MAX_GONE: usize = 8;
 pub(crate) const MAX_ADMITTED: usize = 8;
 /// An upper bound on the number of ports that an agent listens on.
 const MAX_PORTS: usize = 16;
-/// The maximum number of its machine's IP addresses that a node advertises. This many IPv6 addresses fit in one value.
+/// The maximum number of machine IP addresses in a report. Even as IPv6 addresses, they fit in one gossip value.
 pub const MAX_MACHINE_ADDRESSES: usize = 20;
 
 /// A node's complete gossip state: its report and the cluster's own metadata.
@@ -112,8 +112,8 @@ pub struct Facts {
     /// The nodes that recently became unreachable from this node, with their generations. This is only a hint: each
     /// peer tests the connection itself.
     pub gone: BTreeMap<NodeId, u64>,
-    /// The joining nodes that this node confirms as members. A joining node learns that it is a member when it sees its
-    /// ID here. Only a leader sets this field, and only if it has a quorum and is a confirmed member itself.
+    /// The joining nodes that this leader confirms as members. A joining node learns that it is a member when it sees
+    /// its ID here. Empty unless this node is the leader, has a quorum and is a confirmed member itself.
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
@@ -187,7 +187,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
 /// Encodes `facts` as key-value pairs, truncating long strings.
 ///
 /// Most absent fields get an empty value, because an omitted key would keep its last published value. Keys are never
-/// deleted: the gossip library, chitchat, needs a grace period for a deletion, and resets peers that miss it.
+/// deleted. The gossip library, chitchat, announces a deletion only for a grace period, and resets peers that miss it.
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
     let certificate = report.certificate.as_ref().map(truncate_certificate);
@@ -275,7 +275,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     values
 }
 
-/// Adds the optional keys. If `report` has no value for such a key, the key is omitted instead of being empty.
+/// Adds the keys that are omitted, rather than empty, when they do not apply to `report`.
 fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, String>) {
     // The mere presence of the next two keys tells peers that this agent supports fleet IDs and rollouts.
     if report.supports_fleet_ids {
@@ -300,7 +300,6 @@ fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, 
     }
 }
 
-/// Adds each document's newest revision and the digest of its conflicts, and lists the missing documents.
 fn insert_document_values(facts: &Facts, values: &mut BTreeMap<String, String>) {
     for (kind, revision_id) in &facts.report.stored_revisions {
         values.insert(format!("{NEWEST_REVISION_PREFIX}{kind}"), json(revision_id));
@@ -466,8 +465,8 @@ fn shorten_traffic_failures(failures: &mut TrafficFailures) -> bool {
     failures.server_errors.pop().is_some() || failures.no_response.pop().is_some()
 }
 
-/// Drops the last alarm. The first alarm is always kept, because the outcome of a rollout may depend on it. Once no
-/// more alarms can be dropped, removes one character from the longest text instead.
+/// Drops the last alarm (a suspected regression). The first alarm is always kept, because a rollout's outcome may
+/// depend on it. Once no more alarms can be dropped, removes one character from the longest text instead.
 fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();
@@ -630,7 +629,7 @@ fn invalid_value(key: &str, reason: &str) -> FactsError {
     }
 }
 
-/// Encodes a value whose serialization cannot fail.
+/// Encodes `value` as JSON. Use this only for types whose serialization cannot fail.
 fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }

@@ -1,8 +1,10 @@
-//! Fast failure detection for peers that are unreachable and whose heartbeats have also stopped.
+//! Fast failure detection for peers that are both unreachable and silent.
 //!
-//! The gossip library, chitchat, needs five to ten intervals to detect a failure, because heartbeats are its only
-//! evidence. This module waits less if the connection to the peer is also broken. A broken connection alone is not
-//! enough: other nodes relay heartbeats, so a live peer's heartbeats arrive even if the direct path is down.
+//! A peer is *unreachable* if the direct connection to it is broken, and *silent* if its heartbeats have stopped.
+//!
+//! The gossip library, chitchat, uses only heartbeats, and needs five to ten gossip intervals to detect a failure.
+//! This module waits less for a silent peer that is also unreachable. Being unreachable is not enough: the peer may be
+//! alive, in which case other nodes relay its heartbeats.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -12,8 +14,8 @@ use chitchat::{Chitchat, ChitchatId, Heartbeat};
 
 /// The number of gossip intervals without a heartbeat after which an unreachable peer is considered dead.
 const DEAD_AFTER_INTERVALS: u32 = 4;
-/// The number of gossip intervals for which a heartbeat counts as recent. An older heartbeat is only a reason to query
-/// other peers about the node, because the node may merely have paused for a second.
+/// The number of gossip intervals for which a heartbeat counts as recent. A peer without a recent heartbeat may merely
+/// have paused for a second. It is therefore not considered dead, but other nodes are queried about it.
 const RECENT_HEARTBEAT_INTERVALS: u32 = 2;
 
 /// Tracks when each peer's heartbeat last advanced.
@@ -35,8 +37,8 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Records that this node is running. If this node was paused (a *local stall*), all timers restart, so that the
-    /// peers do not appear silent.
+    /// Records that this node is running. A gap of more than one interval between calls means that this node was paused
+    /// (a *local stall*). All silence timers then restart, so that the peers do not appear silent.
     pub(crate) fn record_activity(&mut self, now: Instant) {
         let gap = self.active_at.map_or(Duration::ZERO, |active_at| {
             now.saturating_duration_since(active_at)

@@ -1,4 +1,5 @@
-//! Tests of when a starting node has waited long enough for its peers' certificate revocation lists.
+//! Tests how long a starting node waits for its peers' certificate revocation lists. The timeout starts at the first
+//! response, or immediately if `may_time_out` is set. `remaining` returns `None` until the timeout has started.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Handlers for the dashboard's forms that change the fleet (`POST /do/{action}`). Each handler returns a [`Notice`]: the
-//! message that the next page shows, optionally with a form that undoes the change.
+//! Handlers for the dashboard's forms that change the fleet (`POST /do/{action}`). Each handler returns a [`Notice`]:
+//! the message that the next page shows, optionally with a form that undoes the change.
 //!
 //! Undo and undrain forms have a hidden field `since` with the [`override_version`] that the user saw. If the override
 //! has changed in the meantime, the form is rejected.
@@ -38,7 +38,7 @@ pub(crate) async fn handle_action(
     let fields = Fields::parse(&body);
     let backend_page = format!("backends?name={}&", url_encode(fields.text("backend")));
     let traffic_page = pages::traffic::url(&fields);
-    // Each page URL ends in `?` or `&`, so that `done=ID`, which selects the notice to show, can be appended.
+    // The redirect appends `done=ID`, which selects the notice to show. Each page URL therefore ends in `?` or `&`.
     let (page, result) = match action.as_str() {
         "drain-node" => ("fleet?", session.drain_node(&fields).await),
         "undrain-node" => ("fleet?", session.undrain_node(&fields).await),
@@ -142,7 +142,7 @@ impl Session {
         let message = format!(
             "{node} is drained: it is removed from DNS, and its health endpoint reports the drain."
         );
-        // The drain has succeeded, so ignore a failed lookup. `since` is then empty, and an undo will be rejected.
+        // The drain has succeeded even if its version cannot be read. `since` is then empty, and an undo is rejected.
         let since = self
             .drain_version(node, min_revision)
             .await
@@ -151,7 +151,6 @@ impl Session {
         Ok(Notice::success(message).with_undo("undrain-node", undo_fields))
     }
 
-    /// Returns the [`override_version`] of the drain of `node`.
     async fn drain_version(
         &self,
         node: &str,
@@ -295,7 +294,7 @@ impl Session {
         }
 
         let message = change.success_message(&servers);
-        // An undo sets the servers to ready and cannot restore earlier overrides. Offer no undo if there were any.
+        // An undo only sets the servers to ready. It is not offered if it would have to restore earlier overrides.
         let had_overrides = previous_versions.iter().any(|version| !version.is_empty());
         if !change.takes_servers_out_of_service() || had_overrides {
             return Ok(Notice::success(message));
@@ -305,7 +304,7 @@ impl Session {
         let new_versions = self
             .server_override_versions(backend, &servers, last_revision)
             .await;
-        // Offer no undo without the versions, because it could clear another user's later override.
+        // Offer no undo if the versions cannot be read. An unchecked undo could clear another user's later override.
         let Ok(new_versions) = new_versions else {
             return Ok(Notice::success(message));
         };
@@ -377,7 +376,7 @@ impl Session {
 
     async fn confirm_removals(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
-        // `going` lists the servers that discovery wants to remove, as the user saw them.
+        // The form field `going` lists the servers that the page showed as awaiting removal by discovery.
         let expected = fields.text("going").split(',').map(str::to_owned);
         let request = v1::ConfirmEndpointsRequest {
             backend: backend.to_owned(),

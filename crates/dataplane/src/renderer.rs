@@ -1,4 +1,4 @@
-//! The one path from the fleet's documents to an HAProxy configuration. Plans, validation and the control loop all use it.
+//! Renders the fleet's documents as an HAProxy configuration. Plans, validation and the control loop share this code.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ use crate::shared_limits::SharedLimits;
 pub struct Renderer {
     pub fleet: Fleet,
     pub inspector: Inspector,
-    /// The addresses of agents and of host names.
+    /// Provides the addresses of the agents, and resolves host names.
     pub resolver: HostResolver,
     /// The cached contents of the address lists (files of IP addresses and CIDRs) on this node.
     pub lists: ListsCache,

@@ -38,8 +38,8 @@ impl<'a> AddressPolicy<'a> {
         }
     }
 
-    /// Moves servers with forbidden addresses to `mapped.skipped`, and returns them. `allow_loopback` is the source's
-    /// `loopback` setting.
+    /// Moves the servers that violate this policy to `mapped.skipped`, and also returns those servers. `allow_loopback`
+    /// is the source's `loopback` setting.
     pub(crate) fn enforce(
         &self,
         mapped: &mut MappedServers,
@@ -58,8 +58,8 @@ impl<'a> AddressPolicy<'a> {
         rejected
     }
 
-    /// Returns the `stored` servers that the team's grant still covers. Servers outside the grant must be removed
-    /// immediately. Filtering them here keeps them away from [`crate::guard`], which defers suspicious removals.
+    /// Returns the `stored` servers that the team's grant still covers. The other servers must be removed immediately.
+    /// They are dropped here, before [`crate::guard`] sees them, because the guard delays suspicious removals.
     pub(crate) fn granted(&self, stored: &[Endpoint]) -> Vec<Endpoint> {
         let is_granted = |server: &&Endpoint| self.grant_violation(server.socket_addr()).is_none();
         stored.iter().filter(is_granted).cloned().collect()

@@ -173,7 +173,7 @@ fn format_problem(problem: &Problem) -> String {
     text
 }
 
-/// Replaces control characters and `|` with spaces. They would otherwise end the line or start the performance data.
+/// Replaces control characters and `|` with spaces. In plugin output, they end the line or start the performance data.
 fn sanitize(text: &str) -> String {
     let is_safe = |c: char| c != '|' && !c.is_control();
     text.chars()

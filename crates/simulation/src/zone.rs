@@ -1,7 +1,8 @@
 //! A model of a Route 53 zone, as AWS documents it: batches are atomic, and a deletion must match the record exactly.
 //!
 //! The zone also checks every applied batch against invariants I8, I9 and I21. Each batch must update the *ownership
-//! record* of the fleet's DNS name. That record identifies the leader that wrote it and renews that leader's lease.
+//! record* of the fleet's DNS name. The record identifies the leader that wrote it. Each write renews that leader's
+//! *lease* on the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub(crate) struct Zone {
 #[derive(Debug)]
 struct Holder {
     ownership: Ownership,
-    /// When the leader's node took over the DNS name.
+    /// When the leader's node took over the DNS name. A new term of the same node does not reset this time.
     since: Millis,
     renewed_at: Millis,
 }
@@ -91,7 +92,7 @@ impl Zone {
             return Err(("I9", format!("{ownership} was written twice")));
         }
 
-        // The writer's term must be at least the holder's. A takeover before the holder's lease expires needs a quorum.
+        // This batch's term must be at least the holder's. A takeover before the holder's lease expires needs a quorum.
         let mut held_since = now;
         if let Some(holder) = &self.holder {
             let Ownership { leader, term, .. } = &holder.ownership;

@@ -17,10 +17,10 @@ use crate::vault::{KeyChoice, Vault, VaultError, all_support_sealing};
 /// Retries are frequent, because a node without the key cannot serve TLS.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
 
-/// The delay before erasing plaintext again. It applies while this node is still fetching earlier revisions.
+/// The delay between erasures while this node is still fetching earlier revisions, which may be plaintext.
 const ERASE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The prefix of every sealed body that this version writes. Matching it avoids parsing each revision in the history.
+/// The start of every sealed revision that this version writes. Checking for it is cheaper than parsing each revision.
 const SEALED_PREFIX: &str = r#"{"version":2,"#;
 
 /// The sealing loop, which runs on every node.
@@ -34,14 +34,14 @@ pub struct SealingLoop {
     secrets: watch::Receiver<Option<Arc<Document>>>,
     last_inputs: SealingInputs,
     /// How many conflicts the secrets document had when this node last erased its plaintext revisions. A new conflict
-    /// may be plaintext, so a different count triggers another erasure. `None` also triggers an erasure.
+    /// may be plaintext, so a different count triggers another erasure. `None` means that an erasure is due.
     conflicts_at_last_erasure: Option<usize>,
 }
 
-/// The parts of the cluster view whose changes trigger a round.
+/// The values from the cluster view that wake the loop when they change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct SealingInputs {
-    /// The term, if this node is the leader. A write can fail because the term changed, so each new term retries it.
+    /// The term, if this node is the leader. A change of term can make the sealing write fail, so it triggers a retry.
     leader_term: Option<Term>,
     all_support_sealing: bool,
     /// The number of live nodes. A node that becomes live may have a key that this node lacks.
@@ -72,7 +72,7 @@ impl SealingLoop {
 
     /// Seals the secrets if this node is the leader and all live nodes support sealing.
     async fn seal(&mut self) -> Outcome {
-        // The current revision is plaintext. Make sure that it is erased once a sealed revision has replaced it.
+        // The current revision is plaintext. Request an erasure, which runs once a sealed revision has replaced it.
         self.conflicts_at_last_erasure = None;
         let view = Arc::clone(&self.view.borrow());
         if !view.leadership.is_leader() {

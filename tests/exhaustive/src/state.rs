@@ -1,4 +1,4 @@
-//! The state of the model: nodes, writes and elections.
+//! The state that the model checker explores: nodes, writes and elections.
 //!
 //! Nodes are identified by their indices in [`State`]. Before its first write in a term, a leader collects its peers'
 //! *heads* (newest revision IDs). The leader then appends the new revision and pushes it to the peers. A write is
@@ -25,7 +25,7 @@ pub(crate) enum Phase {
     Finished(Option<RevisionId>),
 }
 
-/// A peer's reply to a request for heads: `Ok` with its newest revision, or `Err` with a later term.
+/// A peer's reply to a request for heads: the peer's newest revision, or `Err` if the peer knows of a later term.
 pub(crate) type Heads = Result<Option<RevisionId>, Term>;
 
 /// A write that has started, and the delivery state of its messages.
@@ -102,6 +102,7 @@ pub struct State {
 
 impl WriteState {
     /// Recreates the write's production state machine for a fleet of `nodes` nodes, and returns it with its first step.
+    /// `prepared_term` is the term for which the leader has already collected heads.
     pub(crate) fn machine(
         &self,
         nodes: usize,

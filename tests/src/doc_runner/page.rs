@@ -16,7 +16,6 @@ pub(super) struct Step {
     pub(super) action: Action,
 }
 
-/// An instruction from a code block. The tests below compare the `Debug` output of the variants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     /// Types a line into the shell.
@@ -138,7 +137,7 @@ impl BlockHeader {
             path: (!target.is_empty()).then(|| appended_path.unwrap_or(target).to_owned()),
             hosts,
         };
-        // Reject ordinary comments of the same form, such as `# on the first`, by validating the path and host names.
+        // An ordinary comment such as `# on the first` can look like a header. Validating the names rules it out.
         let is_path = |path: &String| path.contains(['.', '/']) && !path.contains(' ');
         let is_valid =
             header.path.iter().all(is_path) && header.hosts.iter().all(|host| is_host_name(host));

@@ -10,7 +10,7 @@ const FLEET_SIZE: usize = 3;
 /// The test uses this many sets of [`FLEET_SIZE`] machines: the initial set and one set of replacements.
 const MACHINE_SETS: usize = 2;
 
-/// Waits until every node in `members` reports that exactly `members` are live and count towards the quorum.
+/// Waits until each node in `members` lists exactly these nodes, all of them live and counted towards the quorum.
 #[track_caller]
 fn wait_membership(fleet: &Fleet, members: &[usize]) {
     for number in members {

@@ -1,5 +1,5 @@
-//! Routing tests (the spec's `tests`) and `hafleet route`. Both report what a real client would get, and cite the line
-//! numbers of the matching rules. In the output, `served` means that the request would be forwarded to a server.
+//! Tests of `hafleet route` and of routing tests (the spec's `tests`). Both report what a real client would get, and
+//! cite the line numbers of the matching rules. In the output, `served` means that the request would reach a server.
 
 use hafleet_api::v1;
 use hafleet_tests::certificate::TestCertificate;
@@ -15,7 +15,7 @@ fn route(fleet: &Fleet, arguments: &[&str]) -> v1::GetRouteResponse {
 
 #[test]
 #[ignore = "needs root"]
-fn test_that_fails_only_over_http2_blocks_a_spec_unless_it_already_failed() {
+fn routing_failure_over_http2_blocks_apply_unless_preexisting() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
     let directory = fleet.scratch().directory("certificate");
@@ -50,8 +50,8 @@ tests:
         .apply(&flawed, &[])
         .expect_failure(EXIT_INVALID, &["tests[0]", difference]);
 
-    // Store the flawed spec, as an older agent that tested only HTTP/1.1 would have done. Both `route` and `status`
-    // then report the flaw.
+    // Older agents tested only HTTP/1.1, and would have accepted the flawed spec. Simulate that by skipping the tests.
+    // Both `route` and `status` then report the flaw.
     client.apply(&flawed, &["--without-tests"]).expect_code(0);
     let http1 = route(&fleet, &[url]);
     assert_eq!((http1.status, http1.other_protocols[0].served), (403, true));
@@ -128,7 +128,7 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
 fn reported_line_numbers_refer_to_the_users_file() {
     let fleet = Fleet::builder().nodes(1).start();
     let url = "http://a.test:8080/b";
-    // The rule marked `# here` denies `url`. Its line number must be right in every format that can hold this text.
+    // The rule marked `# here` denies `url`. The loop below checks the rule's reported line number in four formats.
     let configuration = "\
 defaults
     mode http
@@ -147,7 +147,7 @@ frontend web
     let block_scalar = |field: &str, text: &str| {
         format!("{field}: |\n  {}\n", text.trim_end().replace('\n', "\n  "))
     };
-    // hafleet adds a line with this file's digest to the spec. That line must not shift the reported line numbers.
+    // hafleet adds a line with the digest of `page.txt` to the spec. That must not shift the reported line numbers.
     let page = fleet.scratch().file("page.txt", "hello\n");
     let page = page.display();
     let header = format!(

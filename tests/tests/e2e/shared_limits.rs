@@ -45,8 +45,8 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     wait_per_node_limit(&fleet, &fleet.node_numbers(), 10);
 
     // The rate limit is 60 requests for the whole fleet. If it applied per node, the three nodes would serve 180.
-    // `before_any` counts the requests served before any node rejected the client. `before_all` counts the requests
-    // served before all nodes did.
+    // `before_any` counts the requests served until the first node rejected the client. `before_all` counts the
+    // requests served until every node had rejected the client.
     let served = fleet.request_until_limited(200);
     assert!(
         served.before_any >= 60 && served.before_all < 120,
@@ -138,7 +138,7 @@ impl StalledServer {
 
 #[test]
 #[ignore = "needs root"]
-fn unsplit_limit_applies_per_process_and_needs_no_agent() {
+fn limit_with_split_false_applies_per_process_even_without_agents() {
     let fleet = Fleet::builder().nodes(2).start();
     let mut server = StalledServer::start(&fleet);
     let maxconn = "{fleet: 6, split: false}";
@@ -171,7 +171,7 @@ fn connection_limit_is_redistributed_while_a_nodes_haproxy_is_down() {
 
 #[test]
 #[ignore = "needs root"]
-fn rate_limited_client_still_gets_its_quota_if_rejections_do_not_count() {
+fn client_over_the_limit_gets_its_quota_with_count_rejected_false() {
     let fleet = Fleet::builder().nodes(2).start();
     let limit = "default_backend: app\n    \
         rate_limits: [{requests: 40, per: 10s, scope: fleet, count_rejected: false}]";

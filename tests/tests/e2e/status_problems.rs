@@ -65,7 +65,7 @@ fn spec_with_checks(fleet: &Fleet, ports: &[u16]) -> String {
     )
 }
 
-/// Issues the viewer `tom` a client certificate that is valid for 30 seconds.
+/// Issues a 30-second client certificate to the user `tom`, who has the viewer role.
 fn issue_expiring_certificate_to_tom(fleet: &Fleet) {
     let ca_directory = fleet.ca().directory();
     let mut command = Command::new(hafleet_binary());
@@ -178,8 +178,8 @@ fn down_server_is_reported_across_undrains_and_reloads() {
         problem.sentence == "s3 of app is DOWN on all load balancers (2 of 3 up)"
     };
     let before = wait_problem(&fleet, "server-down", is_s3);
-    // Wait before changing the spec. HAProxy reports downtime in whole seconds, and clocks differ. A spec applied right
-    // after the server went down could therefore appear to be the cause.
+    // Wait before changing the spec, so that the change is clearly later than the outage. HAProxy reports downtime only
+    // in whole seconds, and clocks differ, so an immediate change could be mistaken for the cause.
     repeat_for(Instant::now(), Duration::from_secs(3), || {
         let problems = problems_seen_by(&fleet, "ada");
         assert!(problems.is_ok_and(|all| all.iter().any(is_s3)));
@@ -200,7 +200,7 @@ fn down_server_is_reported_across_undrains_and_reloads() {
     assert!(!after.cause.contains(&revision), "{after:?}");
 }
 
-/// Returns the path of a copy of the HAProxy binary in `home`, creating it on first use. The test may replace the copy.
+/// Copies the HAProxy binary to `home` on first use, so that a test can modify it. Returns the copy's path.
 fn copy_of_haproxy(home: &Path) -> PathBuf {
     let binary = home.join("bin/haproxy");
     if !binary.exists() {
@@ -249,6 +249,7 @@ fn full_runtime_socket_backlog_causes_no_reload() {
     let haproxy = node.wait_single_haproxy();
     let socket = node.settings().home.join("run/haproxy-1.sock");
 
+    // Suspend HAProxy, and connect to its runtime socket until the listen backlog is full.
     haproxy.signal(Signal::STOP);
     let connect = || runtime().block_on(async { UnixStream::connect(&socket).await.map(drop) });
     let error = (0..10_000).find_map(|_| connect().err());

@@ -63,8 +63,8 @@ pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: 
     }
 }
 
-/// Formats the status text. The CLI parses this text (as does version 0.3.0), and takes the prefix "in fleet" to mean
-/// that the node has joined. While there is no leader, the text therefore starts with a different prefix.
+/// Formats the status text. The CLI, including version 0.3.0, takes the prefix "in fleet" to mean that the node has
+/// joined. The text therefore starts with a different prefix while there is no leader.
 fn status_text(view: &View, fleet: &str) -> String {
     let Some(local) = view.local_member() else {
         return format!("in fleet {fleet}");

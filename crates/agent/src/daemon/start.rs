@@ -87,7 +87,7 @@ pub(super) fn start(
     sighups: Signal,
     stop: &CancellationToken,
 ) -> Result<(Cluster, LeaveSignal, Withdrawal, Tasks), AgentError> {
-    // `standalone` has managed HAProxy since before the agent joined the fleet. The data plane now takes over.
+    // The agent managed HAProxy through `standalone` until it joined the fleet. The data plane now takes over.
     let Standalone {
         proxy, inspector, ..
     } = standalone;
@@ -110,7 +110,6 @@ pub(super) fn start(
         ..Renderer::new(fleet.clone(), inspector, &config.data_dir)
     };
 
-    // `Enrollment` issues the certificates of joining nodes.
     let (tokens, join_port) = resources.joins;
     let enrollment = Arc::new(Enrollment {
         ca_provider: IntermediateCaProvider {
@@ -151,7 +150,7 @@ pub(super) fn start(
         permits: Permits::new(MAX_CONCURRENT_QUERIES, "queries"),
     };
 
-    // Rollouts read the statistics of the nodes and the fleet's critical problems through these two handles.
+    // Rollouts read the nodes' statistics through `queries`, and the fleet's critical problems through `status`.
     let statistics = Arc::new(queries.clone());
     let problems = Arc::new(status.clone());
     let changes = Changes::new(
@@ -330,7 +329,7 @@ fn spawn_access_log_writer(
     tasks.spawn("access logs", log_writer);
 }
 
-/// Reloads HAProxy on each SIGHUP (`systemctl reload`), so that HAProxy rereads the files in its configuration.
+/// Reloads HAProxy on each SIGHUP (`systemctl reload`). HAProxy then rereads the files that `haproxy.cfg` refers to.
 async fn reload_on_sighup(mut sighups: Signal, reloads: ReloadLog) {
     while sighups.recv().await.is_some() {
         tracing::info!(
@@ -342,7 +341,6 @@ async fn reload_on_sighup(mut sighups: Signal, reloads: ReloadLog) {
     std::future::pending::<()>().await;
 }
 
-/// Starts the data plane and the other loops that change or monitor the local HAProxy.
 fn spawn_haproxy_loops(
     tasks: &mut Tasks,
     config: &Config,
@@ -398,7 +396,6 @@ fn spawn_haproxy_loops(
     }
 }
 
-/// Starts the loops that resolve host names, monitor the host and its clock, and manage VIPs.
 fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) {
     let fleet = &api.fleet;
     let renderer = &api.local.renderer;

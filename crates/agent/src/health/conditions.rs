@@ -179,7 +179,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     let mut problems = Vec::new();
     // Maps each unreachable peer, as `NODE at ADDRESS`, to the nodes that cannot reach it.
     let mut reporters_by_peer: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    // Holds the prefix `NODE at ` for each node that has lost its address. Keys of `reporters_by_peer` start that way.
+    // The string `NODE at ` for each node that has lost its address, to find that node's key in `reporters_by_peer`.
     let mut lost_address_prefixes = Vec::new();
     let mut nodes_without_block_rule = Vec::new();
     let mut has_reported_routing_test = false;
@@ -189,7 +189,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     for member in live {
         let id = &member.report.id;
         for (condition, detail) in &member.report.conditions {
-            // The arms that yield a tuple describe a warning about this node. All other arms end with `continue`.
+            // Some arms yield a tuple, which becomes a warning about this node. The other arms end with `continue`.
             let (problem_id, symptom, cause, remedy) = match condition {
                 NodeCondition::DiskWriteFailure => (
                     "disk-fails",

@@ -1,6 +1,6 @@
 //! Detects VIPs that have no holder or several holders, do not respond, or share their VRRP ID with another router.
 //!
-//! A report's `vips` map has a key for each VIP that the node can hold. The value is `Some` while the node holds it.
+//! A node's report has a `vips` key for each VIP that the node can hold. The value is `Some` while it holds the VIP.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use hafleet_query::{Level, Problem};
 
 use super::problems::{HealthSnapshot, format_names, problem, timestamp_from_ms};
 
-/// How long two nodes may both report that they hold a VIP. They overlap briefly during a failover, and gossip can lag.
+/// How long two nodes may both report holding a VIP. Brief overlaps are normal during a failover, or if gossip lags.
 const MAX_OVERLAP_MS: i64 = 5_000;
 
 pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
@@ -114,7 +114,6 @@ fn id_conflict_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Option
     })
 }
 
-/// Reports that no live load balancer holds `address`, with the likely cause.
 fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Problem {
     let subject = address.to_string();
     let is_dead_holder = |member: &&Member| {
@@ -122,7 +121,7 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
         !member.liveness.is_live() && matches!(holding, Some(Some(_)))
     };
     let could_hold_vip = |member: &Member| {
-        // While keepalived is not running, the text of `KeepalivedDown` lists the VIPs that the node could hold.
+        // If keepalived is down, the text of the `KeepalivedDown` condition lists the VIPs that the node could hold.
         let vips_without_keepalived = member.report.conditions.get(&NodeCondition::KeepalivedDown);
         member.report.vips.contains_key(&address)
             || vips_without_keepalived

@@ -1,6 +1,7 @@
 //! Runs a spec's routing tests (its `tests` section) during validation, and decides whether failures reject the spec.
 //!
-//! A test can run over several HTTP versions. A *version difference* is a failure that occurs over only one version.
+//! A test can run over several HTTP versions. A *version difference* is a test that passes over one version and fails
+//! over another.
 
 use std::collections::BTreeSet;
 
@@ -21,10 +22,10 @@ pub(super) struct TestWarnings {
 }
 
 impl Validator {
-    /// Runs the routing tests of `rendered`, if they are enforced, and fails if a test fails.
+    /// Runs the routing tests of `rendered`, and fails if a test fails. Does nothing unless `enforces_tests` is set.
     ///
-    /// A version difference is only a warning if the current spec has it too. The current spec can have such
-    /// failures because older agents tested only HTTP/1.1, or because an HAProxy upgrade enabled HTTP/2.
+    /// A version difference that the current spec already has is reported as a warning instead. The current spec can
+    /// have one because older agents tested only HTTP/1.1, or because an HAProxy upgrade enabled HTTP/2.
     pub(super) async fn run_routing_tests(
         &self,
         rendered: &RenderedSpec,
@@ -73,7 +74,7 @@ impl Validator {
         let Some(mut stored) = self.renderer.current() else {
             return BTreeSet::new();
         };
-        // The permission limits what HAProxy may read in the sandbox, so the caller's permission must apply here too.
+        // Run these tests with the caller's permission too, because it limits what HAProxy may read in the sandbox.
         stored.permission = proposal.permission;
         let report = stored.run_tests(&self.renderer.inspector).await;
         let failures = report.unwrap_or_default().failures.into_iter();

@@ -31,7 +31,7 @@ fn columns_page_is_up_to_date() {
     check_or_update_page("columns.md", &columns_page());
 }
 
-/// Asserts that the text after [`MARKER`] in `page` equals `generated`. With [`WRITE_ENV_VAR`], updates the page.
+/// Asserts that the text after [`MARKER`] in `page` equals `generated`. Updates the page if [`WRITE_ENV_VAR`] is set.
 fn check_or_update_page(page: &str, generated: &str) {
     let path = repository_root().join("docs/src").join(page);
     let text = std::fs::read_to_string(&path).unwrap();
@@ -91,9 +91,8 @@ fn command_line_page() -> String {
 /// An option's ID and help text, which identify the same option across commands.
 type OptionKey = (String, String);
 
-/// The options that at least [`MIN_COMMON_USES`] commands share.
 struct CommonOptions {
-    /// The number of commands that have each option, including the options that are not common.
+    /// For every option, whether common or not, the number of commands that have it.
     use_counts: BTreeMap<OptionKey, usize>,
 }
 

@@ -63,7 +63,6 @@ use hafleet_model::spec::MAX_SPEC_BYTES;
 
 use crate::failure::Failure;
 
-/// Reads `file`, or standard input for `-`, as text, limited to the maximum size of a spec.
 fn read_text(file: &Path) -> Result<String, Failure> {
     read_text_limited(file, MAX_SPEC_BYTES)
 }

@@ -66,7 +66,7 @@ async fn reports_and_graceful_shutdown_reach_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
+async fn stopping_leader_rejects_writes_while_handover_is_pending() {
     let fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let leader = fleet.node(&leader);
@@ -77,7 +77,7 @@ async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
         freeze_guards.push(fleet.node(follower).freeze().await);
     }
     let mut shutdown = std::pin::pin!(leader.cluster.shutdown());
-    // Poll the shutdown once, which makes it block writes.
+    // Poll the shutdown once to start the handover. From then on, the leader accepts no writes.
     assert!(futures_util::poll!(&mut shutdown).is_pending());
     let ((), error) = tokio::join!(shutdown, leader.expect_write_error());
     assert!(matches!(error, WriteError::NotLeader { .. }), "{error:?}");
@@ -104,7 +104,7 @@ async fn ineligible_leader_is_replaced() {
 async fn node_from_another_ca_cannot_join() {
     let fleet = Fleet::launch(1).await;
     let untrusted = fleet.start_untrusted_node().await;
-    // A nonzero term shows that the node has given up waiting for its seeds and elected itself.
+    // Wait until the untrusted node has given up on its seeds and elected itself. Its term is then nonzero.
     untrusted
         .wait_until("the untrusted node has been rejected", |node| {
             fleet.nodes().all(|member| {

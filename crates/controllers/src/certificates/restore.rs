@@ -51,7 +51,7 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
         return secrets.put_acme(restored_account.clone()).map(drop);
     };
     merge_registrations(&mut account, restored_account);
-    // Without its issuance record, a restored certificate would be ordered again.
+    // Restore the issuance record of each restored certificate, so that the certificate is not ordered again.
     for (name, record) in &restored_account.issued {
         let own_record = account.issued.get(name);
         let is_recorded = own_record.is_some_and(|own| own.sha256 == record.sha256);

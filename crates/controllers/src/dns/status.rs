@@ -134,7 +134,7 @@ fn timestamp(at: SystemTime) -> pbjson_types::Timestamp {
     convert::timestamp(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Returns the conditions for DNS names that are out of sync or have deferred changes. Such a name is reported as
+/// Returns the node conditions for DNS names that are out of sync or have deferred changes. Such a name is reported as
 /// `DnsUnpublished` if it has no records at all, and otherwise as `DnsDrift`.
 pub(crate) fn name_conditions(round: &RoundReport) -> BTreeMap<NodeCondition, String> {
     let names = round.names.iter();

@@ -25,7 +25,7 @@ use super::targets::{KnownNode, KnownServers, OverrideTargets};
 /// How long to wait for a node to report its disabled servers.
 const GET_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lists the unexpired overrides. If an override's node or server does not exist, `without_effect` has a message.
+/// Lists the unexpired overrides. Sets the message `without_effect` if an override's node or server does not exist.
 pub async fn list(
     local: &LocalNode,
     _: Request<v1::ListOverridesRequest>,
@@ -89,7 +89,6 @@ pub async fn undrain(
     .await
 }
 
-/// Sets the administrative state of a server.
 pub async fn state<A: Admin>(
     local: &LocalNode,
     client: &InProcessClient<A>,
@@ -143,7 +142,7 @@ impl ServerTarget<'_> {
     /// Checks that `caller` may override this server, and that this node is the leader. Sets the subject of `audit`.
     ///
     /// An operator may override any server. A team member may override only servers in the team's own backends. A team
-    /// member can neither force a write without a quorum nor exceed the quota in `is_within_team_quota`.
+    /// member cannot force a write without a quorum, and is subject to [`Self::is_within_team_quota`].
     fn authorize(
         &self,
         fleet: &Fleet,
@@ -166,8 +165,8 @@ impl ServerTarget<'_> {
         fleet.require_leader()
     }
 
-    /// Returns whether the server already has an override, or fewer than half of `MAX_OVERRIDES` are in use. The other
-    /// half is reserved for operators, so that teams cannot prevent an override in an emergency.
+    /// Limits teams to half of `MAX_OVERRIDES`, so that operators can always add an override in an emergency. Returns
+    /// `true` if fewer than half are in use, or if the server already has an override.
     fn is_within_team_quota(&self, fleet: &Fleet) -> bool {
         let servers = &fleet.overrides.newest().value.servers;
         let is_target =
@@ -202,9 +201,9 @@ pub async fn dismiss(
 
 /// Applies `write` to the overrides document. Fails unless this node is the leader.
 ///
-/// `disabled_before_adoption` is `None` except in one case: `write` enables a server that was already disabled when the
-/// agent took over (*adopted*) a running HAProxy. That server has no override to clear, so a `ready` override is
-/// stored.
+/// `disabled_before_adoption` is normally `None`. It is set if `write` enables a server that was already disabled when
+/// the agent took over (*adopted*) a running HAProxy. Enabling a server normally clears its override. Such a server
+/// has no override to clear, so an explicit `ready` override is stored instead.
 pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,
@@ -298,8 +297,8 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
     }
 }
 
-/// Returns whether `server` was already disabled in HAProxy when the agent took over, on any live node. Nodes list such
-/// servers in `taken_out`.
+/// Returns whether any live node found `server` already disabled when its agent adopted a running HAProxy. Nodes list
+/// such servers in `taken_out`.
 async fn was_disabled_before_adoption<A: Admin>(
     fleet: &Fleet,
     client: &InProcessClient<A>,

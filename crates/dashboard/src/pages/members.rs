@@ -51,7 +51,7 @@ pub(crate) async fn page(
             }
         }
     };
-    // Each heading has a CSS class. Columns with `less` or `minor` are hidden on narrow screens.
+    // Each column is `(heading, CSS class)`. Columns of the classes `less` and `minor` are hidden on narrow screens.
     let columns = [
         ("Node", ""),
         ("State", ""),

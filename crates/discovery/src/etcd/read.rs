@@ -11,7 +11,8 @@ use crate::response::SourceError;
 /// The number of keys per page. It is divided by eight whenever a page is too large for one message.
 const INITIAL_PAGE_SIZE: i64 = 4096;
 
-/// The size limit of a gRPC message. A single value always fits, because etcd allows 1.5 MB (`--max-request-bytes`).
+/// The size limit of a gRPC message. One value always fits, because etcd limits values to 1.5 MB by default
+/// (`--max-request-bytes`).
 pub(super) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// The maximum number of keys under a prefix. The limit is far above any real fleet's needs. It protects the agent's
@@ -24,7 +25,7 @@ pub(super) async fn read_all(member: &Member, prefix: &str) -> Result<Keys, Sour
     loop {
         match read_pages(member, prefix, page_size).await? {
             Some(keys) => return Ok(keys),
-            // The page was too large or the revision was compacted. Smaller pages at a new revision fix both.
+            // The page was too large or the revision was compacted. Retry with smaller pages at the latest revision.
             None if page_size > 1 => page_size /= 8,
             None => {
                 let reason = "a key is too large, or the history is compacted faster than the keys can be read";

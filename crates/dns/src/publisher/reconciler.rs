@@ -31,8 +31,8 @@ const FULL_READ_INTERVAL: Duration = Duration::from_secs(55);
 /// The minimum delay between two rounds of a zone. A round that leaves changes pending is repeated after this delay.
 const MIN_ROUND_DELAY: Duration = Duration::from_millis(500);
 
-/// The maximum number of decide-and-write passes per round. After a rejected batch, removals and other changes need
-/// separate passes.
+/// The maximum number of decide-and-write passes per round. If the provider rejects a batch, its removals are retried
+/// in one pass and its other changes in another.
 const MAX_PASSES: usize = 4;
 
 pub(super) struct ZoneReconciler {
@@ -49,7 +49,7 @@ pub(super) struct ZoneReconciler {
     /// The longest remaining lease that another leader holds in any zone. Set only if this leader has no quorum.
     pub(super) rival_lease: Option<Duration>,
     pub(super) name_states: BTreeMap<String, NameState>,
-    /// Names whose records an operator has deleted (*released*). They are not published again until they are adopted.
+    /// The names whose records an operator has deleted. They stay unpublished until an operator adopts them again.
     pub(super) released: BTreeSet<String>,
     pub(super) retry: RetryState,
     pub(super) propagating: PropagatingChanges,
@@ -85,8 +85,8 @@ impl ZoneReconciler {
 
     /// Runs one round unless the zone is backing off. An error starts a backoff and is stored in `retry`.
     ///
-    /// `spec_names` are the names that the spec publishes in this zone. Names that are missing from the list are
-    /// deleted only if `all_zones_resolved` is true, because the list may be incomplete while a zone's ID is unknown.
+    /// `spec_names` are the names that the spec publishes in this zone. The fleet's other names are deleted, but only
+    /// if `all_zones_resolved` is true. While any zone's ID is unknown, `spec_names` may be incomplete.
     pub(super) async fn run_round(
         &mut self,
         input: &PublicationInput,
@@ -119,7 +119,7 @@ impl ZoneReconciler {
         if should_read && let Err(error) = self.read().await {
             self.back_off(&error);
         }
-        // Clear the previous result first. Otherwise `decide` would treat every acquirable name as still leased.
+        // Clear the previous result first. While it is set, `decide` reports `Lease::Wait` even for unleased names.
         self.rival_lease = None;
         self.decide(input, spec_names, all_zones_resolved);
         let leases = self
@@ -145,7 +145,7 @@ impl ZoneReconciler {
         )
     }
 
-    /// Returns whether the fleet owned a name in the zone at the last decision.
+    /// Returns whether the fleet owned a name in the zone when `decide` last ran.
     pub(super) fn has_owned_names(&self, input: &PublicationInput) -> bool {
         let mut owners = self
             .decisions
@@ -243,7 +243,8 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Caches the result of a read that began at `started`. Confirms any unacknowledged writes that `records` contain.
+    /// Caches the result of a read that began at `started`. Also confirms writes whose response was lost, if `records`
+    /// show that they were applied.
     pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
         for (name, state) in &mut self.name_states {
             let current = plan::current_records(name, &records);
@@ -303,7 +304,7 @@ impl ZoneReconciler {
         self.decisions = decisions;
     }
 
-    /// Keeps exactly one `NameState` per decided name.
+    /// Keeps exactly one `NameState` for each name in `decisions`.
     fn update_name_states(&mut self, decisions: &Decisions) {
         let read_at = self.full_read_at.unwrap_or_else(Instant::now);
         let decided_names: BTreeSet<_> = decisions
@@ -317,10 +318,10 @@ impl ZoneReconciler {
             let is_new = !self.name_states.contains_key(&decision.name);
             let state = self.name_states.entry(decision.name.clone()).or_default();
             if is_new {
-                // Start timing the lease. The return value is irrelevant, because a new state has no writes to confirm.
+                // Start timing the lease of the name's last writer. A new state has no writes to confirm.
                 state.observe_and_confirm_write(decision.current.ownership.as_ref(), read_at);
             }
-            // Nothing is left to write or retry, so the name may share a batch with other names again.
+            // A rejection isolates a name from other names' batches. End that once nothing is left to write or retry.
             if decision.action == Action::Skip && !state.has_rejection(Instant::now()) {
                 state.isolation = Isolation::ShareAll;
             }
@@ -361,7 +362,7 @@ impl ZoneReconciler {
         expiries.chain([read_at + interval]).min()
     }
 
-    /// Returns whether a pending write affects a name whose ownership record is not from this leader's last write.
+    /// Returns whether any name with a pending write was not last written by this leader.
     fn depends_on_other_writer(&self) -> bool {
         self.decisions.names.iter().any(|decision| {
             let state = self.name_states.get(&decision.name);
@@ -402,8 +403,8 @@ impl ZoneReconciler {
     }
 }
 
-/// The delay before the first status poll. Route 53 usually propagates a change within a minute (Amazon Route 53 API
-/// Reference, `ChangeResourceRecordSets`).
+/// The delay before a change's propagation status is first polled. Route 53 usually propagates a change within a minute
+/// (Amazon Route 53 API Reference, `ChangeResourceRecordSets`).
 const INITIAL_POLL_DELAY: Duration = Duration::from_secs(2);
 
 const MAX_POLL_DELAY: Duration = Duration::from_secs(16);

@@ -25,9 +25,10 @@ const PAGE_SIZE: i32 = 1000;
 
 const MAX_TAG_VALUE_CHARS: usize = 256;
 
-/// After a sync reaches the rate limit for creating checks, the next sync waits until it can create about this many.
+/// The approximate number of checks that a sync creates while creation is rate-limited.
 ///
-/// The first sync returns without waiting, so that records can start to use the checks that already exist.
+/// A sync that reaches the rate limit returns immediately, so that records can use the checks that already exist. The
+/// next sync is delayed until the limit allows this many creations.
 const CREATIONS_PER_SYNC: u32 = 10;
 
 #[derive(Debug, Clone)]
@@ -68,7 +69,7 @@ impl Route53Zone {
     }
 
     /// Finds, updates or creates one check. Returns its ID, or `None` if the check must wait for a later sync.
-    /// `result` holds the progress of the current sync. Sets `result.retry_after` on reaching the creation rate limit.
+    /// `result` holds the progress of the current sync. Its `retry_after` is set if creation is rate-limited.
     async fn ensure_check(
         &self,
         fleet: &FleetName,
@@ -321,7 +322,6 @@ fn affects_all_checks(error: &ProviderError) -> bool {
     !matches!(error, ProviderError::Rejected { .. })
 }
 
-/// Returns the first `length` hexadecimal digits of the digest of `text`.
 fn short_digest(text: &str, length: usize) -> String {
     let digest = Digest::of(text.as_bytes()).to_string();
     let hex = digest.rsplit(':').next().unwrap_or_default();

@@ -1,9 +1,9 @@
 //! Pattern files that are distributed with a spec: maps and ACL lists. HAProxy reads them at startup, and later changes
 //! are applied through the Runtime API.
 //!
-//! A change is computed against the last applied text, because reading 100,000 entries from HAProxy would take longer
-//! than applying the change. A periodic drift check compares HAProxy's entries with that text. The check skips files
-//! that HAProxy's own rules modify ([`PatternUsage::is_written_by_traffic`]).
+//! A change is computed against the file's last applied text, not against the entries in HAProxy. Reading 100,000
+//! entries from HAProxy would take longer than applying the change. A periodic drift check compares HAProxy's entries
+//! with that text. The check skips files that HAProxy's own rules modify ([`PatternUsage::is_written_by_traffic`]).
 
 mod edit;
 mod usage;

@@ -13,7 +13,7 @@ use hafleet_model::Digest;
 use super::lines::{Excerpt, Lines, Mark};
 use crate::text::plain_words;
 
-/// The keywords that a template may inherit from `defaults.raw`. Some other keywords crash HAProxy in `add backend`.
+/// The keywords that a template may inherit from `defaults.raw`. Some other keywords make `add backend` crash HAProxy.
 const SAFE_KEYWORDS: [&str; 10] = [
     "backlog",
     "errorfile",
@@ -50,8 +50,8 @@ pub(super) struct BackendTemplates {
 }
 
 impl BackendTemplates {
-    /// Creates an empty set whose templates inherit the lines written since the mark `defaults`. `raw` is the spec's
-    /// `defaults.raw`. If any of its lines is unsafe in a template, the set stays empty.
+    /// Creates an empty set of templates. Each template will inherit the lines written since the mark `defaults`.
+    /// `raw` is the spec's `defaults.raw`. If a line of `raw` is unsafe in a template, no template is ever created.
     pub(super) fn inheriting(lines: &Lines, defaults: Mark, raw: &[String]) -> Self {
         let mut raw = raw.iter().flat_map(|text| text.lines());
         Self {
@@ -60,7 +60,7 @@ impl BackendTemplates {
         }
     }
 
-    /// Returns the name of the template for the backend lines written since `section`, creating it if necessary.
+    /// Returns the name of the template for the backend lines written since `section`. Creates the template if needed.
     pub(super) fn get_or_insert(&mut self, lines: &Lines, section: Mark) -> Option<Arc<str>> {
         let inherited = self.inherited.as_ref()?;
         let backend_lines = lines.since(section);

@@ -1,7 +1,9 @@
 //! The files and environment variables that HAProxy may read when it evaluates a spec for a user who is not an admin.
 //!
 //! Such a user cannot add or change *verbatim* lines (raw HAProxy syntax), so those lines come from the stored spec.
-//! The sandbox gets the files and variables that they refer to. Each private key is replaced with a throwaway key.
+//! The sandbox gets the files and variables that those lines refer to. Each file with a private key is replaced with a
+//! *throwaway* file: a valid substitute without a real secret.
+//!
 //! This [`Grant`] is unrelated to a team's grant of hosts and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,9 +31,9 @@ pub(crate) struct Grant {
     pub(super) secrets: BTreeSet<PathBuf>,
     /// The names of the environment variables that are passed to HAProxy.
     pub(super) variables: BTreeSet<String>,
-    /// The directory of the configuration's auxiliary files, which also receives the throwaway files.
+    /// The directory of the configuration's auxiliary files, such as maps. The throwaway files are written there too.
     aux_dir: PathBuf,
-    /// The variables that the configuration itself sets, which are needed to expand file names.
+    /// The variables that the configuration itself sets. File names may refer to these variables.
     config_variables: BTreeMap<String, String>,
     /// The directories in which HAProxy may look up a relative path.
     base_dirs: Vec<PathBuf>,
@@ -45,7 +47,7 @@ enum FileVisibility {
 
 impl Grant {
     /// Grants the variables and non-secret files that the verbatim lines of `rendered` need. `directory` is HAProxy's
-    /// working directory. Call [`Self::replace_secrets`] afterwards, which handles the TLS files of all lines.
+    /// working directory. Call [`Self::replace_secrets`] next to handle the TLS files of all lines, verbatim or not.
     pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
         let mut grant = Self {
             aux_dir: aux_dir.to_owned(),
@@ -68,8 +70,8 @@ impl Grant {
         grant
     }
 
-    /// Returns the configuration `text` with throwaway files in place of its secrets, and grants access to its CA
-    /// files. A *throwaway* file is a valid substitute without a real secret. Line numbers are preserved.
+    /// Replaces each secret file that the configuration `text` names with a throwaway file, and grants access to the CA
+    /// files. Returns the new text, which has the same line numbers.
     pub(super) fn replace_secrets(&mut self, text: &str) -> io::Result<String> {
         let certificate = self.aux_dir.join("throwaway.pem");
         let bundle = Bundle::placeholder().map_err(io::Error::other)?;

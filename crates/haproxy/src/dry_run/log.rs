@@ -27,8 +27,8 @@ pub(super) struct LogEntry {
     pub(super) backend_rule_line: Option<usize>,
     /// The line of the last rule of any other kind, such as `http-request`, that HAProxy evaluated.
     pub(super) other_rule_line: Option<usize>,
-    /// The IDs of the *probes* that the request triggered. A probe records that a request reached a rule. The dry run
-    /// adds a probe to each rule that may behave differently in production.
+    /// The IDs of the *probes* that the request triggered. A probe is a marker that records that a request reached a
+    /// rule. The dry run adds a probe to each rule that may behave differently in production.
     pub(super) probes: Vec<usize>,
 }
 
@@ -51,11 +51,12 @@ impl LogEntry {
         };
         let line_number = |field: &str| field.parse().ok().filter(|line| *line > 0);
         let has_server = server != "<NOSRV>";
-        // HAProxy logs the frontend's name if it chose no backend. A `listen` section with servers is its own backend.
+        // If HAProxy chose no backend, it logs the frontend's name as the backend. Equal names therefore mean "no
+        // backend", except in a `listen` section with servers, which is its own backend.
         let backend = (backend != frontend || has_server).then(|| backend.to_owned());
         let entry = Self {
             frontend: frontend.to_owned(),
-            // In the termination state, `L` means handled locally and `P` blocked (Configuration Manual, section 8.5).
+            // Termination state `L` means "handled locally", and `P` "blocked" (Configuration Manual, section 8.5).
             is_local: state.starts_with(['L', 'P']) || backend.is_none(),
             backend,
             has_server,

@@ -6,8 +6,8 @@
 //!
 //! - The *active* (or *current*) process accepts new connections.
 //! - An *old* process has been soft-stopped by a reload, and only drains its connections.
-//! - A *stray* is a process that was left behind when an agent was interrupted while starting it.
-//! - A *generation* is the sequence number of an HAProxy process.
+//! - A *stray* is an untracked HAProxy process. An agent leaves one behind if it is interrupted while starting HAProxy.
+//! - A *generation* here numbers the HAProxy processes. It is unrelated to the agent's generation.
 //! - A *service* is an HAProxy that a service manager, such as systemd, starts instead of the agent.
 
 mod adopt;
@@ -120,7 +120,7 @@ pub struct Proxy {
     pending_removals: PendingRemovals,
     /// New servers that have not passed a health check yet.
     pending_servers: PendingServers,
-    /// Whether the process is known to match the applied configuration. A reload clears this until the next apply.
+    /// Whether the active process is known to match the applied configuration. Only an apply without a reload sets it.
     is_in_sync: bool,
     /// The changes made outside hafleet that the last apply reverted.
     drift: Vec<String>,
@@ -130,7 +130,7 @@ pub struct Proxy {
     has_taken_over: bool,
     /// The `haproxy.cfg` that the previous agent was applying when it died.
     interrupted_config: Option<String>,
-    /// Whether the last apply may have failed or been cancelled, so that cleanup is due.
+    /// Whether the next apply must first clean up, because the last apply may have failed or been cancelled.
     needs_recovery: bool,
     restarts: RestartBackoff,
     exits: ExitHistory,
@@ -139,8 +139,8 @@ pub struct Proxy {
     host_scan: Option<HostScan>,
     /// Times the steps of the current apply. Do not rename the steps, because their names are metric labels.
     stopwatch: Stopwatch,
-    /// The lock on the old data directory, if the adopted HAProxy was started from a different one. The lock keeps
-    /// other agents from managing that process.
+    /// The lock on the data directory in which the adopted HAProxy was started, if that is not the configured
+    /// directory. The lock keeps other agents from managing that process.
     _previous_dir_lock: Option<std::fs::File>,
 }
 
@@ -213,7 +213,6 @@ impl Proxy {
         Ok(proxy)
     }
 
-    /// Returns a shared handle that remains usable while a change is in progress.
     pub fn inspector(&self) -> Inspector {
         self.inspector.clone()
     }
@@ -257,7 +256,6 @@ impl Proxy {
         current.as_ref().map(|current| current.process)
     }
 
-    /// Describes the changes made outside hafleet that the last apply reverted.
     pub fn drift(&self) -> Vec<String> {
         self.drift.clone()
     }
@@ -323,7 +321,7 @@ impl Proxy {
         report
     }
 
-    /// Adds the running and the installed HAProxy version to `report`. Future configurations target the older version.
+    /// Adds the running and the installed HAProxy version to `report`, and makes the renderer target the older of them.
     async fn report_versions(
         &mut self,
         report: &mut DataPlane,
@@ -436,8 +434,8 @@ impl Inspector {
     /// stream must not have been read from yet.
     ///
     /// Also returns `None` if the UID is privileged and the process is an HAProxy. HAProxy connects on behalf of its
-    /// clients, and they must not gain its privileges. Checking this blocks the thread, for several milliseconds if
-    /// HAProxy has many connections.
+    /// clients, which must not gain that UID's privileges. The check for HAProxy blocks the thread, for several
+    /// milliseconds if HAProxy has many connections.
     pub fn local_user(
         &self,
         stream: &TcpStream,
@@ -454,7 +452,7 @@ impl Inspector {
                 .unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
         };
         let is_from_haproxy = self.all_haproxy_processes().iter().any(may_hold);
-        // Confirm that the socket is still open. If HAProxy had just closed it, the check above would have missed it.
+        // The check above misses a socket that HAProxy has just closed. Therefore confirm that the socket is open.
         (!is_from_haproxy && peer_socket(stream) == Some(peer)).then_some(peer.user)
     }
 

@@ -5,8 +5,8 @@
 //! connection limit would appear dead.
 //!
 //! The expected sockets are those that the process had when it started. That set is complete, because HAProxy starts
-//! only if it can bind all of its listeners. The configuration would be a worse source: a proxy may be disabled, or an
-//! address may currently belong to another node.
+//! only if it can bind all of its listeners. The configuration may list more addresses than the process listens on: a
+//! frontend may be disabled, or an address may currently belong to another node.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -147,15 +147,16 @@ impl RuntimeSocket {
         Ok(missing)
     }
 
-    /// Atomically replaces the content of `patterns` with `entries`, preserving their order (`prepare map`, `commit
-    /// map`). After an error, the patterns are unchanged.
+    /// Atomically replaces the content of `patterns` with `entries`, preserving their order. This uses `prepare map`
+    /// and `commit map`. After an error, the patterns are unchanged.
     pub(crate) async fn replace_patterns(
         &self,
         patterns: &PatternRef,
         entries: Vec<Entry<'_>>,
     ) -> Result<(), RuntimeError> {
-        // `commit` invalidates HAProxy's lookup cache only if it deletes an entry of an older version. An empty map has
-        // no such entry, so cached misses would outlive the commit. Create a throwaway version with one entry first.
+        // `commit` invalidates HAProxy's lookup cache only if it deletes an entry of an older version. If the map is
+        // empty, there is nothing to delete, and HAProxy would keep its cached misses. Therefore first create a
+        // throwaway version with one entry for `commit` to delete.
         if let Some(entry) = entries.first() {
             self.prepare_version(patterns, vec![*entry]).await?;
         }
@@ -181,7 +182,7 @@ impl RuntimeSocket {
         let version = format!("@{version}");
         let additions = patterns.addition_batches(Some(&version), entries)?;
         if let Err(error) = self.execute_batches(additions).await {
-            // A failure of `clear` is harmless. The command only frees memory, and the next commit frees it too.
+            // Free the incomplete version. If that fails, the next commit frees it.
             let clear = reject_if_invalid(Command::new(&["clear", kind, &version, id]))?;
             let _ = self.execute(&clear).await;
             return Err(error);
@@ -285,7 +286,7 @@ pub(super) fn reject_if_invalid(
     result.map_err(|error| rejected(error.to_string()))
 }
 
-/// Returns a rejection with a generic command name, because the actual command can be a whole batch.
+/// Returns a `Rejected` error with a generic command name, because the actual command can be a whole batch.
 fn rejected(message: String) -> RuntimeError {
     RuntimeError::Rejected {
         command: "map or ACL update".to_owned(),

@@ -11,10 +11,9 @@ use super::{Command, RuntimeError, RuntimeSocket, malformed};
 /// Request counts by client address. As in HAProxy, IPv4 addresses are IPv4-mapped: `::ffff:192.0.2.7`.
 pub type ClientRates = BTreeMap<Ipv6Addr, u32>;
 
-/// The maximum number of clients read from or written to one table. HAProxy is blocked for 43 ms per 1,000 clients.
+/// The maximum number of clients read from or written to one table. This many clients block HAProxy for 43 ms.
 const MAX_CLIENTS: usize = 1_000;
 
-/// Returns the clients with the most requests, up to 1,000 of them.
 pub fn keep_busiest(clients: ClientRates) -> ClientRates {
     if clients.len() <= MAX_CLIENTS {
         return clients;

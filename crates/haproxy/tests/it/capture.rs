@@ -103,7 +103,7 @@ fn records_describe_requests_without_credentials() {
             assert_eq!(&*next_record(&mut capture).await.host, "shop");
         }
 
-        // The planner does not treat the lease as a manual map change. The lease lasts while any subscriber remains.
+        // The planner does not report the lease's map entry as drift. The lease lasts while any subscriber remains.
         let plan = proxy.plan(&render_spec(&proxy, &spec)).await.unwrap();
         assert_eq!((plan.change, plan.drift), (ApplyMethod::Nothing, vec![]));
         drop(second);
@@ -125,7 +125,7 @@ fn capture_continues_across_reloads() {
         slow.write_all(b"GET /old HTTP/1.1\r\n").await.unwrap();
 
         apply(&mut proxy, &spec(app, 101), 2).await;
-        // Wait until the new process is capturing. A batch then reports a `gap`: how long that process had no lease.
+        // Wait until the new process is capturing. Its first batch reports a `gap`: how long it ran without a lease.
         while capture.next().await.gap.is_zero() {}
         send("GET /new HTTP/1.1\r\nHost: a").await;
         assert_eq!(next_record(&mut capture).await.path, "/new");
@@ -188,7 +188,7 @@ fn status_lists_frontends_without_capture_rules() {
         assert_eq!(status.state, CaptureState::NoRules);
         assert_eq!(status.uncovered_frontends, ["web", "other"]);
 
-        // The manual must show the lines that users have to paste.
+        // Users paste a `ring` section and the rules into a hand-written configuration. The manual must show both.
         let ring = CaptureLevel::Basic.ring_text();
         let rules = CaptureLevel::Basic.rules_text();
         let manual = include_str!("../../../../docs/src/spec.md");

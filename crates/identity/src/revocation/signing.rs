@@ -16,7 +16,8 @@ use crate::root_ca::{CaError, ROOT_CA_VALIDITY, since_epoch};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RevokeRequest {
     pub serials: Vec<Serial>,
-    /// Nodes, users or CAs to revoke. The signing time becomes their *cutoff*: their earlier certificates are revoked.
+    /// The nodes, users or CAs to revoke. This revokes all certificates issued to them before a *cutoff*, which is the
+    /// time at which the CRL is signed.
     pub holders: Vec<Holder>,
 }
 

@@ -55,7 +55,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> C
 /// Evaluates whether enough active servers stay up while `at_a_time` of them restart.
 ///
 /// A server that is failing checks or draining does not count as up. Backups do not count either, because they receive
-/// traffic only when no active server does. The result is UNKNOWN if it depends on servers without health checks.
+/// traffic only when no active server does. The status is UNKNOWN if the minimum is reached only by counting servers
+/// that have no health checks.
 pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (CheckStatus, String) {
     let (active, up) = (tally.total(), tally.up());
     let needed = min_up.of(active).max(1);

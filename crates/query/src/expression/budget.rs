@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use cel::Value;
 
-/// The step limit before the per-row allowance is added. This many steps take a second or two. Evaluating one syntax
-/// node, visiting one element, and processing [`BYTES_PER_STEP`] bytes each cost one step.
+/// The step limit without the per-row allowance, about one or two seconds of work. A *step* is the cost of evaluating
+/// one syntax node, visiting one element, or processing [`BYTES_PER_STEP`] bytes.
 const BASE_STEPS: u64 = 50_000_000;
 /// Additional steps per statistics row, so that a query that visits each row once always stays within the limit.
 const STEPS_PER_ROW: u64 = 4_000;
 const BASE_BYTES: u64 = 64 << 20;
-/// Additional memory per row. A row with all columns needs slightly less, counting its CEL value and its JSON result.
+/// Additional memory per row. A row with all columns needs slightly less for its CEL value and JSON result together.
 const BYTES_PER_ROW: u64 = 128 << 10;
 /// The cap on the memory limit, however many rows there are.
 const MAX_BYTES: u64 = 1 << 30;
@@ -25,7 +25,7 @@ const STEPS_PER_CLOCK_CHECK: u64 = 1 << 16;
 
 #[derive(Debug)]
 pub(super) enum EvalError {
-    /// A subexpression failed. An operator can absorb this error, as `||` does when its other operand is true.
+    /// A subexpression failed. Some CEL operators ignore this error, as `||` does if its other operand is true.
     Failed(Cow<'static, str>),
     /// The budget is exhausted, which aborts the whole evaluation.
     BudgetExceeded(Cow<'static, str>),
@@ -77,7 +77,6 @@ impl Budget {
         }
     }
 
-    /// Charges `count` steps, and periodically checks the deadline.
     pub(super) fn charge_steps(&mut self, count: usize) -> Result<(), EvalError> {
         let remaining = self.steps.checked_sub(count as u64);
         let remaining = remaining.ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! Tracks which HAProxy statistics an expression uses, so that each node's response (its *part*) has only that data.
+//! Tracks which HAProxy statistics an expression uses, so that a [`PartRequest`] asks each node for only that data.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::types::Type;
 /// The rows, columns and fields that an expression uses. The type checker records them as it walks the expression.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Dependencies {
-    /// The kinds of rows to fetch. An expression that uses `backend.servers` adds servers here, but not to `lists`.
+    /// The kinds of rows to fetch: those in `lists`, plus servers if `nested_servers` is set.
     kinds: BTreeSet<RowKind>,
     columns: Columns,
     info_fields: Columns,
@@ -76,7 +76,8 @@ impl Dependencies {
         self.lists.insert(kind);
     }
 
-    /// Records that a whole value of type `ty` may appear in the result, so all of its fields are needed.
+    /// Records all fields of `ty`, because a whole value of that type may appear in the result. For a load balancer,
+    /// this excludes the `servers` list of each backend, which results omit.
     pub(super) fn add_all_fields(&mut self, ty: &Type) {
         for record in ty.records() {
             match record {
@@ -102,8 +103,7 @@ impl Dependencies {
         }
     }
 
-    /// Records every field that is reachable from a value of type `ty`. Unlike [`Self::add_all_fields`], this includes
-    /// the `servers` of each backend in `lb.backends`. A result that contains a whole load balancer omits those lists.
+    /// Like [`Self::add_all_fields`], but also records the `servers` list of each backend of a load balancer.
     pub(super) fn add_reachable_fields(&mut self, ty: &Type) {
         self.add_all_fields(ty);
         self.nested_servers |= ty.records().contains(&Type::Lb);

@@ -19,7 +19,7 @@ pub(super) enum Type {
     Never,
     List(Box<Type>),
     Map(Box<Type>, Box<Type>),
-    /// A load balancer.
+    /// A load balancer, which is an element of the variable `lbs`.
     Lb,
     /// The `show info` fields of an HAProxy process.
     Info,

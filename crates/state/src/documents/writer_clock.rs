@@ -2,7 +2,7 @@
 //! the leader that wrote the document.
 //!
 //! When a node stores the document, the clock starts at the document's write time. It then advances with the node's
-//! monotonic clock. Skew between the node and the leader thus cannot affect expiry, nor can later wall-clock jumps.
+//! monotonic clock. Expiry is thus unaffected by skew between the node and the leader, and by later wall-clock jumps.
 //!
 //! A node that was offline receives the document late, but does not know how late until it has queried the leader's
 //! time. Until then, the node assumes that the document is new, so entries may briefly outlive their expiry time.
@@ -77,8 +77,8 @@ impl WriterClock {
     /// Advances the clock to the leader's time `leader_ms`. This adds the time that passed before the document arrived,
     /// or while the agent was down. Only the first call has an effect.
     ///
-    /// After a restart, the clock advances by at most `downtime_ms`. The local wall clock or the leader's may have
-    /// jumped forward, so the smaller of their two estimates is used.
+    /// After a restart, there are two estimates of the missed time: one from `leader_ms`, and the local `downtime_ms`.
+    /// The smaller one is used, because either node's wall clock may have jumped forward.
     pub(crate) fn sync_with_leader(&mut self, leader_ms: i64) {
         if self.is_synced {
             return;

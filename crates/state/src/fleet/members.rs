@@ -23,7 +23,6 @@ impl Fleet {
         Arc::clone(&self.cluster.view().borrow())
     }
 
-    /// Fails unless this node is the leader.
     pub fn require_leader(&self) -> Result<(), Failure> {
         match &self.view().leadership.role {
             Role::Leader(_) => Ok(()),
@@ -60,7 +59,7 @@ impl Fleet {
         errors
     }
 
-    /// Excludes *witnesses*, the nodes that count toward the quorum but run no HAProxy.
+    /// Returns the live peers except *witnesses*, which count toward the quorum but run no HAProxy.
     pub fn live_peers_with_haproxy(&self) -> Vec<NodeId> {
         let view = self.view();
         let peers = view.live_peers();
@@ -74,7 +73,8 @@ impl Fleet {
             return Ok(CallDestination::Local);
         }
         let view = self.view();
-        // A node that has just crashed still looks live, with a broken link. Relaying cannot reach it, so wait first.
+        // A node that has just crashed also looks live with a broken link, and no relay could reach it. Calls are
+        // therefore relayed only after `RELAY_AFTER`.
         let needs_relay = |member: &Member| {
             member
                 .unreachable_for()

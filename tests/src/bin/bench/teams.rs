@@ -1,5 +1,5 @@
-//! Benchmarks with 1,000 parts from 20 teams, on three nodes with HAProxy 3.4. They measure the time until a changed
-//! service is served, and count the concurrent applies that are lost when the leader is killed.
+//! Benchmarks with 1,000 parts from 20 teams, on three nodes with HAProxy 3.4. They measure the time until all nodes
+//! serve a changed service. They also count the acknowledged parts that are lost when the leader is killed.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -20,7 +20,7 @@ const NEW_PORT: u16 = 8102;
 const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The limit for the median time until a change is served everywhere.
-const LIMIT_MS: f64 = 250.0;
+const MAX_MEDIAN_MS: f64 = 250.0;
 
 /// Runs the benchmarks whose names contain `filter`.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
@@ -55,7 +55,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     results
 }
 
-/// Returns the `index`th service, assigned to the teams round-robin. Each team's services start at `app{first}`.
+/// Returns the `index`th service. Services go to the teams round-robin, and each team numbers its own from `first`.
 fn numbered_service(index: u32, first: u32) -> Service {
     let (team, number) = (index % TEAMS, first + index / TEAMS);
     Service::new(&format!("team{team}"), &format!("app{number}"))
@@ -118,7 +118,7 @@ fn change_services(
     let latency = format!("{name}: command until served everywhere, p50");
     let reloads = to_f64(reloads.total() as u64);
     vec![
-        Measurement::must_be_below(&latency, median, "ms", LIMIT_MS)
+        Measurement::must_be_below(&latency, median, "ms", MAX_MEDIAN_MS)
             .with_note(format!("slowest {slowest:.0} ms")),
         Measurement::must_equal(&format!("{name}: reloads"), reloads, "reloads", 0.0),
     ]

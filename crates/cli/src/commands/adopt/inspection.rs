@@ -37,7 +37,7 @@ pub(super) struct Inspection {
     pub(super) files: Vec<PathBuf>,
     /// The joined configuration with the lines in `added` inserted.
     pub(super) text: String,
-    /// The lines inserted for hitless reloads, as `(number of the preceding original line, inserted lines)`.
+    /// The lines that hafleet inserts for hitless reloads. Each group has the number of the original line before it.
     pub(super) added: Vec<(usize, Vec<String>)>,
     /// The version of the running HAProxy.
     pub(super) version: String,
@@ -52,7 +52,7 @@ pub(super) struct Inspection {
     pub(super) remarks: Vec<String>,
     /// The state of each server, or `None` if HAProxy cannot be queried.
     pub(super) servers: Option<ServerStates>,
-    /// The servers in drain or maintenance, as read from the stats page. Empty if HAProxy has a runtime socket.
+    /// The servers in drain or maintenance, as read from the stats page. Empty if a runtime socket was used instead.
     pub(super) stats_page_states: BTreeMap<String, AdminState>,
 }
 
@@ -104,8 +104,8 @@ impl Inspection {
             *first = link_target;
         }
 
-        // A reload starts the installed binary, which may differ from the running one.
         let socket = instance.responsive_socket(&original).await;
+        // A reload starts the installed binary, which may differ from the running one.
         let Binaries {
             running,
             installed,
@@ -130,7 +130,6 @@ impl Inspection {
             .map(|default_binary| default_binary.path);
         let (text, added) = add_reload_directives(&original, installed.has_idle_close);
 
-        // Run the preflight checks, which add to `blockers` and `remarks`.
         check_unloaded_changes(&instance, &files, &process_mode, &mut blockers);
         check_directives(&original, &joined_config, &mut blockers, &mut remarks);
         remarks.extend(missing_block_rule_note(&original));
@@ -254,7 +253,6 @@ impl Inspection {
     }
 }
 
-/// Returns a note for each server in drain or maintenance, or a warning if the server states are unknown.
 fn server_state_notes(
     servers: Option<&ServerStates>,
     instance: &HaproxyInstance,

@@ -1,7 +1,7 @@
-//! Issues and revokes user certificates through an agent, which signs with the intermediate CA. Used if the root CA's
-//! key is unavailable.
+//! Issues and revokes user certificates through an agent, which signs with the intermediate CA. The CLI does this if
+//! the root CA's key is unavailable.
 //!
-//! The options and the API call a user `person`, and the root CA `authority`.
+//! In the options and the API, `person` means a user, and `authority` means the root CA.
 
 use anyhow::Context as _;
 use hafleet_api::v1;
@@ -18,8 +18,8 @@ use crate::identity::connect_as_admin;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// Connects to an agent as an admin. A connection error also mentions the missing root CA, because the user may have
-/// meant to sign locally.
+/// Connects to an agent as an admin. If that fails, the error also mentions that no root CA was found locally,
+/// because the user may have meant to sign locally.
 async fn connect_admin_client(ca_args: &RootCaArgs, target: &Target) -> Result<Client, Failure> {
     let result = connect_as_admin(target).await;
     result.map_err(|failure| match ca_args.directory() {
@@ -52,8 +52,8 @@ pub(super) async fn issue(
 
     let details = certificate::parse_pem(&issued.certificate_pem).map_err(anyhow::Error::from)?;
     if args.expires_in.is_some() && !details.is_temporary {
-        // The agent issued a renewable certificate, so the user would keep access after `--expires-in`. Fail without
-        // saving the private key, which leaves the certificate unusable.
+        // The agent issued a renewable certificate, so the user could keep access after `--expires-in`. Discard the
+        // private key to make the certificate unusable.
         return Err(Failure::new(
             Exit::Refused,
             "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",

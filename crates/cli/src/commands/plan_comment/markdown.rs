@@ -16,8 +16,8 @@ pub(super) const MAX_OVERHEAD_BYTES: usize = 2 * MAX_LINE_BYTES + 200;
 pub(super) fn code(text: &str) -> String {
     let text = printable_line(text);
     let delimiter = "`".repeat(longest_backtick_run(&text) + 1);
-    // Pad with spaces, so that a backtick in the text cannot merge with a delimiter. Empty text also needs padding, or
-    // the two delimiters would merge. Renderers strip one space from each end.
+    // Padding with spaces keeps a backtick in the text from merging with a delimiter. For empty text, the padding keeps
+    // the two delimiters apart. Markdown renderers strip one space from each end.
     let needs_padding = text.is_empty() || text.contains('`');
     let padding = if needs_padding { " " } else { "" };
     format!("{delimiter}{padding}{text}{padding}{delimiter}")
@@ -44,7 +44,7 @@ pub(super) fn code_block(language: &str, text: &str, max_bytes: usize) -> String
     format!("{fence}{language}\n{shown}{fence}{notice}")
 }
 
-/// Formats `items` as a list, and replaces those beyond `max_bytes` with a count. Each item is one line of Markdown.
+/// Formats `items`, each one line of Markdown, as a list. Items that do not fit in `max_bytes` are only counted.
 pub(super) fn list(items: impl Iterator<Item = String>, max_bytes: usize) -> String {
     match take_fitting(items.map(|item| format!("- {item}")), max_bytes) {
         (shown, 0) => shown.trim_end().to_owned(),

@@ -40,7 +40,7 @@ pub enum FirewallChoice {
     /// `iptables` and `ip6tables`, falling back to `nft` if they are missing or fail.
     #[default]
     Auto,
-    /// `iptables` and `ip6tables`, whichever variant the machine has under these names.
+    /// `iptables` and `ip6tables`, which may be either the legacy or the nft variant.
     Iptables,
     /// `iptables-legacy` and `ip6tables-legacy`.
     IptablesLegacy,
@@ -82,7 +82,7 @@ impl FirewallChoice {
         }
     }
 
-    /// Returns `None` if any candidate firewall is fully installed. Otherwise, names a program that the first lacks.
+    /// Returns a program that the preferred firewall lacks, or `None` if any candidate firewall is fully installed.
     pub(crate) fn missing_program(self) -> Option<&'static str> {
         let (preferred, fallbacks) = self.candidates().split_first()?;
         let missing = preferred.first_uninstalled_program()?;
@@ -128,10 +128,10 @@ pub enum FirewallError {
         /// The exit code, or `None` if a signal killed the program.
         status: Option<i32>,
     },
-    /// The rules could not be armed or disarmed.
+    /// The iptables rules could not be armed or disarmed.
     #[error("{} could not be written", path.display())]
     Arm {
-        /// The list's file in `/proc/net/xt_recent`.
+        /// The file in `/proc/net/xt_recent` of the kernel list that arms the rules.
         path: PathBuf,
         source: io::Error,
     },
@@ -160,7 +160,7 @@ fn node_id_hash(node: &NodeId) -> String {
 /// armed.
 #[derive(Debug, Clone)]
 pub(crate) enum Firewall {
-    /// iptables rules, which are armed through its `recent` module.
+    /// Rules for iptables, armed through the iptables module `recent`.
     Recent(RecentRules),
     Nft(NftTable),
 }

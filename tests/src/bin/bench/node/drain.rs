@@ -172,7 +172,7 @@ fn runtime() -> Runtime {
         .expect("the runtime starts")
 }
 
-/// This process runs both the clients and the servers, so it needs more open files than most shells allow by default.
+/// Raises the limit on open files. This process runs both the clients and the servers, and exceeds the usual limit.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
