@@ -27,8 +27,8 @@ fuzz_target!(|input: &str| -> Corpus {
         return Corpus::Keep;
     };
 
-    // A query is a map-reduce. Each node extracts a partial result (a *part*) from a `NodeReading`, a snapshot of its
-    // HAProxy. `answer` then combines the parts. Here the fleet has one node.
+    // A query is a map-reduce. Each node extracts a `part` (a partial result) from its `NodeReading`, which is a
+    // snapshot of its HAProxy. `answer` then combines the partial results. Here the fleet has one node.
     let reading = NodeReading {
         node: NodePart::default(),
         statistics,

@@ -144,8 +144,6 @@ pub struct KeepAliveConnection {
 }
 
 impl KeepAliveConnection {
-    /// Opens a TCP connection from `namespace` to `address`.
-    ///
     /// # Errors
     /// Fails if the connection cannot be established within five seconds.
     pub fn open(namespace: &Namespace, address: SocketAddr) -> Result<Self, RequestError> {

@@ -28,7 +28,7 @@ use crate::config::AuditConfig;
 
 /// The number of in-memory records for authenticated callers.
 const MAX_RECORDS: usize = 1_000;
-/// Unauthenticated callers have a separate buffer, so that they cannot evict the records of authenticated callers.
+/// The size of the buffer for unauthenticated callers. It is separate, so that they cannot evict other records.
 const MAX_UNAUTHENTICATED_RECORDS: usize = 200;
 /// The rate limits for recording the requests of unauthenticated callers.
 const PER_ADDRESS_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
@@ -113,7 +113,6 @@ impl AuditLog {
         })
     }
 
-    /// Returns the number of requests denied since startup.
     pub(crate) fn denied_count(&self) -> u64 {
         self.denied_count.load(Ordering::Relaxed)
     }
@@ -224,7 +223,6 @@ impl AuditFile {
         }
     }
 
-    /// Appends `line`. First reopens the file if it was moved or removed, or rotates the file if it is full.
     fn append_line(&mut self, line: &str) -> io::Result<()> {
         let opened = self.file.metadata()?;
         let is_same_file = std::fs::metadata(&self.path)

@@ -1,4 +1,4 @@
-//! [`Changes`], which bundles the services that change the spec, and the steps of `hafleet apply`.
+//! The steps of `hafleet apply`. Also defines [`Changes`], which bundles the services that change the spec.
 //!
 //! A rollout first runs the new spec, its *candidate*, on canary nodes. Its *last wave* commits the candidate as the
 //! fleet's spec, and then monitors the traffic so that the change can still be rolled back.
@@ -48,7 +48,7 @@ pub(crate) struct Proposal {
     pub(crate) origin: SpecOrigin,
     /// The revision that must still be current when the spec is written.
     pub(crate) expected: Option<Revision>,
-    /// The revision that the spec is based on. The spec must not undo a later revision.
+    /// The revision from which the caller started editing. The proposal must not undo changes that were made since.
     pub(crate) base_revision: Option<Revision>,
     pub(crate) options: ApplyOptions,
 }
@@ -93,7 +93,7 @@ impl Changes {
             status: watch::Sender::default(),
             outcomes: RolloutOutcomes::default(),
         };
-        // Each validation may use 1 GiB of memory.
+        // Allow only one validation at a time, because each may use 1 GiB of memory.
         let permits = Permits::new(1, "spec validations");
         Self {
             fleet: fleet(),
@@ -117,14 +117,14 @@ impl Changes {
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
     ///
-    /// To commit, this calls [`SpecWriter::replace`]. Every spec change goes through [`SpecWriter::commit`], which
-    /// makes up to four writes. Their order matters, because the leader may fail midway:
+    /// To commit, this calls [`SpecWriter::replace`], which, like every spec change, ends in [`SpecWriter::commit`].
+    /// A commit makes up to four writes. Their order matters, because the leader may fail midway:
     ///
-    /// 1. **Overrides.** The stored candidate is prepared for the new spec, in one of two ways:
-    ///    - A leftover candidate is rolled back if it is based on the same text as the new spec. Otherwise, committing
-    ///      that text would reactivate the candidate (invariant I16).
-    ///    - An *edit*, such as `hafleet file put`, is also applied to the running candidate. The edited candidate is
-    ///      stored beside the old candidate, so that canaries never miss an edit (I19).
+    /// 1. **Overrides.** If they contain a candidate, one of two things may happen:
+    ///    - The candidate of an earlier rollout is rolled back if it is based on the text that is being committed.
+    ///      This keeps the commit from reactivating that candidate (invariant I16).
+    ///    - If the change is an *edit*, such as `hafleet file put`, it is also applied to the running candidate. Both
+    ///      versions of the candidate are stored, so that canaries never miss an edit (I19).
     /// 2. **Endpoints.** If the new spec replaces static servers with discovery, those servers are copied to the
     ///    endpoints, so that no backend becomes empty.
     /// 3. **Spec.** This write is the commit.
@@ -154,8 +154,8 @@ impl Changes {
         let text = resolved.text.as_str();
         let line_shift = resolved.shift;
 
-        // If the caller gave a base revision, check whether the spec undoes other users' later changes. A concurrent
-        // write would invalidate that check, so `expected` defaults to the revision that is checked.
+        // If the caller gave a base revision, check whether the proposal undoes other users' later changes. A
+        // concurrent write would invalidate that check, so by default the commit expects the now-current revision.
         let undo_checked_revision = proposal
             .base_revision
             .and(self.fleet.specs.document())
@@ -164,7 +164,7 @@ impl Changes {
         let mut warnings =
             check_undo(&self.fleet, text, author, proposal.base_revision, None).await?;
 
-        // Start a rollout if the spec needs one. Its controller commits the spec later.
+        // Start a rollout if the proposal needs one, and return `Staged`. The rollout's controller commits later.
         let staged_response = |current: &Document,
                                rollout: &Rollout,
                                written: Option<WriteReceipt>,
@@ -201,7 +201,7 @@ impl Changes {
                     [line_shift.diagnostics(rollout_warnings), warnings].concat(),
                 );
             }
-            // The caller has resubmitted the current spec, which aborts the running rollout.
+            // The caller has resubmitted the committed spec, which aborts the running rollout.
             Delivery::Aborts(rollout) => {
                 warnings.push(store.abort_for_current_spec(&rollout, author).await?);
                 None
@@ -218,7 +218,7 @@ impl Changes {
         let mut written = written.await?;
         written.warnings.extend(warnings);
 
-        // With only one load balancer there is no canary, so the rollout starts at its last wave.
+        // A fleet with one load balancer cannot have canaries. Its rollout has only the last wave, which starts here.
         if let Some(plan) = last_wave_plan
             && let Err(failure) = store.start_last_wave(plan, written.header.id, intent).await
         {

@@ -19,8 +19,8 @@ const MAX_LIST_ITEMS: usize = 10;
 
 const ESCAPE: &str = "\u{1b}";
 
-/// A random placeholder for [`ESCAPE`], used in the escape sequences that this module generates. [`sanitize`] replaces
-/// the placeholder with `ESCAPE`, and neutralises every other `ESCAPE`. Untrusted text cannot guess the placeholder.
+/// A random placeholder that this module writes instead of [`ESCAPE`] in its own escape sequences. [`sanitize`] first
+/// neutralises every real `ESCAPE`, then turns each placeholder into `ESCAPE`. Untrusted text cannot guess the value.
 static TRUSTED_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "{ESCAPE}{:016x}",
@@ -171,7 +171,7 @@ pub(crate) fn note(text: &str) {
     write_stderr(&format!("{text}\n"));
 }
 
-/// Prints sanitised `text` to stderr without a newline, as for a prompt.
+/// Prints sanitised `text` to stderr without adding a newline, as a prompt needs.
 pub(crate) fn write_stderr(text: &str) {
     let mut stderr = io::stderr().lock();
     // A failure to write to stderr cannot be reported.
@@ -208,7 +208,7 @@ pub(crate) fn table(header: &[&str], mut rows: Vec<Vec<(String, Tone)>>) -> Stri
     table.replace(ESCAPE, &TRUSTED_ESCAPE)
 }
 
-/// Returns whether the terminal lacks escape sequences (`TERM=dumb`), as in some editors.
+/// Returns whether the terminal cannot interpret escape sequences (`TERM=dumb`), as in some editors.
 pub(crate) fn is_dumb_terminal() -> bool {
     std::env::var_os("TERM").is_some_and(|term| term == "dumb")
 }
@@ -219,7 +219,6 @@ pub(crate) fn has_colour() -> bool {
     !is_disabled && !is_dumb_terminal() && stdout_is_terminal()
 }
 
-/// Returns a table cell without colour.
 pub(crate) fn plain(text: impl Into<String>) -> (String, Tone) {
     (text.into(), Tone::Plain)
 }

@@ -82,8 +82,8 @@ impl ConditionReporter {
     }
 }
 
-/// Builds one message per kind of condition from the `(name, reason)` pairs of the affected items. A message shows only
-/// the first pair: `web and 2 more: timed out`. A kind without affected items gets no message.
+/// Builds a message for each kind of condition that affects at least one item. Each item is a `(name, reason)` pair.
+/// The message shows the first item and counts the rest, for example `web and 2 more: timed out`.
 pub(crate) fn condition_messages<T: AsRef<str>>(
     kinds: [(NodeCondition, &[(T, T)]); 2],
 ) -> BTreeMap<NodeCondition, String> {

@@ -48,7 +48,7 @@ impl ApplyMetrics {
         }
     }
 
-    /// Returns the total time spent in each step.
+    /// Returns the total time spent in each step of applying a change, by step name.
     pub fn steps(&self) -> BTreeMap<&'static str, Duration> {
         self.0.lock().by_step.clone()
     }

@@ -1,4 +1,4 @@
-//! The production implementation of [`ZoneLookup`], which opens the provider that the spec selects for a zone.
+//! The production implementation of [`ZoneLookup`]. It opens each zone with the DNS provider that the spec selects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub struct Providers {
 }
 
 impl Providers {
-    /// Creates the lookup. `keys` are the TSIG keys from `agent.toml`, by name. They sign RFC 2136 requests.
+    /// `keys` are the TSIG keys from `agent.toml`, by name. They sign RFC 2136 requests.
     pub fn new(route53: Route53, keys: BTreeMap<String, UpdateKey>) -> Self {
         Self { route53, keys }
     }

@@ -1,4 +1,4 @@
-//! Rewrites a configuration so that HAProxy can report how it routes requests, without using the network.
+//! Rewrites a configuration for a *dry run*, in which HAProxy reports how it routes test requests without a network.
 //!
 //! HAProxy itself evaluates all the rules, but it listens on inherited sockets and cannot reach any server.
 //!
@@ -29,7 +29,7 @@ use server::ServerContext;
 pub use bind::DryRunBind;
 pub use difference::{DryRunDifference, RequestPath};
 
-/// The prefix of the numbered environment variables that hold the inherited sockets.
+/// The prefix of the numbered environment variables through which HAProxy finds its inherited sockets.
 pub const SOCKET_VAR_PREFIX: &str = "HAFLEET_SOCKET_";
 
 /// The `global` keywords that configure the process, its privileges or its reporting. A dry run drops them.

@@ -1,4 +1,4 @@
-//! A liveness probe for the HAProxy recorded in an agent's directory. It works even if the agent is not running.
+//! A liveness probe for the HAProxy that an agent manages. The probe works even if the agent is not running.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -19,7 +19,7 @@ pub enum Liveness {
     Gone,
 }
 
-/// Probes the HAProxy whose runtime socket is recorded in `applied.json`.
+/// Probes the HAProxy whose runtime socket is recorded in the agent's state file, `applied.json`.
 #[derive(Debug)]
 pub struct LivenessProbe {
     state_path: PathBuf,

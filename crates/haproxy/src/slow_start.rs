@@ -2,7 +2,7 @@
 //!
 //! HAProxy (2.6 to 3.x) restarts a server's slow start when it loads the server's state. Frequent reloads could
 //! therefore keep a server at a low weight indefinitely. To avoid this, the new process starts the server at its last
-//! effective weight, and the agent ramps up that weight. If the agent restarts meanwhile, it sets the full weight.
+//! effective weight, and the agent ramps that weight up. If the agent restarts mid-ramp, it sets the full weight.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,7 +37,7 @@ impl WeightRamp {
 }
 
 impl SlowStarts {
-    /// Resumes the slow start of `server`, and returns its current weight. `elapsed` is how long it has been up.
+    /// Resumes the slow start of `server`, which has been up for `elapsed`, and returns its current weight.
     /// Returns `None` if the slow start is complete or not configured.
     pub(crate) fn resume(
         &mut self,

@@ -1,8 +1,8 @@
 //! The trust anchors: the root CAs in `ca.pem`, and the *fleet-wide* intermediate CAs, which all nodes share.
 //!
-//! A root CA signs each fleet-wide CA, which is recognised by a reserved subject name. A fleet-wide CA is itself a
-//! trust anchor until a root CA revokes it. The certificates that it signed therefore verify without a chain. This
-//! matters because an RPC that is forwarded to the leader carries only the caller's leaf certificate.
+//! A fleet-wide CA has a reserved subject name and is signed by a root CA. Until it is revoked, a fleet-wide CA is a
+//! trust anchor itself, so the certificates that it signed verify without a chain. The leader needs this, because a
+//! forwarded RPC carries only the caller's leaf certificate.
 
 use std::sync::Arc;
 
@@ -40,8 +40,8 @@ pub(crate) struct TrustStore {
 }
 
 impl TrustStore {
-    /// Trusts the root CAs of `material`, and each unrevoked fleet-wide intermediate CA in `candidates` or in the local
-    /// certificate chain.
+    /// Trusts the root CAs of `material`. Also trusts each unrevoked fleet-wide CA that is in `candidates` or in this
+    /// node's own certificate chain.
     ///
     /// `candidates` need no prior verification. A candidate is ignored unless it is a fleet-wide intermediate CA that a
     /// trusted root CA signed.
@@ -101,8 +101,8 @@ impl TrustStore {
         &*self.verifier
     }
 
-    /// Returns the keys with which to look up whether `chain` is revoked. Each certificate in `chain` has a key.
-    /// If `chain` omits a known intermediate CA that signed one of its certificates, that CA's key is included too.
+    /// Returns the identifiers to look up in the revocation lists, one for each certificate in `chain`. A peer may omit
+    /// the fleet-wide CA that signed one of those certificates, so that CA's identifier is included too.
     pub(crate) fn revocation_keys(&self, chain: &[CertificateDer<'_>]) -> Vec<RevocationKey> {
         let omitted = self.known_intermediates.iter().filter(|ca| {
             let issuer = std::slice::from_ref(&ca.certificate);

@@ -1,5 +1,5 @@
-//! Symlink-safe path resolution. A path is resolved once to an open directory and a file name, so a user who controls
-//! part of the path cannot redirect later operations by root.
+//! Symlink-safe path resolution. A path is resolved once, to an open directory and a file name. A user who controls
+//! part of the path therefore cannot redirect root's later operations to another file.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -29,13 +29,12 @@ impl Location {
         Self::resolve(path, follow_last)
     }
 
-    /// Resolves `path`, following a symlink in the last component too.
     pub(crate) fn follow(path: &Path) -> io::Result<Self> {
         let follow_last = true;
         Self::resolve(path, follow_last)
     }
 
-    /// Returns the location in the same directory that has the file name of `path`.
+    /// Returns another entry in this location's directory. Only the file name of `path` is used.
     pub(crate) fn sibling(&self, path: &Path) -> io::Result<Self> {
         Ok(Self {
             directory: self.directory.try_clone()?,
@@ -49,8 +48,8 @@ impl Location {
         Ok(std::fs::read_link(fd_path)?.join(&self.name))
     }
 
-    /// Resolves `path` one component at a time, like the kernel. If this process runs as root, it follows a non-root
-    /// user's symlink only if that user also owns the final directory.
+    /// Resolves `path` one component at a time, like the kernel. If this process runs as root, it accepts a non-root
+    /// user's symlink only if that user also owns the directory that contains the resolved entry.
     fn resolve(path: &Path, follow_last: bool) -> io::Result<Self> {
         let is_root = rustix::process::geteuid().is_root();
         let mut directory = open_start_directory(path)?;
@@ -120,8 +119,8 @@ impl Location {
     pub(crate) fn create_directory(&self, mode: u32) -> io::Result<()> {
         rustix::fs::mkdirat(&self.directory, &self.name, Mode::from_raw_mode(mode))?;
         let created = self.open(OFlags::RDONLY | OFlags::DIRECTORY)?;
-        // An attacker may have moved another directory to this name since `mkdirat`. The new directory is empty, so
-        // change the owner only of an empty directory.
+        // Since `mkdirat`, an attacker may have swapped in another directory to gain ownership of it. A newly created
+        // directory is empty, so change the owner only if the directory is empty.
         let mut entries = Dir::read_from(&created)?;
         let is_empty =
             entries.all(|entry| entry.is_ok_and(|entry| is_dot_entry(entry.file_name())));
@@ -220,8 +219,8 @@ impl Location {
         }
     }
 
-    /// Rejects a hard-linked file if a non-root user owns the directory but not the file. That user could have created
-    /// the link to make root modify a sensitive file.
+    /// Rejects a hard-linked file that is in a non-root user's directory but belongs to another user. The directory's
+    /// owner could have created the link to make root modify a sensitive file.
     fn reject_foreign_hard_link(&self, file: &File) -> io::Result<()> {
         let (metadata, directory_owner) =
             (file.metadata()?, rustix::fs::fstat(&self.directory)?.st_uid);
@@ -237,7 +236,7 @@ impl Location {
     }
 }
 
-/// Checks that the owner of each followed symlink also owns `directory`, the final directory of the path.
+/// Checks that the owner of each followed symlink also owns `directory`, which contains the resolved entry.
 fn check_symlink_owners(directory: &OwnedFd, link_owners: &[u32]) -> io::Result<()> {
     let owner = rustix::fs::fstat(directory)?.st_uid;
     match link_owners.iter().find(|link_owner| **link_owner != owner) {

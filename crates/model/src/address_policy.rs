@@ -1,7 +1,7 @@
 //! The policy for server addresses that come from discovery or an API rather than from a user's spec.
 //!
-//! Some services, such as the agent, trust connections that come from a node. HAProxy's connections come from a node.
-//! If such a service became a backend server, it would therefore trust every client that HAProxy forwards to it.
+//! Some services, such as the agent, trust every connection from a node's address. HAProxy connects from such an
+//! address. If one of these services became a backend server, it would trust every client that HAProxy forwards to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,7 +12,7 @@ use crate::name::NodeId;
 use crate::report::NodeReport;
 use crate::spec::{Diagnostic, Spec};
 
-/// The default ports of an agent's listeners. They are assumed for agents up to 0.2.0, which do not report all ports.
+/// The default ports of an agent's listeners. Agents up to 0.2.0 do not report all ports, so these are assumed.
 const DEFAULT_AGENT_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
 
 /// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.
@@ -98,13 +98,13 @@ impl AgentPorts {
         warnings
     }
 
-    /// Returns the spec path and address of the static servers that need no DNS lookup, including those in raw
-    /// configuration. Servers on ports that no agent uses may be omitted.
+    /// Returns the field path and address of each static server that needs no DNS lookup, including those in raw
+    /// configuration. As an optimisation, it may omit servers on ports that no agent uses.
     fn literal_server_addresses(&self, spec: &Spec) -> Vec<(String, SocketAddr)> {
         let mut targets = Vec::new();
         for (backend_index, backend) in spec.backends.iter().enumerate() {
             for (index, server) in backend.servers.iter().enumerate() {
-                // Skipping servers on other ports saves parsing their addresses.
+                // Parse the address only if an agent uses the server's port.
                 if self.0.contains_key(&server.port)
                     && let Some(socket) = literal_socket(&server.address, server.port)
                 {
@@ -204,14 +204,15 @@ fn reserved_kind(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// Returns the IPv4 address that `address` embeds, or else `address` itself. Without this step, an IPv6 form could
-/// bypass the policy: mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056).
+/// Returns the IPv4 address that `address` embeds, or else `address` itself. This keeps IPv6 forms of an IPv4 address
+/// from bypassing the policy. The forms are mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) and 6to4
+/// (RFC 3056).
 pub(crate) fn canonical_ip(address: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = address else {
         return address;
     };
     let (high, low) = match v6.segments() {
-        // `::` and `::1` only look like IPv4-compatible addresses.
+        // `::` and `::1` embed no IPv4 address, although they would match the next pattern.
         [0, 0, 0, 0, 0, 0, 0, 0 | 1] => return address,
         [0, 0, 0, 0, 0, 0 | 0xffff, high, low]
         | [0, 0, 0, 0, 0xffff, 0, high, low]

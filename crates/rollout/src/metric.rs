@@ -1,19 +1,20 @@
 //! The metrics, and the sequential test that turns them into alarms.
 //!
-//! Each test compares two hypotheses about a proxy (frontend or backend). In the *tolerated* hypothesis, the proxy
-//! fails at the highest acceptable rate. In the *suspected* hypothesis, it fails several times as often. An interval's
-//! *evidence* is the log-likelihood ratio of the two. Positive evidence favours the suspected hypothesis.
+//! The test compares two hypotheses about a proxy (frontend or backend). In the *tolerated* hypothesis, the proxy fails
+//! at the highest acceptable rate, which derives from its *baseline* (its normal traffic). In the *suspected*
+//! hypothesis, it fails several times as often. The *evidence* of a measurement interval is the log-likelihood ratio of
+//! the two hypotheses. Positive evidence favours the suspected hypothesis.
 //!
 //! A [`Score`] sums the evidence of successive intervals, and never falls below zero (CUSUM: Page, "Continuous
-//! inspection schemes", 1954). If requests are independent, a score reaches `x` by chance about once in `e^x`
-//! intervals. Checking the score more often does not increase that rate.
+//! inspection schemes", 1954). If requests are independent, a healthy proxy's score reaches `x` about once in `e^x`
+//! intervals. Checking the score more often does not cause more such false alarms.
 
 use crate::counters::{Counts, Ratio};
 
 /// The suspected failure odds as a multiple of the tolerated odds. *Odds* are failures per success.
 const ODDS_RATIO: f64 = 4.0;
-/// Limits how fast a score rises, because failures come in bursts and are not independent. For this limit, an interval
-/// counts as at most two seconds long.
+/// Limits how fast a score rises, because failures come in bursts and are not independent. An interval that is longer
+/// than two seconds gets only two seconds' allowance.
 const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
 /// [`Ratio::odds`] adds this many successes, so that a few failures in a tiny baseline do not inflate its odds.
 const SMOOTHING: u64 = 10;
@@ -33,7 +34,7 @@ pub(crate) enum Metric {
     Connects,
     /// Failed TLS handshakes with clients.
     Handshakes,
-    /// TCP connections that close without a byte for the client. No error counter shows them.
+    /// TCP connections that close before any data is sent to the client. HAProxy does not count them as errors.
     Empty,
     /// Responses with status 4xx, and connections that a rule rejected.
     Rejections,
@@ -41,6 +42,7 @@ pub(crate) enum Metric {
     Saturation,
     /// A proxy has lost most of its usual requests.
     Traffic,
+    /// Transfers that a client, a server or a timeout aborted.
     Aborts,
     Latency,
 }
@@ -89,13 +91,13 @@ impl Ratio {
 
     /// Returns the evidence that the failure odds are far above `tolerated`.
     pub(crate) fn evidence(self, tolerated: f64) -> f64 {
-        // This is the binomial log-likelihood ratio of the suspected odds to the tolerated odds. Each event fails with
-        // probability `odds / (1 + odds)`.
+        // This is the binomial log-likelihood ratio of the two hypotheses. Given the odds, each event (a trial) fails
+        // with probability `odds / (1 + odds)`.
         let per_trial = ((1.0 + ODDS_RATIO * tolerated) / (1.0 + tolerated)).ln();
         self.failed as f64 * ODDS_RATIO.ln() - self.all as f64 * per_trial
     }
 
-    /// Returns whether failures are significantly more frequent than in `reference`. This one-off test uses no score.
+    /// Returns whether failures are significantly more frequent than in `reference`, without accumulating a `Score`.
     pub fn is_worse_than(self, reference: Self) -> bool {
         const MIN_EVIDENCE: f64 = 12.0;
         let tolerated = DEFAULT_FACTOR * reference.odds() + Metric::Errors.slack();

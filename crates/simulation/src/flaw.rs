@@ -95,7 +95,7 @@ pub enum DurabilityBug {
 }
 
 impl Flaw {
-    /// Returns invariant IDs. The flaw counts as detected if the simulation reports a violation of any of them.
+    /// Returns the IDs of the invariants that this flaw can violate. A violation of any one of them detects the flaw.
     pub fn expected_violations(self) -> &'static [&'static str] {
         match self {
             Self::TermNotDurable => &["I1"],
@@ -128,6 +128,7 @@ impl Flaw {
 }
 
 /// The hooks through which the drivers inject a flaw. Without a flaw, every hook gives the correct behaviour.
+/// In a hook's comment, "the flaw" is the [`Flaw`] that the hook checks for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FlawInjector(pub(crate) Option<Flaw>);
 
@@ -179,7 +180,7 @@ impl FlawInjector {
         }
     }
 
-    /// Returns whether to skip fetching a missing revision. `is_gap` means that the node has only the revision's ID.
+    /// Returns whether to skip fetching a missing revision. `is_gap` is true if the node's history has only its ID.
     pub(crate) fn skips_repair(self, is_gap: bool) -> bool {
         self.injects(Flaw::NothingRepaired) || (is_gap && self.injects(Flaw::HistoryGapsNotFetched))
     }
@@ -212,7 +213,7 @@ impl FlawInjector {
         }
     }
 
-    /// Returns whether the fleet's identity is persisted and announced once a quorum has stored it.
+    /// Returns whether the fleet ID is persisted and announced once a quorum has stored a spec that carries the ID.
     pub(crate) fn commits_fleet_id(self) -> bool {
         !self.injects(Flaw::FleetIdNotPersisted)
     }
@@ -223,8 +224,8 @@ impl FlawInjector {
 
     /// Returns the spec digest, time and node ID that a node uses to decide whether it runs the candidate of `rollout`.
     ///
-    /// The digest must match the candidate's base spec, the time must be before the deadline, and the node must be a
-    /// canary. Each of three flaws fakes one of the values, so that its check always passes.
+    /// The node checks that the digest matches the candidate's base spec, that the time is before the deadline, and
+    /// that the ID is a canary's. Each flaw below fakes one value, so that the check of that value always passes.
     pub(crate) fn canary_inputs(
         self,
         rollout: &Rollout,
@@ -262,7 +263,7 @@ impl FlawInjector {
         !self.injects(Flaw::WaveNotAnalysed)
     }
 
-    /// Returns whether a leader continues a rollout that has reached `wave`. With the flaw, only wave 0 is continued.
+    /// Returns whether a leader starts observing `wave`. With the flaw, a rollout stalls after its first wave (wave 0).
     pub(crate) fn resumes_rollout(self, wave: usize) -> bool {
         wave == 0 || !self.injects(Flaw::RolloutNotResumed)
     }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::http::{self, Message};
 
-/// The access key ID for calls without a role. moto maps any key of this length to its default account.
+/// The access key ID for calls that assume no IAM role. moto maps any key of this length to its default account.
 pub const ACCESS_KEY_ID: &str = "AKIAHAFLEETTESTS0000";
 const STS_API_VERSION: &str = "2011-06-15";
 
@@ -135,7 +135,6 @@ impl Drop for Moto {
     }
 }
 
-/// Returns the text of each element called `name` in `xml`, in order.
 pub(super) fn element_texts(xml: &str, name: &str) -> Vec<String> {
     let (open, close) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(&open)
@@ -162,7 +161,7 @@ fn python() -> PathBuf {
         .unwrap_or_else(|| "python3".into())
 }
 
-/// Resolves a path relative to the repository root. Searches upwards, because several crates include this module.
+/// Resolves a path relative to the repository root. Searches upwards, since crates at different depths share this file.
 fn find_in_repository(path: &str) -> Option<PathBuf> {
     let roots = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let mut candidates = roots.map(|root| root.join(path));

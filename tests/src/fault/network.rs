@@ -72,8 +72,8 @@ impl Fault for Partition {
     }
 
     fn duration(&self) -> FaultDuration {
-        // Test fleets have three or four nodes, so isolating one node leaves a quorum. Isolating more nodes may leave
-        // no quorum, and then no write would succeed.
+        // Test fleets have three or four nodes. With one node isolated, a quorum remains, so the fault can last until
+        // two writes succeed. With more nodes isolated, no write may succeed, so the fault lasts for a fixed time.
         if self.isolated.len() == 1 {
             FaultDuration::UntilWrites(2)
         } else {
@@ -175,7 +175,6 @@ impl Fault for FlappingLink {
     }
 }
 
-/// Drops random packets between all pairs of nodes.
 #[derive(Debug)]
 pub struct PacketLoss {
     percent: u8,
@@ -212,7 +211,6 @@ impl Fault for PacketLoss {
     }
 }
 
-/// Delays all packets between nodes.
 #[derive(Debug)]
 pub struct NetworkDelay {
     delay: Duration,

@@ -15,21 +15,21 @@ const DOMAINS: usize = 300;
 const DAYS: i32 = 120;
 /// The days on which the CA is down. The first certificates are valid for 90 days, so their renewal is due on day 60.
 const OUTAGE_DAYS: std::ops::Range<i32> = 58..65;
-/// Orders that the account placed before the test. They make the fleet hit the CA's limit of 300 orders per account.
+/// The number of orders that the account placed before the test. With these, the test exceeds the CA's 300-order limit.
 const EARLIER_ORDERS: usize = 100;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 const ORDERS_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns whether validation always fails for certificate `number`. All other certificates are called *good*.
+/// Returns whether certificate `number` can never be issued. All other certificates are called *good*.
 fn is_broken(number: usize) -> bool {
     number.is_multiple_of(10)
 }
 
-/// Returns the domain name of certificate `number`. A broken name fails in one of three ways, by `number % 30`:
+/// Returns the domain name of certificate `number`. A broken certificate fails in one of three ways, by `number % 30`:
 ///
-/// - 0: it has no DNS record.
-/// - 10: it points to another site.
-/// - 20: it passes the leader's preflight check, but the CA cannot reach it (see `invalid_names`).
+/// - 0: the name has no DNS record, so the leader's preflight check fails before any order is placed.
+/// - 10: the name points to another site, which also fails the preflight check.
+/// - 20: the preflight check passes, but the CA's validation fails, because the name is in the CA's `invalid_names`.
 fn domain(number: usize) -> String {
     match number % 30 {
         0 => format!("d{number}.example.test"),
@@ -149,7 +149,7 @@ fn is_future(acme: &AcmeFleet, time: Option<i64>) -> bool {
 /// Waits until each certificate is either current (not due for renewal) or waiting for a retry.
 fn wait_current_or_backing_off(acme: &AcmeFleet) {
     wait_orders(acme, |_, order| {
-        // A failed preflight check is retried within seconds, so `is_future` never holds for such a certificate.
+        // A failed preflight check is retried too soon for `is_future` to detect the backoff. Match the error instead.
         let fails_preflight =
             order.problem.contains("no A or AAAA") || order.problem.contains("not an HAProxy");
         fails_preflight

@@ -22,7 +22,7 @@ fn site2_state(machine: &SiteMachine) -> String {
     machine.server_state(&machine.hafleet_socket(CONFIG), "site2")
 }
 
-/// Waits until `hafleet status` reports the node's HAProxy as up, with a version that starts with "2.".
+/// Waits until `hafleet status` reports the node's HAProxy as up. `up 2.` matches the state and the version, 2.x.
 fn wait_haproxy_up(machine: &SiteMachine) {
     wait_for("status reports HAProxy as up", WAIT_TIMEOUT, || {
         let status = machine.hafleet(&["status"]);
@@ -48,7 +48,7 @@ fn merge_and_change_spec(machine: &SiteMachine) {
 
 #[test]
 #[ignore = "needs root"]
-fn adoption_preserves_maintenance_via_any_admin_interface() {
+fn adoption_reads_maintenance_from_master_socket_tcp_socket_or_stats_page() {
     let site = Site::new();
     // Returns the standard configuration with the extra `global` lines, followed by the sections `rest`.
     let config_with = |global: &str, rest: &str| {
@@ -59,7 +59,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     };
     let stats_page = "listen stats\n\tbind 127.0.0.1:9000\n\tstats uri /\n\tstats auth ada:pw\n\tstats admin if TRUE\n";
     let tcp_socket = "\tstats socket ipv4@127.0.0.1:9999 level admin\n";
-    // Two commands that put `site2` into maintenance. The stats page needs the backend's ID, from column 28 of its CSV.
+    // Each command puts the server `site2` into maintenance. The stats page needs the backend's ID (CSV column 28).
     let maint_via_page = "id=$(curl -sfu ada:pw 'localhost:9000/;csv' | awk -F, '$1 == \"site\" && $2 == \"site2\" {print $28}') && \
                    curl -su ada:pw -o /dev/null -d \"s=site2&action=maint&b=%23$id\" localhost:9000/";
     let maint_via_tcp = "exec 3<>/dev/tcp/127.0.0.1/9999 && echo 'set server site/site2 state maint' >&3 && cat <&3";
@@ -72,7 +72,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     };
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 
-    // With Debian's unit, `adopt` reads server states from the master socket. `@1` addresses the first worker.
+    // With Debian's systemd unit, `adopt` reads server states from the master socket. `@1` addresses the first worker.
     let response = machine.runtime_command(MASTER_SOCKET, "@1 set server site/site2 state maint");
     assert_eq!(response.trim(), "");
     let maint_preserved_message = "Server site/site2 is in maintenance; this state is preserved.";
@@ -126,7 +126,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         .expect_code(0);
     assert_eq!(site2_state(&machine), "UP");
 
-    // The original haproxy.cfg cannot express a maintenance override, so `--undo` lists the affected server.
+    // The original haproxy.cfg has only a stats page, so `--undo` has no socket to restore maintenance with. It warns.
     machine
         .hafleet(&["server", "maint", "site/site2", "--yes", "--wait"])
         .expect_code(0);
@@ -178,7 +178,7 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
         .to_owned()
         + &Site::haproxy_config();
     let files = [("haproxy/haproxy.cfg", config.as_str())];
-    // The empty unit serves only to install `files`.
+    // `boot_with_services` installs files only together with a unit, so pass an empty unit.
     let Some(machine) = site.boot_with_services(1, &[("none.service", "", &files)]) else {
         return;
     };
@@ -225,7 +225,7 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
 
 #[test]
 #[ignore = "needs root"]
-fn symlinked_config_with_relative_paths_stays_a_symlink() {
+fn symlinked_config_survives_adoption_external_overwrite_and_undo() {
     const LINK_TARGET: &str = "/home/ada/lb/haproxy.cfg";
     let site = Site::new();
     let standard_config = Site::haproxy_config();
@@ -237,7 +237,7 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
         return;
     };
     let sections = standard_config.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
-    // The second comment line is Latin-1, which is not valid UTF-8.
+    // The header's second line is in Latin-1, to test a file that is not valid UTF-8.
     let head =
         b"# This file is managed by Puppet.\n# Gr\xf6\xdfe\nglobal\n\tdefault-path config\n\n";
     let original = [head.as_slice(), sections.as_bytes()].concat();
@@ -346,7 +346,7 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
     site.wait_served(&machine);
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 
-    // HAProxy's user cannot write to `/var/lib/haproxy`, so `adopt` fails. The remedy that it prints must work.
+    // HAProxy's user cannot write to `/var/lib/haproxy`, so `adopt` fails. Run the remedy that it prints, and retry.
     let remedy = "chown haproxy /var/lib/haproxy";
     let rejected = machine
         .hafleet(&["adopt", "--yes"])

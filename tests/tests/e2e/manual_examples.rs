@@ -108,7 +108,7 @@ fn upgrading_page_upgrades_without_failed_requests() {
         if runner.add_machine(name).is_none() {
             return;
         }
-        // Install hafleet from the package, and allow the package to start services.
+        // Replace the bind-mounted test binary with package 1. Remove `policy-rc.d`, which blocks service starts.
         runner.run_command(
             name,
             "umount /usr/local/bin/hafleet && rm /usr/local/bin/hafleet",
@@ -211,7 +211,7 @@ fn keepalived_page_fails_over_both_vips() {
     let Some(mut runner) = DocRunner::with_adopted("keepalived.md", &["lb1", "lb2"]) else {
         return;
     };
-    // The page assumes an existing keepalived that manages the VIP 192.0.2.10.
+    // The page assumes that the user already runs keepalived with the VIP 192.0.2.10.
     let keepalived_conf = "vrrp_instance web {\n interface eth0\n state BACKUP\n virtual_router_id 51\n virtual_ipaddress {\n 192.0.2.10/24\n }\n}\n";
     let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nNotifyAccess=all\n\
                 ExecStart=/usr/sbin/keepalived --dont-fork\nExecReload=/bin/kill -HUP $MAINPID\n";
@@ -229,7 +229,7 @@ fn keepalived_page_fails_over_both_vips() {
     wait_managed_vip(&runner, &["lb2"]);
     runner.run_until("hafleet node undrain lb1");
     wait_managed_vip(&runner, &["lb2"]);
-    // The page then makes the existing keepalived poll the agent's `/ready`. That VIP does move back after an undrain.
+    // The page then makes the user's keepalived poll the agent's `/ready`. The user's VIP moves back after an undrain.
     runner.run_until("hafleet node drain lb1");
     wait_existing_vip(&runner, "lb2");
     runner.run_until("hafleet node undrain lb1");
@@ -238,7 +238,7 @@ fn keepalived_page_fails_over_both_vips() {
     for name in ["lb1", "lb2"] {
         runner.run_command(name, "systemctl stop hafleet");
     }
-    // With both agents stopped, give keepalived's health checks 10 s to fail. One machine must still hold the VIP.
+    // With both agents stopped, give keepalived's health checks 10 s to fail. lb1 must still hold the user's VIP.
     repeat_for(Instant::now(), Duration::from_secs(10), || ());
     wait_existing_vip(&runner, "lb1");
 }
@@ -251,7 +251,7 @@ fn wait_managed_vip(runner: &DocRunner, names: &[&str]) {
     wait_vip_served_by_one_of(runner, MANAGED_VIP_OCTET, names);
 }
 
-/// Waits until exactly one machine holds the VIP and serves HTTP on it. That machine must be one of `names`.
+/// Waits until exactly one machine holds the VIP and serves HTTP on it. That machine must be in `names`.
 fn wait_vip_served_by_one_of(runner: &DocRunner, last_octet: u8, names: &[&str]) {
     wait_for("the VIP is on the expected machine", WAIT_TIMEOUT, || {
         let holds_vip = |name: &&str| {

@@ -1,8 +1,10 @@
 //! Tests fleet membership: how nodes leave, are removed and rejoin. Also tests agent panics.
 //!
 //! - A *witness* is a node that counts towards the quorum, but runs no HAProxy.
-//! - A *seed* is a peer address in `agent.toml`. In a status, `unmet_seeds` lists the seeds that were never reached.
-//! - `majority` in a status is the quorum size. `node forget` removes a dead node from the fleet.
+//! - A *seed* is a peer address in `agent.toml`. Until a node has been part of a quorum, it counts each seed that it
+//!   has never reached as a member. Its status lists those seeds in `unmet_seeds`.
+//! - `majority` in a status is the quorum size.
+//! - `node leave` removes a live node from the fleet, and `node forget` removes a dead node.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -52,7 +54,7 @@ fn removal_reason<'a>(status: &'a v1::FleetStatus, id: &str) -> Option<&'a str> 
         .map(|removed| removed.reason.as_str())
 }
 
-/// Waits until the agent of node `number` exits. Returns `None` if a signal killed it.
+/// Waits until the agent of node `number` exits. Returns its exit code, or `None` if a signal killed it.
 fn wait_exit_code(fleet: &Fleet, number: usize) -> Option<i32> {
     wait_for("the agent exits", FLEET_TIMEOUT, || {
         let exit_status = fleet
@@ -66,7 +68,7 @@ fn wait_exit_code(fleet: &Fleet, number: usize) -> Option<i32> {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_leaves_the_quorum_and_rejoins_on_restart() {
+fn leader_leaves_the_fleet_and_rejoins_on_restart() {
     let (fleet, _) = Fleet::start_serving();
     let leaving_node = fleet.wait_leader();
     let leaving_id = node_id(&fleet, leaving_node);
@@ -77,7 +79,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
         .find(|node| node.id == leaving_id)
         .map(|node| node.generation);
 
-    // The command is sent to another node, which forwards it.
+    // Send `node leave` to a follower, which forwards it to the leaving leader.
     let client = fleet.client_for(others[0]);
     let args = [
         "node",
@@ -261,8 +263,8 @@ fn partitioned_nodes_reunite_after_forgetting_each_other() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // The command may report a missing quorum if the other node has just promised to follow a different leader. Even
-    // then, the dismissal is stored, and later replicated to the other node.
+    // Just after the partition heals, the follower may still reject this leader's writes, so the command may report a
+    // missing quorum. Even then, the leader stores the dismissal and replicates it later.
     assert!(
         matches!(dismissed.code, Some(0 | EXIT_REFUSED)),
         "{dismissed}"
@@ -344,7 +346,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 
-    // Make the witness the leader by restarting the other nodes. The witness delegates spec validation to those nodes.
+    // Make the witness the leader by restarting the other nodes. It has no HAProxy, so those nodes validate its specs.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     fleet.wait_leader_among(&[3]);
@@ -360,7 +362,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     let revision = fleet.apply(3, &fleet.spec("by-the-witness"));
     fleet.wait_applied(&[1, 2], &revision);
 
-    // If no node with HAProxy is live, the witness rejects even a forced write.
+    // If no node with HAProxy is live, the spec cannot be validated. The witness then rejects even a forced write.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     wait_status(
@@ -381,7 +383,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
 
 #[test]
 #[ignore = "needs root"]
-fn dead_nodes_expire_only_with_a_quorum() {
+fn dead_node_is_removed_after_retention_only_with_a_quorum() {
     let fleet = Fleet::builder()
         .settings(|settings| {
             let name = "HAFLEET_AGENT_MEMBER_RETENTION".to_owned();
@@ -464,7 +466,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     let dead = fleet.wait_follower();
     let dead_id = node_id(&fleet, dead);
 
-    // While EC2 is unavailable, the node stays a member.
+    // Terminate the follower's instance during an EC2 outage. The node stays a member until EC2 responds again.
     cloud.start_outage();
     fleet
         .outside()

@@ -65,7 +65,7 @@ fn key_presses_drain_a_server_and_return_it_to_service() {
 #[ignore = "needs root"]
 fn keeps_running_when_the_connected_agent_dies() {
     let (fleet, _) = Fleet::start_serving();
-    // The terminal is narrow. `top` can connect to nodes 1 and 2, and the agent of each is killed in turn.
+    // Run `top` in 40 columns, with the addresses of nodes 1 and 2. Kill each agent in turn, so that `top` fails over.
     let terminal = start_top(&fleet, 40, &[1, 2]);
     terminal.wait_for_text("3 nodes");
     fleet.kill_agent(1);
@@ -161,7 +161,7 @@ fn viewer_sees_error_rates_and_response_times() {
             check_servers(&snapshot["servers"])?;
             let backend = &snapshot["backends"][0];
             let percent = backend["error_percent"].as_f64().unwrap_or_default();
-            // The failed requests must not lower the backend's response time.
+            // About half of the requests fail. They must not count towards the response time, which stays near 300 ms.
             let is_measured =
                 (25.0..75.0).contains(&percent) && backend["response_ms"].as_f64() > Some(200.0);
             is_measured.then_some(()).ok_or(backend.to_string())

@@ -77,7 +77,7 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     );
     wait_problem_cleared(&fleet, "requests-unanswered");
 
-    // Nothing listens on port 8199, and there is no health check to detect that.
+    // A wrong server port is rolled back too. Nothing listens on 8199, and the spec has no health check to detect that.
     let bad = client.apply(&spec_with_route(&fleet, "/", 8199), &options);
     assert_eq!(bad.code, Some(1), "{bad}");
     assert!(bad.stderr.contains("backend app"), "{bad}");
@@ -96,7 +96,7 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     assert_eq!(reported.level(), problem::Level::Critical, "{reported:?}");
     assert_eq!(reported.subject, "web");
     assert!(reported.cause.contains(&typo_revision), "{reported:?}");
-    // Skip the program name, `hafleet`.
+    // Run the suggested command. Its first word is the program name, `hafleet`.
     let suggested_args: Vec<_> = reported.next_step.split(' ').skip(1).collect();
     assert_eq!(suggested_args[0], "rollback", "{reported:?}");
     client.run(&suggested_args).expect_code(0);
@@ -106,7 +106,7 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn identifies_the_node_whose_connect_failures_are_hidden_by_retries() {
+fn faulty_node_is_identified_although_retries_hide_its_failures() {
     let fleet = Fleet::builder().start();
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();

@@ -82,7 +82,7 @@ fn snapshot(trust: &TrustApi, spec: &Document, author: String) -> Result<Backup,
     })
 }
 
-/// Returns how far this node's wall clock is ahead of `document.clock`, which the document's expiry times refer to.
+/// Returns how far this node's wall clock is ahead of `document.clock`. The document's entries expire by that clock.
 fn wall_clock_offset_ms<T>(document: &Timed<T>) -> i64 {
     now_ms().saturating_sub(document.clock.now_ms())
 }
@@ -99,7 +99,6 @@ fn encrypt(secrets: &Secrets, recipients: &[String]) -> Result<Option<String>, F
         .map_err(|error| Failure::invalid("backup.recipients", error.to_string()))
 }
 
-/// Returns a warning for each reason why the backup may be incomplete.
 fn warnings(fleet: &Fleet, backup: &Backup) -> Vec<String> {
     let mut warnings = Vec::new();
     let node = &fleet.node;
@@ -116,7 +115,7 @@ fn warnings(fleet: &Fleet, backup: &Backup) -> Vec<String> {
             "a rollout is in progress; the backup has spec {revision}, and not the canaries' candidate"
         ));
     }
-    // `is_observed` is true only for the endpoints. Stale endpoints need no warning, because discovery recreates them.
+    // Skip the endpoints, the only document for which `is_observed` is true. Discovery recreates stale endpoints.
     let is_behind = |kind: DocumentKind| !kind.is_observed() && fleet.is_behind(kind);
     if !fleet.view().has_quorum() {
         warnings.push(format!(

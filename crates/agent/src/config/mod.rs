@@ -44,12 +44,12 @@ pub use telemetry::{AuditConfig, LogConfig, LogFormat, StatsdConfig, StatsdForma
 use dns_keys::DnsKeySection;
 use node::AddressesConfig;
 
-/// The prefix of environment variables. Two underscores separate a section from its key.
+/// The prefix of environment variables that override keys. In their names, `__` separates a section from its key.
 const ENVIRONMENT_PREFIX: &str = "HAFLEET_AGENT_";
 pub const DEFAULT_PORT: u16 = 7440;
-/// With a shorter interval, a CPU-starved node would be declared dead.
+/// A lower bound that keeps a CPU-starved node from being declared dead.
 const MIN_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_millis(500);
-/// With a longer interval, failure detection would take minutes.
+/// An upper bound that keeps failure detection from taking minutes.
 const MAX_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_secs(10);
 
 /// The agent configuration, with all defaults applied, including those that depend on other keys.
@@ -227,8 +227,8 @@ impl Config {
         SocketAddr::new(self.listen, self.issuer.port)
     }
 
-    /// Returns the public, private and IPv6 addresses to publish in DNS. A witness has no addresses.
-    /// HAProxy's address is the default for `public` and `private` if it is IPv4, and for `ipv6` if it is IPv6.
+    /// Returns the public, private and IPv6 addresses to publish in DNS. A witness has no addresses. An address that is
+    /// not configured defaults to `haproxy.address` if the IP versions match (`public` and `private` are IPv4).
     pub fn addresses(&self) -> BTreeMap<NodeAddress, ValueSource<IpAddr>> {
         if self.witness {
             return BTreeMap::new();
@@ -247,7 +247,6 @@ impl Config {
         addresses.collect()
     }
 
-    /// Returns all ports that the agent listens on.
     pub fn ports(&self) -> BTreeSet<u16> {
         let optional_listeners = [
             self.lb_agent.as_ref().map(|lb_agent| lb_agent.listen),
@@ -331,7 +330,7 @@ fn with_dependent_defaults(figment: Figment) -> Figment {
     let host = rustix::system::uname();
     let data_dir = figment.extract_inner("data_dir");
     let data_dir: PathBuf = data_dir.unwrap_or_else(|_| "/var/lib/hafleet".into());
-    // The placeholder is never used: without a valid `address`, deserialization fails later and reports the error.
+    // The `UNSPECIFIED` fallback never takes effect: a missing or invalid `address` makes deserialization fail later.
     let address = figment.extract_inner("address");
     let address: IpAddr = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     // `join` sets a key only if the file and the environment do not.

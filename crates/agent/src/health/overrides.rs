@@ -15,7 +15,7 @@ use super::problems::{
 pub(super) const STALE_OVERRIDE_MS: i64 = 24 * HOUR_MS;
 /// How long an automatic rollback is reported.
 const ROLLBACK_NOTICE_MS: i64 = STALE_OVERRIDE_MS;
-/// How long before a drain expires a notice appears. Drains that are shorter than an hour get no such notice.
+/// A notice appears when a drain has less than this time left. Drains that are shorter than an hour get no notice.
 const DRAIN_EXPIRY_NOTICE_MS: i64 = 15 * 60_000;
 
 fn format_provenance(provenance: &Provenance) -> String {
@@ -86,7 +86,7 @@ impl HealthSnapshot<'_> {
                 plan.wave + 1,
                 plan.rules.waves.len()
             ),
-            // Without a plan there are no waves, only a deadline.
+            // A rollout without a plan has no waves. Its canaries run the candidate until the deadline.
             None => format!(
                 "{names} {verb} a canary spec, which expires in {}",
                 format_duration_ms(remaining_ms)
@@ -101,7 +101,7 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Reports an automatic rollback. The problem clears after a day, or when a new spec or rollout follows.
+    /// Reports an automatic rollback. The problem clears after a day, or when a new spec or a new rollout appears.
     fn rollback_problem(&self) -> Option<Problem> {
         let rollback = self
             .overrides
@@ -129,7 +129,7 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Returns one problem per backend for servers whose drain or maintenance is over a day old and has no expiry.
+    /// Reports servers that have been drained or in maintenance for over a day without an expiry, grouped by backend.
     fn stale_server_overrides(&self) -> Vec<Problem> {
         let mut stale_by_backend: BTreeMap<&str, Vec<(&str, &Provenance)>> = BTreeMap::new();
         for (path, server) in &self.overrides.servers {

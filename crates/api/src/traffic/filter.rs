@@ -17,7 +17,7 @@ const MAX_STATUSES: usize = 32;
 /// A validated [`v1::TrafficFilter`].
 #[derive(Debug, Clone)]
 pub struct Filter {
-    /// The filter as the client sent it. The fields below hold the parsed form of its conditions.
+    /// The unparsed filter. The other fields hold those of its conditions that need parsing.
     fields: v1::TrafficFilter,
     host: String,
     client: Option<Network>,
@@ -72,7 +72,7 @@ impl Filter {
             && self.matches_host(&request.host)
     }
 
-    /// The filter has the form `BACKEND/SERVER`, or `SERVER` to match in any backend.
+    /// Checks the `server` condition, which is either `BACKEND/SERVER`, or `SERVER` to match in any backend.
     fn matches_server(&self, request: &v1::CapturedRequest) -> bool {
         let server = &self.fields.server;
         match server.split_once('/') {

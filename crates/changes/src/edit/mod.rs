@@ -4,7 +4,8 @@
 //! edited spec.
 //!
 //! The [`text`] module changes one value of the text. It finds the value in a [`syntax`] tree, and computes the
-//! replacement with [`splice`] and [`format`](mod@format). [`aliases`] keeps the change from affecting YAML aliases.
+//! replacement with [`splice`] and [`format`](mod@format). [`aliases`] keeps the change from spreading to other places
+//! through YAML aliases.
 
 mod aliases;
 pub(crate) mod files;
@@ -31,7 +32,7 @@ use text::{Operation, Segment, SpecText};
 
 type Fields = Map<String, Value>;
 
-/// The path of the top-level mapping of a spec or an excerpt.
+/// The path of the top-level YAML mapping.
 const ROOT: &[Segment<'static>] = &[];
 
 /// How much of the spec's text is parsed and patched for each edit.
@@ -50,7 +51,7 @@ pub(crate) fn apply_edits(
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
-    // An `Excerpt` (two list items) is faster to patch, and works for nearly all specs. Fall back to the whole text.
+    // Patching only an `Excerpt` is faster, and works for nearly all specs. If that fails, patch the whole text.
     if let Ok(result) = try_apply_edits(text, spec, edits, &parse, PatchScope::Excerpt) {
         return Ok(result);
     }
@@ -111,17 +112,18 @@ fn apply_edit(
 /// The edited list item and one neighbour, extracted as a small YAML document that is fast to parse. The neighbour
 /// keeps the excerpt's list from becoming empty if the edit is a removal.
 struct Excerpt {
-    /// The list's key and the items.
+    /// The list's key, followed by the two items.
     text: SpecText,
-    /// The location of the items in the whole text.
+    /// The byte range of the two items in the whole text.
     range: Range<usize>,
-    /// The index of the first item in the whole list.
+    /// The index that the excerpt's first item has in the whole list.
     first_index: usize,
 }
 
 impl Excerpt {
-    /// Extracts the item `name` and a neighbour. If `name` is not in the list, extracts the last two items.
-    /// `find_lines` maps item indices to line numbers. Returns `None` if it fails or the list has fewer than two items.
+    /// Extracts the item `name` and a neighbour. If `name` is not in the list, extracts the last two items, because a
+    /// new item is appended there. `find_lines` maps item indices to line numbers.
+    /// Returns `None` if the list has fewer than two items, or if their lines cannot be found.
     fn extract<T: NamedItem>(
         text: &str,
         list: &[T],
@@ -132,13 +134,13 @@ impl Excerpt {
             return None;
         }
         let first_index = match list.iter().position(|item| item.name() == name) {
-            // The neighbour is the previous item, or the next item at the start of the list.
+            // The neighbour is the previous item. The list's first item uses the next item instead.
             Some(index) => index.saturating_sub(1),
             None => list.len() - 2,
         };
         let lines = find_lines(text, first_index..first_index + 2)?;
-        // Convert the zero-based line numbers to byte offsets. The first `nth` skips the lines before the items. The
-        // second `nth` continues from there and skips the items' lines.
+        // Convert the zero-based line numbers to byte offsets. `start` is the end of the line before the items. The
+        // iterator then advances by the items' line count to reach `end`.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = line_ends.nth(lines.start.checked_sub(1)?)?;
         let end = line_ends.nth(lines.len().checked_sub(1)?)?;
@@ -272,6 +274,7 @@ impl<'a> ItemEdit<'a> {
         from_fields(merged)
     }
 
+    /// Makes `Add` idempotent: adding an `existing` item succeeds only if none of its fields would change.
     fn require_same_values<T: NamedItem>(&self, existing: &T) -> Result<(), Failure> {
         let requested = self.merged_with(existing)?;
         if requested == *existing {
@@ -321,7 +324,7 @@ impl<'a> ItemEdit<'a> {
             (Action::Remove, None) | (Action::Unspecified, _) => Ok(()),
             (Action::Remove, Some((index, _))) => {
                 list.remove(index);
-                // An empty `load_balancers` list is omitted; other lists become `[]`.
+                // After the last item is removed, the `load_balancers` key is deleted, but any other list becomes `[]`.
                 if !list.is_empty() {
                     text.patch(&list_path, Operation::Remove(index - first_index))
                 } else if T::LIST == LoadBalancer::LIST {
@@ -330,13 +333,13 @@ impl<'a> ItemEdit<'a> {
                     text.patch(parent, Operation::Set(T::LIST, &json!([])))
                 }
             }
-            // `Add` and `Put` create a missing item. `Set` and `Put` change an existing item.
+            // `Add` only creates, `Set` only updates, and `Put` does either.
             (Action::Add | Action::Put, None) => {
                 let mut item = Fields::from_iter([("name".to_owned(), self.name.into())]);
                 let fields = self.fields.into_iter();
                 item.extend(fields.filter(|(_, value)| !value.is_null()));
                 list.push(from_fields(item.clone())?);
-                // If the list was empty, its key may be missing from the text, so set the whole list.
+                // A list that was empty may have no key in the text. For the first item, therefore set the whole list.
                 match list.len() {
                     1 => text.patch(parent, Operation::Set(T::LIST, &json!([item]))),
                     _ => text.patch(&list_path, Operation::Append(&Value::Object(item))),

@@ -23,7 +23,7 @@ pub(crate) struct NodeDrainOptions {
     pub node: NodeId,
     pub expires_in: Option<Duration>,
     pub write: BasicWriteArgs,
-    /// The time to wait until the node is safe to stop. `None` does not wait.
+    /// The timeout for waiting until the node is safe to stop. With `None`, the command does not wait.
     pub wait: Option<Duration>,
 }
 

@@ -19,7 +19,7 @@ use crate::spec_file::{PartFile, directory, read_content};
 type Contents = BTreeMap<PathBuf, String>;
 
 /// Writes the spec in `response` to `root`, with its parts and attachments. An attachment is a file whose content is
-/// not inline in the spec. Local part files are removed if the revision lacks their part.
+/// not inline in the spec. Removes the local files of parts that the revision does not have.
 pub(super) async fn run(
     client: &mut Client,
     response: &v1::GetSpecResponse,
@@ -97,11 +97,10 @@ async fn fetch_attachments(
     Ok(contents)
 }
 
-/// Chooses where to write the attachment `name`. The default is `root/name`.
+/// Chooses where to write the attachment `name`: at `file.from` if a file exists there, and otherwise at `root/name`.
 ///
-/// `file.from` is the attachment's source path in the spec. If a file exists there, that path is preferred, because
-/// `apply` would read it. However, the path comes from the fleet and is untrusted. It is never used if it leads out of
-/// `root` or to a hidden file.
+/// `file.from` is preferred because `hafleet apply` reads the attachment from that path. However, the path comes from
+/// the fleet and is untrusted. It is never used if it leads out of `root` or to a hidden file.
 fn attachment_path(root: &Path, name: &str, file: &v1::SpecFileInfo) -> PathBuf {
     let is_safe = |component| match component {
         Component::Normal(name) => !name.as_encoded_bytes().starts_with(b"."),
@@ -140,7 +139,7 @@ fn assign_part_files(
     let mut existing_paths = Vec::new();
     for path in directory::part_paths(root)? {
         match PartFile::read(&path) {
-            // A file at a part's default path is always overwritten or removed, so its content is irrelevant.
+            // Ignore the content of a file at a part's default path. Such a file is always overwritten or removed.
             _ if default_paths.contains(&path) => {}
             Ok(file) => {
                 if let Some(target) = path_by_part.get_mut(file.loaded.id().as_str()) {

@@ -48,8 +48,8 @@ fn sum_by_bucket<'a>(
                 continue;
             };
             let bucket = at.div_euclid(BUCKET_SECS);
-            // Samples are slightly more than `BUCKET_SECS` apart, so a node occasionally skips a bucket.
-            // This sample then also fills the skipped bucket.
+            // Samples are slightly more than `BUCKET_SECS` apart, so a node occasionally skips a bucket. Add the next
+            // sample to the skipped bucket too, or the fleet's total would dip there.
             let has_skipped_bucket = previous_at.is_some_and(|previous| {
                 let is_next_sample = at - previous <= BUCKET_SECS + 1;
                 let previous_bucket = i64::div_euclid(previous, BUCKET_SECS);
@@ -82,7 +82,7 @@ pub(super) fn render<'a>(
     };
     let current_requests = current_total(|sample| sample.requests);
     let current_errors = current_total(|sample| sample.errors);
-    // Drop the newest point, for which some nodes have not reported yet.
+    // Drop the newest point, because some nodes may not have reported their sample for it yet.
     if points.len() > 1 {
         points.pop_last();
     }
@@ -130,7 +130,7 @@ pub(super) fn render<'a>(
     }
 }
 
-/// Rounds a rate as the Fleet page's table of nodes does, so that a caption equals the sum of that table's rows.
+/// Rounds a rate like the node table on the Fleet page, so that a chart's caption equals the sum of the table's rows.
 fn round_for_display(rate: f64) -> f64 {
     match rate {
         rate if rate < 10.0 => (rate * 10.0).round() / 10.0,
@@ -261,9 +261,9 @@ mod tests {
         let second = vec![sample(1009, 30.0, None), sample(1020, 30.6, None)];
         let stale = vec![sample(900, 500.0, None)];
         let text = render([&first, &second, &stale].into_iter(), 1025).into_string();
-        // 20 plus 30.6, rounded. The stale node does not count.
+        // The latest rates are 20 and 30.6, which rounds to 31. The stale node does not count.
         assert!(text.contains("Requests <b>51<small>/s"), "{text}");
-        // The last sample of `second` skipped a bucket, which must not appear as a gap.
+        // `second` has no sample in the bucket at 1010 (x = 585). The line must still be drawn through that bucket.
         assert!(text.contains("L585 "), "{text}");
         assert_eq!(latest(&stale, 1025), None);
     }

@@ -100,7 +100,7 @@ async fn find_losses(session: &Session, latest: &v1::RevisionInfo, after: String
         return Vec::new();
     };
     let mut lost = spec::service_losses(&before, &after);
-    // Also report backends that would have no server left in service. This requires the current server states.
+    // Also report backends that would have no server left in service. Query the fleet for the current server states.
     let removed_servers = spec::removed_servers(&before, &after);
     if let Some(expression) = losses::serving_servers_query(&removed_servers)
         && let Ok(evaluation) = session.fleet.evaluate(&expression).await

@@ -13,7 +13,6 @@ use crate::response::{Address, AddressKind, DiscoveredServer, Readiness, Skipped
 
 const PORT_LABEL: &str = "hafleet.port";
 
-/// The label that sets a container's weight, from 0 to 256.
 const WEIGHT_LABEL: &str = "hafleet.weight";
 
 /// Only labels with this prefix are reported, because images often have long, unrelated labels.
@@ -105,7 +104,7 @@ fn addresses(
     Ok(addresses)
 }
 
-/// Returns `None` for Docker's placeholders: an empty string for a missing address, or other text for an invalid one.
+/// Returns `None` if the container has no valid address. Docker then reports an empty string or a placeholder text.
 fn parse_ip(text: Option<String>) -> Option<IpAddr> {
     text?.parse().ok()
 }

@@ -1,6 +1,6 @@
 //! Discovers servers and services by watching etcd.
 //!
-//! A source ([`prefix_source`]) reads all keys under its prefix at one etcd revision and sends a response. It then
+//! A source ([`prefix_source`]) reads all keys under its prefix at one etcd revision and reports the result. It then
 //! watches for later revisions. [`servers`] and [`crate::services`] parse the keys. Sources that read from the same
 //! etcd cluster share one connection and fail over together ([`cluster`]).
 //!
@@ -39,8 +39,8 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Creates a factory without reading files or connecting. The files in `settings` are read for each new connection,
-    /// so a new password or certificate needs no restart.
+    /// Creates a factory without reading files or connecting. The credential files that `settings` names are read for
+    /// each new connection, so a new password or certificate needs no restart.
     pub fn new(settings: EtcdSettings) -> Self {
         Self {
             settings,

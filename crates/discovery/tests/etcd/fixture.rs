@@ -101,7 +101,6 @@ impl EtcdFixture {
         }
     }
 
-    /// Starts a single member that requires mutual TLS.
     pub(crate) async fn with_tls() -> Self {
         let mut fixture = Self::stopped(1);
         let addresses: Vec<_> = fixture
@@ -115,7 +114,6 @@ impl EtcdFixture {
         fixture
     }
 
-    /// Starts a single member that also serves the v2 API.
     pub(crate) async fn with_version2() -> Self {
         let mut fixture = Self::stopped(1);
         fixture.is_v2_enabled = true;
@@ -294,7 +292,7 @@ impl EtcdFixture {
         SocketAddr::new(self.members[0].address, CLIENT_PORT)
     }
 
-    /// Waits until the members have exactly `expected` client connections from all local processes.
+    /// Waits until the members have exactly `expected` client connections in total, counting every local process.
     pub(crate) async fn wait_for_connections(&self, expected: usize) {
         let wait = async {
             while self.connection_count() != expected {
@@ -433,7 +431,7 @@ fn free_address() -> IpAddr {
     let [_, _, high, low] = std::process::id().to_be_bytes();
     loop {
         let count = NEXT.fetch_add(1, Ordering::Relaxed);
-        // `| 1` avoids 127.0.x.x, which other tests use.
+        // `| 1` keeps the second octet nonzero, because other tests use 127.0.x.x.
         let address = Ipv4Addr::new(127, high | 1, low, count);
         let is_free = |port| TcpListener::bind((address, port)).is_ok();
         if is_free(CLIENT_PORT) && is_free(PEER_PORT) {

@@ -1,5 +1,5 @@
 //! Tests of the `Provider` methods against moto, a mock Route 53. A name's *ownership record* is a TXT record that
-//! identifies the name's last writer.
+//! identifies the name's last writer. A *set* is a record set: all records with the same name and type.
 
 use hafleet_aws::StaticKey;
 use hafleet_dns::provider::{Change, ChangeStatus};
@@ -26,7 +26,7 @@ fn ownership(sequence: u64) -> RecordSet {
     .record("www.example.com")
 }
 
-/// Returns a batch that points `www` at `address`. It succeeds only if the ownership record's `sequence` is `from`.
+/// Returns a batch that points `www` at `address`. It succeeds only if the ownership record is at sequence `from`.
 fn fenced_write(from: u64, address: &str) -> Vec<Change> {
     vec![
         Change::Delete(ownership(from)),
@@ -59,7 +59,7 @@ async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
     let error = route53.zone("example.com").await.unwrap_err().to_string();
     assert!(error.contains(&format!("{public} (public)")), "{error}");
     assert!(error.contains(&format!("{private} (private)")), "{error}");
-    // An ID needs no lookup, so only the first read shows that the zone does not exist.
+    // `zone` accepts any ID without a lookup. A nonexistent zone therefore fails only when its records are read.
     let missing = route53.zone("Z0NOTTHERE").await.unwrap();
     let error = missing.records().await.unwrap_err();
     assert!(
@@ -69,7 +69,7 @@ async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
 }
 
 #[tokio::test]
-async fn all_pages_are_read_and_changes_reach_insync() {
+async fn created_sets_are_listed_across_pages_and_can_be_deleted() {
     let harness = Harness::start(&[]);
     harness.create_zone("example.com", PUBLIC).await;
     let zone = harness.route53().zone("example.com").await.unwrap();
@@ -99,7 +99,7 @@ async fn all_pages_are_read_and_changes_reach_insync() {
     for set in &sets {
         assert!(records.contains(set), "{set:?} is not in {records:?}");
     }
-    // Route 53 deletes a set only on an exact match, so a successful deletion shows that the conversion is lossless.
+    // Route 53 deletes a set only on an exact match. Deleting therefore checks that each set is encoded as on creation.
     let batch: Vec<_> = sets.into_iter().map(Change::Delete).collect();
     zone.change(&batch).await.unwrap();
 }
@@ -124,7 +124,7 @@ async fn stale_ownership_rejects_the_whole_batch() {
         error.to_string().contains("_hafleet.www.example.com"),
         "{error}"
     );
-    // Sets that exist cannot be created again.
+    // The initial batch is rejected too, because it creates sets that already exist.
     let error = zone.change(&initial_batch).await.unwrap_err();
     assert!(matches!(error, ProviderError::Rejected { .. }), "{error:?}");
     let records = zone.records().await.unwrap();

@@ -1,8 +1,8 @@
 //! `hafleet compat update`: configures a standalone HAProxy from EC2 security groups, without a fleet.
 //!
-//! An update queries EC2 ([`inventory`]), renders a template ([`template`]), validates and writes the file if it
-//! changed ([`target`]), finds the HAProxy process ([`running`]) and reloads it ([`reload`]). A failure before the
-//! write leaves everything unchanged.
+//! An update queries EC2 ([`inventory`]) and renders a template ([`template`]). If the result differs from HAProxy's
+//! configuration file ([`target`]), the update validates and writes it. The update then finds the HAProxy process
+//! ([`running`]) and reloads it ([`reload`]). A failure before the write leaves everything unchanged.
 
 mod inventory;
 mod mako;
@@ -33,14 +33,14 @@ pub use template::Template;
 pub struct Settings {
     /// The security groups, by ID or name, whose running instances become servers.
     pub security_groups: Vec<String>,
-    /// The regions to query. Defaults to the region in the AWS environment. Without one, all regions are queried.
+    /// The regions to query. Defaults to the region in the AWS environment, or to all regions if none is set there.
     pub regions: Vec<String>,
     pub config_file: PathBuf,
     /// The HAProxy binary. Located automatically if unset.
     pub haproxy: Option<PathBuf>,
     /// The PID file of the running HAProxy. If the update starts a new daemon, that daemon writes this file.
     pub pid_file: PathBuf,
-    /// The service that runs HAProxy. Detected from the process if unset.
+    /// The service that runs HAProxy. If unset, it is detected from the running HAProxy process.
     pub service: Option<String>,
     /// Whether to continue if a group has no instances.
     pub allow_empty: bool,
@@ -111,7 +111,7 @@ impl Updater {
     /// Renders `template` with the current EC2 instances, and reloads HAProxy if needed.
     ///
     /// # Errors
-    /// Fails if any step fails. The message says whether the file was already changed.
+    /// Fails if any step fails. The message says whether the configuration file was already changed.
     pub async fn run_once(&self, template: &Template) -> Result<Outcome, UpdateError> {
         let settings = &self.settings;
         // Detect local problems before querying EC2 or changing anything.
@@ -130,7 +130,7 @@ impl Updater {
 
         let text = template.render(&inventory, &Sandbox::current_exe(), settings.warn)?;
         let changed = target.read_text()?.as_deref() != Some(text.as_str());
-        // Warn only when the file changes, because cron mails all output.
+        // Warn only when the configuration changes. Otherwise, cron would mail the same warning after every run.
         if changed && let Some(warning) = &inventory.warning {
             (settings.warn)(warning);
         }
@@ -139,7 +139,7 @@ impl Updater {
             return Ok(outcome(inventory, &target, changed, ProcessChange::Kept));
         }
 
-        // The file changed, or an earlier reload is still pending. Run all checks before replacing the file.
+        // The configuration changed, or an earlier reload is still pending. Run all checks before replacing the file.
         let staged_file = if changed {
             let staged_file = target.stage(&text)?;
             staged_file.check(&binary.path, target.path()).await?;
@@ -175,7 +175,7 @@ impl Updater {
     }
 }
 
-/// Records which regions supplied servers. A missing `.regions` file is created only if all regions were queried.
+/// Records which regions supplied servers. Creates the `.regions` file only if the update queried all AWS regions.
 fn update_regions_file(
     target: &Target,
     recorded_regions: Option<&BTreeSet<String>>,
@@ -192,7 +192,6 @@ fn update_regions_file(
     Ok(())
 }
 
-/// Fails if a security group has no instances, or if the built-in template would render no servers.
 fn check_has_servers(inventory: &Inventory, template: &Template) -> Result<(), UpdateError> {
     let empty_groups = inventory.empty_groups();
     if !empty_groups.is_empty() {

@@ -64,22 +64,24 @@ impl<'t> Condition<'t> {
     }
 
     /// Returns at most one difference per alternative, paired with the words of that alternative's reproducible terms.
-    /// A difference matters only for requests that match those terms.
+    /// The difference affects only requests that match those terms. For example, in `if { path /a } { date gt 5 }`, the
+    /// time affects only requests for `/a`.
     ///
     /// `action_difference` is set if the action itself reads an unreproducible input. It applies to every alternative.
     pub(super) fn differences(
         &self,
         action_difference: Option<DryRunDifference>,
     ) -> Vec<(DryRunDifference, Vec<&'t str>)> {
-        // With `unless`, the action runs when the terms do not match. Report its difference for all requests.
+        // With `unless`, the terms select the requests that skip the action, so they cannot narrow `action_difference`.
+        // Return it without terms, so that it is reported for all requests.
         if self.is_unless
             && let Some(action_difference) = action_difference
         {
             return vec![(action_difference, Vec::new())];
         }
         let differences = self.alternatives.iter().filter_map(|terms| {
-            // Choose `Destination` last. That kind is not reported if the request specifies its destination, so it
-            // could hide another difference.
+            // Prefer any other kind to `Destination`. That kind is suppressed for requests that specify their
+            // destination, and the alternative's other differences would then go unreported.
             let kinds = terms
                 .iter()
                 .filter_map(|term| term.difference)
@@ -90,8 +92,8 @@ impl<'t> Condition<'t> {
         differences.collect()
     }
 
-    /// Removes the alternatives that match a percentage of requests, so that results are repeatable. Returns whether
-    /// there were any.
+    /// Removes the alternatives that match only a random percentage of requests, so that results are repeatable.
+    /// Returns whether it removed any.
     pub(super) fn remove_percentages(&mut self) -> bool {
         let is_percentage = |term: &Term<'_>| term.difference == Some(DryRunDifference::Percentage);
         let count = self.alternatives.len();
@@ -119,8 +121,10 @@ impl<'t> Condition<'t> {
     }
 }
 
-/// Returns the words of the reproducible `terms`. If any term sets a variable, stops at the first unreproducible term,
-/// because later terms may read that variable or have side effects.
+/// Returns the words of the reproducible `terms`, for a probe rule that detects which requests match them.
+///
+/// If any term sets a variable, the terms after the first unreproducible term are omitted too. They might read a
+/// variable that the probe has not set, or set one that the original rule would not.
 fn reproducible_words<'t>(terms: &[Term<'t>]) -> Vec<&'t str> {
     let mut all_words = terms.iter().flat_map(|term| &term.words);
     let sets_variable = all_words.any(|word| word.contains("set-var("));

@@ -1,8 +1,8 @@
 //! A dry run routes test requests through an isolated HAProxy. This module tracks each *difference*, which is a line
 //! that may behave differently in production, and determines the requests that the difference affects.
 //!
-//! To detect whether a request reaches such a line, the dry run inserts a *probe* rule before it. As a side effect, the
-//! probe's condition adds the difference's ID to the request's log line. The condition is always false, so the probe
+//! To detect whether a request reaches such a line, the dry run inserts a *probe* rule before the line. Evaluating the
+//! probe's condition adds the difference's ID to the request's log entry. The condition is always false, so the probe
 //! does not change how the request is handled.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -134,7 +134,7 @@ impl Differences {
             }
             Scope::Monitor(frontend) => path.is_unlogged && frontend == path.frontend,
         };
-        // A dry run reproduces the destination address if the request specifies it.
+        // A line that reads the destination address behaves as in production if the request specifies that address.
         let is_reproduced =
             |entry: &Entry| path.has_destination && entry.kind == DryRunDifference::Destination;
         let entries = self.0.iter().enumerate();
@@ -154,8 +154,8 @@ impl Differences {
 }
 
 /// The sample fetches and converters whose values a dry run cannot reproduce (Configuration Manual, section 7.3). A
-/// trailing `*` matches any suffix. `sc_*` fetches are not listed, because they need a `track-sc` rule, which is
-/// already reported as a difference.
+/// trailing `*` matches any suffix. `sc_*` fetches are not listed: they work only after a `track-sc` rule, and
+/// `classify_action` already reports that rule.
 const UNREPRODUCIBLE_SAMPLES: [(DryRunDifference, &[&str]); 7] = [
     (DryRunDifference::Percentage, &["rand", "uuid", "unique-id"]),
     (
@@ -214,7 +214,7 @@ pub(super) struct InputClassifier<'t> {
     read_headers: BTreeSet<String>,
 }
 
-/// Maps the name of each unreproducible ACL in a section to its difference.
+/// The ACLs of one section that a dry run cannot reproduce, by name, each with the reason.
 pub(super) type AclDifferences<'t> = BTreeMap<&'t str, DryRunDifference>;
 
 impl<'t> InputClassifier<'t> {
@@ -289,7 +289,7 @@ impl<'t> InputClassifier<'t> {
 
     /// Classifies a sample expression: a fetch, followed by comma-separated converters.
     fn classify_expression(&self, expression: &str) -> Option<DryRunDifference> {
-        // A rendered traffic split assigns each request a number from 0 to 99, in the variable `hafleet_drawn`.
+        // For a traffic split, hafleet renders a rule that sets the variable `hafleet_drawn` to a number from 0 to 99.
         if expression.contains("hafleet_drawn") {
             return Some(DryRunDifference::Percentage);
         }

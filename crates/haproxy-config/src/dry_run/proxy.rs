@@ -1,8 +1,9 @@
 //! Rewrites a `defaults`, `frontend`, `backend` or `listen` section for a dry run. In the methods of [`ProxyRewriter`],
 //! `line_index` is the 0-based index of a line in the original configuration.
 //!
-//! A *difference* is a reason why a line can behave differently in production. *Markers* and *probes* are rules that
-//! the dry run adds to record which lines a request reaches (see [`super::rule`]).
+//! A *difference* is a reason why a line can behave differently in production. The dry run adds two kinds of rules (see
+//! [`super::rule`]). A *marker* records which line decided a request. A *probe* records that a request reached a line
+//! with a difference.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +18,8 @@ use crate::text::{Bind, Section, plain_words};
 /// Logs the client port, termination state, frontend, backend, server, and the marker and probe variables.
 const LOG_FORMAT: &str = r#"    log-format "%cp %ts %f %b %s %[var(txn.hafleet_chosen_by)] %[var(txn.hafleet_ruled_by)] %[var(sess.hafleet_probes)]""#;
 
-/// The keywords for server connections, stickiness, connection limits and logging. They affect neither the choice of
-/// backend nor the responses that HAProxy generates.
+/// The keywords for server connections, stickiness, connection limits and logging. A dry run can omit these lines,
+/// because they affect neither the choice of backend nor the responses that HAProxy generates.
 const DROPPED_KEYWORDS: [&str; 15] = [
     "bind-process",
     "error-log-format",
@@ -68,7 +69,7 @@ pub(super) struct ProxyRewriter<'a, 't> {
     /// The proxy's name. Empty for a `defaults` section.
     pub(super) name: &'t str,
     pub(super) acls: AclDifferences<'t>,
-    /// The marker to append after the last rule of each rule set. It stores line 0, meaning that no rule matched.
+    /// The marker to append to each rule set. A request reaches it only if no rule decided, so it records line 0.
     pub(super) final_markers: BTreeMap<RuleSet, String>,
     /// Whether an earlier line of this section is a `tcp-request session accept` rule.
     pub(super) can_accept_session: bool,
@@ -107,8 +108,8 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
 
     pub(super) fn rewrite(mut self) {
         if self.is_frontend() {
-            // HAProxy does not log rejections by connection or session rules. The dry run therefore rewrites such rules
-            // to set `hafleet_refused_by`. These two content rules then reject the request, which HAProxy does log.
+            // HAProxy logs rejections by content rules, but not by connection or session rules. The dry run therefore
+            // makes connection and session rules only set `hafleet_refused_by`. The content rules below then reject.
             self.lines.add("    tcp-request content set-var(txn.hafleet_ruled_by) var(sess.hafleet_refused_by)");
             self.lines
                 .add("    tcp-request content reject if { var(sess.hafleet_refused_by) -m found }");
@@ -135,8 +136,8 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         ["backend", "listen"].contains(&self.section.kind())
     }
 
-    /// Records the differences of lines that cannot have a probe. Without a probe, a difference is reported for the
-    /// whole proxy. Also updates `acls` and `can_forward`.
+    /// Records the differences of lines that cannot have a probe. Such a difference is reported whether or not a
+    /// request reaches the line. Also updates `acls` and `can_forward`.
     fn inspect_line(&mut self, line_index: usize, words: &[&'t str]) {
         let inputs = &self.context.inputs;
         let name = self.name;
@@ -216,7 +217,7 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
                 self.lines.copy(line_index, line);
             }
             ["stick-table", options @ ..] => {
-                // Remove `peers NAME`, because peers are disabled.
+                // Remove `peers NAME`, because the dry run disables all `peers` sections.
                 let peers_index = options.iter().position(|word| *word == "peers");
                 let (before, after) = options.split_at(peers_index.unwrap_or(options.len()));
                 let options = [before, after.get(2..).unwrap_or_default()].concat();

@@ -1,8 +1,8 @@
 //! Parses the `server` lines in a spec's `template` or `haproxy_cfg`, so that the agent can add, remove and update
 //! those servers through the Runtime API.
 //!
-//! A proxy (a `backend` or `listen` section) qualifies only if hafleet knows every option of all its servers. Otherwise
-//! any change to its text needs a reload.
+//! This works for a proxy (a `backend` or `listen` section) only if hafleet knows every option of all its servers.
+//! In any other proxy, each change needs a reload.
 //!
 //! `add server` ignores `default-server`, and does not infer health check options such as `check-ssl` from `ssl`. Each
 //! parsed server therefore lists those options explicitly (Configuration Manual, section 5.2, `check`; Management
@@ -55,7 +55,7 @@ impl TextServer {
 /// A proxy whose servers can be changed at runtime.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextBackend {
-    /// Whether servers can be added and removed at runtime, which needs a dynamic algorithm and no cookies.
+    /// Whether servers can be added and removed at runtime. This needs a dynamic `balance` algorithm and no cookies.
     pub is_dynamic: bool,
     /// Whether weights can be changed at runtime.
     pub is_weighted: bool,
@@ -70,7 +70,7 @@ pub type TextBackends = BTreeMap<String, TextBackend>;
 struct SectionSettings<'t> {
     /// Whether every server-related line was understood.
     is_understood: bool,
-    /// Whether the algorithm supports changing weights and servers at runtime.
+    /// Whether the `balance` algorithm is dynamic, so that weights and servers can change at runtime.
     can_set_weight: bool,
     has_cookie: bool,
     default_server_options: Vec<&'t str>,
@@ -142,7 +142,7 @@ fn server_templates(text: &str) -> Vec<(&str, &str)> {
 }
 
 /// Removes empty *slots* from `show stat` output. A slot is one of the numbered servers of a `server-template` line
-/// (Configuration Manual, section 4.2). It is empty while it has no address. `read_config` is called only if needed.
+/// (Configuration Manual, section 4.2). An empty slot has no address. `read_config` is called only if needed.
 pub fn without_empty_slots(statistics: String, read_config: impl FnOnce() -> String) -> String {
     const NO_ADDRESS: &str = ",MAINT (resolution),";
     if !statistics.contains(NO_ADDRESS) {
@@ -273,8 +273,8 @@ mod tests {
             backend twice\n  server one 192.0.2.1:80\n  server one 192.0.2.1:80\n\
             defaults other\nlisten d from other\n  server one 192.0.2.1:80 port 81 check ssl\n";
         let (backends, lines) = find(text);
-        // Four backends are skipped: `name` has a host name, `template` has a `server-template`, `word` has unknown
-        // options, and `twice` has a duplicate server.
+        // Four backends are skipped. Backend `name` uses a host name, `template` has a `server-template` line, `word`
+        // has unknown options, and `twice` has a duplicate server.
         assert_eq!(backends.keys().collect::<Vec<_>>(), ["a", "b", "c", "d"]);
         let flags = backends
             .values()

@@ -4,8 +4,8 @@
 //! then soft-stops the old one (SIGUSR1, Management Guide, section 4). The [`Strategy`] determines what happens to
 //! connections that arrive in between. `docs/src/how-it-works.md` lists each strategy's requirements and cost.
 //!
-//! `choose` selects the strategy, `capability` and `migrate` detect what the machine supports, `window` briefly blocks
-//! SYNs with `firewall` and `queue`, and `soft_stop` stops the old process.
+//! The submodule `choose` selects the strategy. `capability` and `migrate` detect what the machine supports. `window`
+//! briefly blocks SYNs, using `firewall` and `queue`. `soft_stop` stops the old process.
 //!
 //! | strategy | effect on a connection that arrives during the reload |
 //! |---|---|
@@ -39,8 +39,8 @@ pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obsta
 pub(crate) use soft_stop::{close_sockets, settle_time};
 pub(crate) use window::{SynAction, Window};
 
-/// The longest wait for TCP handshakes in progress to complete (*settle*) before the old sockets close. It is shorter
-/// than [`ARM_TTL`], so that the rest of the handover can finish before the firewall rules expire.
+/// The longest wait for incomplete TCP handshakes to finish before the old sockets close. Firewall rules expire after
+/// [`ARM_TTL`], so this wait must be shorter to leave time for the rest of the handover.
 pub(crate) const MAX_SETTLE: Duration = Duration::from_millis(1_500);
 
 /// The method by which the old process hands its listeners over to the new one.
@@ -135,14 +135,13 @@ impl fmt::Display for SelectedHandover {
 
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
-    /// The configured strategy is unavailable, and nothing was changed. Permanent until the machine or the
-    /// configuration changes.
+    /// Nothing was changed. A retry will fail too, unless the machine or the configuration changes.
     #[error("handover = {requested} is configured but unavailable: {reason}")]
     Unavailable { requested: Strategy, reason: String },
-    /// The firewall rejected the rules. Transient, because another program may be holding the firewall's lock.
+    /// The firewall rejected the rules. A retry may succeed, because another program may have held the firewall's lock.
     #[error("the firewall could not be prepared")]
     Firewall(#[from] FirewallError),
-    /// Writing the marker file failed. That file tells the next agent run to clean up any leftover firewall rules.
+    /// The marker file tells the next agent run to clean up any leftover firewall rules.
     #[error("the firewall was not changed because its marker file could not be written")]
     MarkerFile(#[source] FileError),
     #[error("net.ipv4.tcp_migrate_req could not be set")]

@@ -1,5 +1,5 @@
-//! Finds the statistics pages in a configuration. They provide the server states of an HAProxy that has no runtime
-//! socket.
+//! Finds the statistics pages in a configuration. If an HAProxy has no runtime socket, its server states can still be
+//! read from such a page.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -22,7 +22,7 @@ pub struct ListeningSocket {
     inode: u64,
 }
 
-/// Returns the listening TCP sockets of `process`. Fails if it cannot be inspected, for example as another user.
+/// Returns the listening TCP sockets of `process`. Fails if it cannot be inspected, such as when another user owns it.
 pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> {
     let pid = process.pid;
     let listeners_by_inode = local_listeners();
@@ -50,7 +50,7 @@ pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> 
     Ok(sockets)
 }
 
-/// Like [`listening`], but falls back to all listeners on this machine whose addresses match `expected`.
+/// Like [`listening`], but if `process` cannot be inspected, returns all local listeners that match `expected`.
 pub(crate) fn listening_or_expected(
     process: ProcessId,
     expected: impl Fn(SocketAddr) -> bool,
@@ -90,7 +90,7 @@ const EPHEMERAL_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 const DEFAULT_EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// Counts the established client connections of each of `processes`, in order. Connections to backend servers are not
-/// counted. They are recognised by their local port, which is ephemeral and has no listener.
+/// counted. A backend connection is recognised by its local port, which is ephemeral and has no listener.
 pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
     if processes.is_empty() {
         return Vec::new();
@@ -214,7 +214,7 @@ pub(crate) fn listening_in_namespace(pid: u32) -> Vec<SocketAddr> {
     listeners.map(|(_, address)| address).collect()
 }
 
-/// Reads the listening sockets in the network namespace of `process`, a PID or `self`, by inode.
+/// Reads all listening sockets in the network namespace of `process`, keyed by inode. `process` is a PID or `self`.
 fn listening_in_proc(process: &str) -> BTreeMap<u64, SocketAddr> {
     ["tcp", "tcp6"]
         .into_iter()
@@ -247,8 +247,8 @@ fn socket_inode(pid: u32, descriptor: u32) -> Option<u64> {
 
 /// Parses the inode and address from a row of `/proc/net/tcp` in state LISTEN (0A).
 fn parse_listening_row(line: &str) -> Option<(u64, SocketAddr)> {
-    // The columns are `sl`, `local_address`, `rem_address`, `st`, five others, and `inode`. Each `nth(n)` skips `n`
-    // columns after the one read last.
+    // The columns are `sl`, `local_address`, `rem_address`, `st` (the state), five others, and `inode`. `nth(n)` skips
+    // `n` columns and returns the next one.
     let mut fields = line.split_whitespace();
     let local = fields.nth(1)?;
     let state = fields.nth(1)?;

@@ -1,13 +1,13 @@
 //! Prepares a *handover*, which moves traffic from the old HAProxy process to the new one during a reload.
 //!
-//! Preparation does not affect traffic. It chooses a strategy, installs inactive firewall rules and enables socket
-//! *migration*: when a listener closes, the kernel moves its queued connections to another listener on the same port.
+//! A handover uses one of these strategies:
 //!
-//! The strategies either pass the listening sockets on (`pass-fds`), rely on migration (`migrate`), or use a firewall
-//! to delay new connections (`hold-syn`, `drop-syn`).
+//! - `pass-fds` passes the listening sockets to the new process.
+//! - `migrate` relies on socket *migration*: the kernel moves a closed listener's queued connections to the new one.
+//! - `hold-syn` and `drop-syn` delay new connections with firewall rules, which are active only for a short *window*.
 //!
-//! An *obstacle* is the reason why a strategy cannot be used. The firewall rules are active only during a short
-//! *window*. A *marker file* lists the firewalls that contain rules, so that the rules can be removed after a crash.
+//! Preparation does not affect traffic. It chooses a strategy, installs inactive firewall rules and enables migration.
+//! A *marker file* lists the firewalls that contain rules, so that the rules can be removed after a crash.
 
 use hafleet_model::with_causes;
 use std::path::Path;
@@ -40,8 +40,8 @@ impl PreparedHandover {
 }
 
 impl Inspector {
-    /// Determines which strategies cannot be used for a reload, and why. `next_config` is the text of the new
-    /// configuration, or `None` to check only the running configuration.
+    /// Returns the *obstacles*, which are the reasons why individual strategies cannot be used. `next_config` is the
+    /// text of the new configuration, or `None` to check only the running configuration.
     pub(super) async fn handover_obstacles(&self, next_config: Option<&str>) -> HandoverObstacles {
         let settings = self.settings();
         let firewall_obstacle = handover::firewall_obstacle(settings.firewall);
@@ -113,7 +113,7 @@ impl Proxy {
                     let reason = with_causes(&error);
                     tracing::warn!(strategy = %choice.strategy, reason, "failed to prepare a handover strategy");
                     match error {
-                        // Rule out only migration. The chosen strategy may be `pass-fds`, which also works without it.
+                        // `pass-fds` also tries to enable migration, but works without it. Rule out only `migrate`.
                         HandoverError::Migrate(_) => {
                             obstacles.rule_out(Strategy::Migrate, reason);
                         }
@@ -166,7 +166,7 @@ impl Proxy {
                 }
             }
         }
-        // There is no error to report only if there was no firewall to try.
+        // `first_error` is `None` only if there was no firewall to try.
         let unsupported = || FirewallError::Queue(std::io::ErrorKind::Unsupported.into());
         Err(first_error.unwrap_or_else(unsupported).into())
     }
@@ -215,12 +215,12 @@ pub(super) async fn clean_up_firewall(files: &Files, chain: &str) {
     }
 }
 
-/// Enables socket migration if several HAProxy processes run, as happens when an agent dies during a handover. All but
-/// one are about to be stopped, and migration moves their queued connections to the remaining process.
+/// Enables socket migration if several HAProxy processes run, as happens when an agent dies during a handover. The
+/// *strays* (surplus processes) will be stopped, and migration moves their queued connections to the remaining process.
 pub(super) fn enable_migration_for_strays(files: &Files, requested: HandoverChoice) {
     let may_migrate = matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate);
     if may_migrate && find_managed(files).len() > 1 {
-        // This is best effort: the surplus processes must be stopped even without migration.
+        // This is best effort: the strays must be stopped even without migration.
         let _ = handover::enable_migration();
     }
 }

@@ -43,13 +43,13 @@ pub(super) enum ServiceAction {
 
 impl Proxy {
     /// Starts or reloads the service with the new configuration. If there was an `old` process, returns a description
-    /// of the *handover*: the way in which the listening sockets passed from that process to the new one.
+    /// of the *handover*, which is the transfer of traffic from the old process to the new one.
     pub(super) async fn replace_by_service(
         &mut self,
         next: &NextProcess<'_>,
         old: Option<ActiveProcess>,
     ) -> Result<Option<String>, ApplyError> {
-        // The agent can test addresses only in its own network namespace.
+        // The check binds each address, so it works only if the agent and HAProxy share a network namespace.
         if !self.inspector.is_in_another_network() {
             reject_non_local_addresses(next)?;
         }
@@ -111,8 +111,10 @@ impl Proxy {
         )))
     }
 
-    /// Enables socket migration, which moves the connections in a closed listener's accept queue to the new process. On
-    /// the first reload of a previously unmanaged HAProxy, the agent cannot know whether the service would reset them.
+    /// Enables socket migration, which moves the connections in a closed listener's accept queue to the new process.
+    ///
+    /// A *takeover* is the first reload of a previously unmanaged HAProxy. The agent cannot know whether the service's
+    /// reload would reset the queued connections, so it enables migration as a precaution.
     fn enable_migration_for_takeover(&self) {
         let requested = self.inspector.settings().handover;
         if matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate) {
@@ -140,11 +142,11 @@ impl Proxy {
         Ok(())
     }
 
-    /// Starts or reloads the service, and describes the command used. Returns `None` if no command was run.
+    /// Starts or reloads the service. Returns a description of the command that was run, or `None` if there was none.
     async fn trigger_service(&self, action: ServiceAction) -> Result<Option<String>, ServiceError> {
         let settings = self.inspector.settings();
         let command = match (action, &settings.process) {
-            // In this mode, an external supervisor restarts HAProxy.
+            // In signal mode, only an external supervisor starts HAProxy.
             (ServiceAction::Start, ProcessMode::Signal) => return Ok(None),
             (ServiceAction::Reload, ProcessMode::Signal) => {
                 reload_master(&self.inspector.service_processes())?;
@@ -200,8 +202,8 @@ impl Proxy {
         process: ProcessId,
     ) -> Result<(), ApplyError> {
         let timeout = self.inspector.settings().verify_timeout;
-        // If HAProxy runs in a container, its runtime socket is reached through a symlink to `/proc/PID/root`. That
-        // process may exit while the master reloads, so renew the symlink before each retry.
+        // If HAProxy runs in a container, its runtime socket is reached through a symlink to `/proc/PID/root`. The
+        // process with that PID may exit while the master reloads, so renew the symlink before each retry.
         let renew_symlink = || self.inspector.link_container_socket(&next.socket);
         verify::wait_until_serving(process, &next.socket, timeout, renew_symlink).await?;
         let current = next.to_active(process);
@@ -359,8 +361,8 @@ async fn query_master(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&reply).into_owned())
 }
 
-/// Rejects listeners on addresses that this machine does not have. The reload must not even be attempted: if the
-/// service uses `-sf`, a failed bind pauses the active process for about 2 s.
+/// Rejects listeners on addresses that this machine does not have. Such a reload would not only fail: if the service
+/// uses `-sf`, the failed bind would also pause the active process for about 2 s.
 fn reject_non_local_addresses(next: &NextProcess<'_>) -> Result<(), StartError> {
     let diagnostics = next.rendered.listeners().iter().filter_map(|listener| {
         let address = listener.address?;
@@ -380,7 +382,7 @@ fn reject_non_local_addresses(next: &NextProcess<'_>) -> Result<(), StartError> 
     Err(StartError::Rejected(Diagnostics(diagnostics)))
 }
 
-/// Parses `[failed: N]` in the master's line (Management Guide, section 9.4.1). A line without it means 0.
+/// Parses `[failed: N]` in the master's line of `show proc` (Management Guide, section 9.4.1). The default is 0.
 fn parse_failed_reloads(reply: &str) -> Option<u32> {
     let mut lines = reply.lines();
     let master = lines.find(|line| line.split_whitespace().nth(1) == Some("master"))?;

@@ -70,7 +70,7 @@ async fn rejections_are_distinguished_from_confirmations() {
     let error = socket.execute(&set_weight).await.unwrap_err();
     assert!(error.to_string().contains("No such server."), "{error}");
 
-    // Even `query`, which accepts arbitrary replies, treats "Unknown command" as a rejection.
+    // Unlike `execute`, `query` expects no particular reply. It still treats "Unknown command" as a rejection.
     let (_dir, socket) = mock_socket(
         b"Unknown command: 'x', but maybe\n  show info\n\n",
         AfterReply::Close,
@@ -131,7 +131,7 @@ async fn mock_session_socket(
 
 #[tokio::test]
 async fn session_separates_replies_and_reports_rejections() {
-    // The first reply is for the `prompt` command, which opens the session.
+    // The first reply is for the `prompt` command, which opens the session. Each reply ends with the prompt `> `.
     let replies: &[&[u8]] = &[
         b"\n> ",
         b"New server registered.\n\n> ",
@@ -158,7 +158,7 @@ async fn session_separates_replies_and_reports_rejections() {
 }
 
 #[tokio::test]
-async fn session_failures_have_distinct_errors() {
+async fn session_distinguishes_timeout_truncation_oversize_and_rejection() {
     let command = Command::from_static("show map");
     let (_dir, socket) = mock_session_socket(&[b"\n> ", b"incomplete"], AfterReply::KeepOpen).await;
     let socket = socket.with_timeout(Duration::from_millis(30));
@@ -181,7 +181,7 @@ async fn session_failures_have_distinct_errors() {
         "{too_long}"
     );
 
-    // HAProxy rejects the `prompt` command, so the session does not open.
+    // The mock rejects the `prompt` command, so the session does not open.
     let (_dir, socket) =
         mock_session_socket(&[b"Permission denied\n\n> "], AfterReply::Close).await;
     let rejected = socket.session().await.unwrap_err();

@@ -6,10 +6,10 @@
 //! The agent re-executes its own binary with the argument [`SUBCOMMAND`], and sends a [`SandboxRequest`] on standard
 //! input. In the child, [`serve`] applies these restrictions, and then executes HAProxy or expands the template:
 //!
-//! - `privileges`: memory and CPU limits, the user `nobody` if the agent is root, no capability except the one needed
-//!   to read root's private key files, and no way to gain privileges;
-//! - `filesystem`: read access only to the [`ReadAccess`] paths, no write access, and no TCP (Landlock);
-//! - `seccomp`: no connections, no new processes, and no other way to modify files.
+//! - `privileges` limits memory and CPU time, and prevents gaining privileges. If the agent is root, the child runs as
+//!   `nobody`. It keeps only the Linux capability that is needed to read root's private key files.
+//! - `filesystem` uses Landlock to deny writes, TCP, and reads outside the [`ReadAccess`] paths.
+//! - `seccomp` denies the system calls that connect, start processes or modify files.
 //!
 //! In a dry run, which tests routing with real requests, HAProxy is also allowed to respond to its clients.
 //!
@@ -52,7 +52,7 @@ const TEMPLATE_LIMITS: ResourceLimits = ResourceLimits {
     memory: 1 << 30,
     time: 10,
 };
-/// The stack size for template expansion. The engine recurses for each part of an expression.
+/// The stack size for template expansion. The engine is recursive, so a long expression needs a deep stack.
 const TEMPLATE_STACK_BYTES: usize = 256 << 20;
 /// The size limit of a child's response. JSON escaping can turn each byte of template output into six bytes.
 const MAX_RESPONSE_BYTES: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
@@ -85,7 +85,7 @@ pub(crate) enum SandboxRequest {
     DryRun(DryRunRequest),
     /// Expands a template and prints the result.
     Expand(Template),
-    /// Applies the restrictions and prints the [`SandboxLayers`] that the machine supports.
+    /// Applies the restrictions, and prints which of them the machine supports ([`SandboxLayers`]).
     #[serde(rename = "Try")]
     Probe,
 }
@@ -175,7 +175,7 @@ impl Sandbox {
                     "this binary cannot run as a sandbox: its main does not start with sandbox::serve",
                 ));
             }
-            // This link still works if an upgrade has replaced or removed the binary's file.
+            // `/proc/self/exe` still works if an upgrade has replaced or removed the binary's file.
             Launcher::CurrentExe => Path::new("/proc/self/exe"),
         };
         let mut command = Command::new(program);

@@ -118,7 +118,7 @@ frontend server
         ));
         apply(&mut proxy, &spec, 1).await;
         // Each case is a request and its expected statuses: one per HTTP version that the bind accepts, HTTP/1.1 first.
-        // Over HTTP/2, the URL is absolute, so `url_beg /admin` does not match.
+        // Over HTTP/2, HAProxy sees an absolute URL (`https://…`), so `url_beg /admin` does not match.
         let cases: [(&str, &[u16]); 14] = [
             ("https://a.test:8443/", &[200, 200]),
             ("https://a.test:8443/admin", &[403, 200]),
@@ -229,7 +229,7 @@ backend chained
     server a abns@second
 ",
         );
-        // Each case is a request, its predicted result, and the reasons why a real request might get another result.
+        // Each case is a request, its predicted result, and its *differences*: reasons why production might differ.
         let cases: [(&str, &str, &[D]); 18] = [
             ("http://a/", "backend app", &[]),
             ("http://a:81/", "backend app", &[D::ProxyProtocol]),

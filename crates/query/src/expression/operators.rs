@@ -139,7 +139,7 @@ fn predicate(
     Ok(result)
 }
 
-/// Returns the number of bytes that `left + right` allocates or copies. An unshared left operand is extended in place.
+/// Returns how many bytes `left + right` copies. `left` is copied only if it is shared, and otherwise grows in place.
 fn concat_bytes(left: &Value, right: &Value) -> usize {
     let copied_len = |ref_count: usize, length: usize| if ref_count == 1 { 0 } else { length };
     match (left, right) {
@@ -177,7 +177,7 @@ pub(super) fn compare(
     order.ok_or_else(|| EvalError::failed(TYPE_MISMATCH))
 }
 
-/// Compares two values deeply. A value that occurs several times through a shared `Arc` is charged each time.
+/// Compares two values recursively. Charges the budget for each occurrence of a value, even if they share one `Arc`.
 fn equal(left: &Value, right: &Value, budget: &mut Budget) -> Result<bool, EvalError> {
     budget.charge_steps(1)?;
     match (left, right) {

@@ -11,8 +11,7 @@ use crate::packet::{GossipEntry, Packet};
 use crate::plan::Millis;
 
 const CLONE_GOSSIP_INTERVAL: Millis = 250;
-/// The number of messages after which a clone stops. A real clone stops when its agent detects the original node. The
-/// simulation uses this limit instead.
+/// The number of messages after which a simulated clone stops. A real clone stops when it detects the original node.
 const MAX_CLONE_MESSAGES: u64 = 20;
 
 /// A cloned machine that gossips under the ID of a fleet member.
@@ -120,8 +119,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Handles a node that has seen its own ID in gossip with a higher `generation`. The node restarts with an even
-    /// higher generation. I5 is violated unless `generation` belongs to a clone.
+    /// Handles a node that has seen its own ID in gossip with a higher `generation`. Only a clone may cause this, and
+    /// any other cause violates I5. The node restarts with a generation above the clone's.
     pub(super) fn on_newer_generation(&mut self, node: usize, generation: u64) -> StepResult {
         if !self.clones.contains(&(node, generation)) {
             let message = format!("n{node} sees a newer generation {generation} of itself");

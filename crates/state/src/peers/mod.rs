@@ -31,7 +31,6 @@ pub enum PeerCallError {
     Final(Failure),
 }
 
-/// A client for one other agent.
 pub struct Peer {
     node: NodeId,
     channel: Channel,
@@ -45,8 +44,8 @@ pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failu
     })
 }
 
-/// The reason why a node did not return its partial result of a fleet-wide query. In this file, a [`Part`] is such a
-/// partial result, not a team's part of the spec.
+/// The reason why a node did not return its [`Part`]. Here a part is one node's partial result of a fleet-wide query,
+/// and not a team's part of the spec.
 #[derive(Debug)]
 pub struct PartError {
     pub message: String,
@@ -81,7 +80,7 @@ impl Peer {
         })
     }
 
-    /// Fetches the plan by which `node` would apply `spec`. Sends the spec's `files` too, in case the node lacks them.
+    /// Fetches the plan for applying `spec` on `node`. Sends the spec's `files` too, in case the node lacks them.
     /// A failure is returned in the plan's `error` field.
     pub async fn plan(
         cluster: &Cluster,
@@ -142,8 +141,8 @@ impl Peer {
         }
     }
 
-    /// Sends the servers that this node discovered in its local container engine to the peer, which must be the leader.
-    /// `Said` is the protobuf type of that report; compatibility prevents renaming it.
+    /// Sends the peer, which must be the leader, a `report` of the servers found in this node's container engine.
+    /// The report's protobuf type keeps the name `Said` for compatibility.
     pub async fn publish(
         mut self,
         report: v1::publish_found_request::Said,
@@ -186,7 +185,6 @@ impl Peer {
         peer.unpack(response).map(|trace| trace.parts)
     }
 
-    /// Fetches the newest `limit` records from the audit log of `node`.
     pub async fn audit(
         cluster: &Cluster,
         node: NodeId,
@@ -282,7 +280,7 @@ fn lacks_response(status: &Status) -> bool {
 /// Returns whether the connection failed or the call timed out, which leaves its outcome unknown.
 fn is_transport_failure(status: &Status) -> bool {
     use tonic::Code;
-    // Errors from the peer's handlers always have details. Transport errors have none.
+    // The peer's handlers can return these codes too, but always with details. Transport errors have no details.
     let has_details = !status.details().is_empty();
     matches!(
         status.code(),

@@ -58,8 +58,8 @@ pub(super) async fn run(
         ));
     }
 
-    // The adoption concatenated all configuration files into the first one, which the agent manages. `record.text` is
-    // that file's content at the time of the adoption.
+    // The adoption concatenated all HAProxy configuration files into the first file, which the agent now manages.
+    // `record.text` is that file's content directly after the adoption.
     let Some((managed_file, backup)) = record.files.first() else {
         return Err(Failure::invalid("the adoption record lists no files"));
     };
@@ -147,8 +147,8 @@ fn reinstate_adoption(
     managed_file: &Path,
     config_text: &str,
 ) -> Result<(), Failure> {
-    // `join_files` writes nothing if there is only one configuration file, so also write the managed file directly.
-    // Despite its module, `agent_config::write` works for any file. It keeps the file's permissions.
+    // `join_files` merges several original files into the managed file again, but does nothing for a single file.
+    // The second call covers that case. `agent_config::write` works for any file, and keeps its permissions.
     record.join_files(config_text)?;
     agent_config::write(managed_file, config_text)?;
     if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
@@ -185,8 +185,8 @@ fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
     let diff = TextDiff::from_lines(adopted, body);
     let changes = diff.iter_all_changes();
     let inserted = changes.filter(|change| change.tag() == ChangeTag::Insert);
-    // Ignore a line if only its position, its whitespace or the directory of a file path has changed. Directories
-    // change when `adopt --merge` copies files into the spec.
+    // Ignore a line that has only moved or changed its whitespace. Also ignore the directories in file paths, because
+    // they change when `adopt --merge` copies files into the spec.
     let collapse_whitespace = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     let normalize = |line: &str| collapse_whitespace(&strip_directories(line));
     let adopted_lines: BTreeSet<_> = adopted.lines().map(normalize).collect();
@@ -270,8 +270,8 @@ async fn reload(
     }
 }
 
-/// Sets the drain and maintenance states in `desired` again after the reload. Repeats this until
-/// [`REQUIRED_CONFIRMATIONS`] consecutive polls show these states.
+/// Reapplies the `desired` drain and maintenance states, which the reload has reset. Keeps correcting the states until
+/// [`REQUIRED_CONFIRMATIONS`] consecutive polls match.
 async fn restore_server_states(
     config_text: &str,
     haproxy: &HaproxyInstance,
@@ -339,7 +339,7 @@ mod tests {
             ["server b 192.0.2.2:80"]
         );
         assert!(added_since_adoption(adopted, adopted).is_empty());
-        // The first line is not listed, because only the directory changed. In the second, the file name changed too.
+        // ACL `a` is not listed, because only its directory changed. ACL `b` is listed, because its file name changed.
         let local_paths = "acl a src -f /x/a.lst\nacl b path,map(/x/b.map) -m found\n";
         let fleet_paths =
             "acl a src -f \"${M}/files/a.lst\"\nacl b path,map(\"'${M}/files/c.map'\") -m found\n";

@@ -91,8 +91,8 @@ impl Default for Columns {
 }
 
 impl Columns {
-    /// Formats one line. `request` comes last because the client controls its text, and could otherwise imitate the
-    /// columns after it.
+    /// Formats one line. The HTTP client controls the text of `request`, so `request` comes last. In an earlier
+    /// position, it could fake the remaining columns.
     fn format(&mut self, cells: [&str; HEADER.len()], request: &str) -> String {
         let mut line = String::new();
         for (cell, width) in cells.iter().zip(&mut self.0) {

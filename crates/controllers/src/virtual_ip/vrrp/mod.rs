@@ -1,4 +1,4 @@
-//! VIPs that keepalived moves by VRRP.
+//! Virtual IPs (VIPs) that keepalived moves between nodes with VRRP.
 //!
 //! The [`supervisor`] (`hafleet agent vrrp`) runs keepalived independently of the agent. The agent's [`controller`]
 //! communicates with the supervisor through [`files`]. The [`monitor`] reports VIPs that do not work.

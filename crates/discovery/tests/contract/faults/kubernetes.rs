@@ -133,7 +133,7 @@ async fn mistakes_in_the_spec_are_explained() {
     let warning = "Service shop/wbe does not exist; the namespace has web";
     assert_eq!(response.warnings, [warning.to_owned()].into());
 
-    // These are errors: a Service without a NodePort, an ExternalName Service, an unknown port and an unknown cluster.
+    // Four mistakes are errors: no NodePort, an ExternalName Service, an unknown port and an unknown cluster.
     fake.put(
         "services",
         "internal",
@@ -171,7 +171,7 @@ async fn mistakes_in_the_spec_are_explained() {
 #[tokio::test]
 async fn failed_page_or_missing_permission_is_an_error() {
     let mut fake = Fake::start().await.unwrap();
-    // Twelve slices need several pages.
+    // Add twelve slices, so that the list response has several pages.
     for number in 1..=12 {
         fake.add(number).await;
     }
@@ -195,7 +195,7 @@ async fn failed_page_or_missing_permission_is_an_error() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 
-    // Watch requests still fail with 403, and all other requests succeed. The access check must detect this.
+    // The last failure above is still set, so only watch requests fail. The access check must detect even that.
     assert!(
         fake.client()
             .check_access(&Fake::query(Via::Pods))
@@ -216,7 +216,7 @@ async fn access_check_rereads_the_kubeconfig_and_leaks_no_secrets() {
     };
     assert_eq!(check().await, Ok(()));
 
-    // The API server rejects the kubeconfig's initial token.
+    // Make the API server reject `first-token`, the token in the initial kubeconfig.
     fake.state
         .send_modify(|state| state.failure = Some(("first-token", 401)));
     assert!(check().await.unwrap_err().contains("invalid or expired"));

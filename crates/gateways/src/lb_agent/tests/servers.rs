@@ -1,4 +1,5 @@
-//! Tests of `/getBackends` in the lb-agent API. In these tests, it lists the servers of the backend `app`.
+//! Tests of `/getBackends` in the lb-agent API. Despite its name, the endpoint lists servers: here, those of the
+//! backend `app`.
 
 use super::*;
 
@@ -6,7 +7,7 @@ use super::*;
 const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
-/// Posts to `path` as a viewer, with `only_prefix` set to `prefix` and with HAProxy's state names.
+/// Posts to `path` as a viewer. The response has HAProxy's state names, and only servers that start with `prefix`.
 async fn get_backends_as_viewer(
     agent: MockAgent,
     prefix: &str,
@@ -51,7 +52,7 @@ async fn every_haproxy_status_maps_to_elb_state() {
             ..MockAgent::default()
         };
 
-        // In HAProxy's format, the state is the status itself.
+        // In HAProxy's format, the response's `state` field holds HAProxy's status.
         let haproxy_format_agent = MockAgent {
             stats_by_node: agent.stats_by_node.clone(),
             ..MockAgent::default()
@@ -61,7 +62,7 @@ async fn every_haproxy_status_maps_to_elb_state() {
         let haproxy_state = haproxy_response["message"][0]["state"].as_str().unwrap();
         assert!(haproxy_state.starts_with(status), "{haproxy_response}");
 
-        // In ELB's format, the state is mapped, and the status moves to the description.
+        // In ELB's format, the state is an ELB state, and HAProxy's status appears in the description.
         let (_, response) = backends_with_format(StateFormat::Elb, agent, "", "/getBackends").await;
         let server = &response["message"][0];
         assert_eq!(
@@ -125,7 +126,7 @@ async fn server_is_up_only_if_all_nodes_agree() {
 }
 
 #[tokio::test]
-async fn missing_node_or_backend_is_an_error() {
+async fn unresponsive_node_or_missing_backend_is_an_error() {
     let missing = Missing {
         node_id: "n2".to_owned(),
         reason: "it did not answer within 2000 ms".to_owned(),

@@ -35,6 +35,7 @@ fn host_errors(team: &Team, part: &Part) -> impl Iterator<Item = Diagnostic> {
     })
 }
 
+/// Returns `(field path, host)` for each host in the rules, routing tests and certificates of `part`.
 fn hosts_with_paths(part: &Part) -> impl Iterator<Item = (String, String)> {
     let rules = part.rule_hosts();
     let rules = rules.filter_map(|(path, host)| Some((path, host?.to_owned())));
@@ -52,7 +53,7 @@ fn hosts_with_paths(part: &Part) -> impl Iterator<Item = (String, String)> {
 }
 
 /// Reports file references that a part may not make. A part may refer only to entries of the spec's `files`, because
-/// HAProxy would read any other name as a path on the node's disk.
+/// HAProxy would read any other name from the node's disk.
 fn file_errors(spec: &Spec, part: &Part) -> impl Iterator<Item = Diagnostic> {
     part.files().into_iter().filter_map(|(path, name)| {
         let problem = if !spec.files.contains_key(name) {
@@ -66,11 +67,11 @@ fn file_errors(spec: &Spec, part: &Part) -> impl Iterator<Item = Diagnostic> {
     })
 }
 
-/// Returns whether the admin's spec uses the file `name` only for other purposes than the part does, for example as a
-/// map. `path` is the part's field path, which ends in `allow_file` or `deny_file`.
+/// Returns whether the admin's spec uses the file `name`, but never in the same kind of field as the part does. `path`
+/// is the part's field path, which ends in `allow_file` or `deny_file`.
 ///
-/// A part must not refer to such a file. The leader converts each file in `allow_file` or `deny_file` to a list of
-/// CIDRs, so the part's reference could change the content that the admin's rules read.
+/// For example, the admin's rules may read the file as an HAProxy map. The leader converts every `allow_file` and
+/// `deny_file` to a list of CIDRs, so a reference from the part could change the content of that map.
 fn has_other_purpose(spec: &Spec, name: &str, path: &str) -> bool {
     let mut is_used_by_admin = false;
     // `verbatim_texts` yields the admin's raw configuration and the values of `allow_file` and `deny_file`.

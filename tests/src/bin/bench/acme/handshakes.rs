@@ -22,7 +22,7 @@ const NAME: &str = "failed handshakes during certificate replacement";
 const PORT: u16 = 8443;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Replaces a certificate `rounds` times.
+/// Counts the failed handshakes during `rounds` replacements of a certificate.
 pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let result = count_failures(rounds);
     vec![result.unwrap_or_else(|reason| Measurement::missing(NAME, "", &reason))]
