@@ -1,4 +1,4 @@
-//! Compares a certificate that the fleet stores with the spec entry of the same name.
+//! Compares a stored certificate with the entry of the same name in the spec's `certificates` section.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -42,7 +42,7 @@ impl fmt::Display for ReplacementReason {
 }
 
 impl StoredCertificate {
-    /// Returns `None` if the certificate is missing or unreadable. `previous` avoids parsing an unchanged certificate.
+    /// Returns `None` if the certificate is missing or unreadable. Reuses the parsed `previous` if it is unchanged.
     pub fn read(secrets: &Secrets, name: &CertificateName, previous: Option<Self>) -> Option<Self> {
         let pem = secrets.get(name)?;
         let leaf = match previous.filter(|previous| previous.pem == *pem) {
@@ -61,8 +61,8 @@ impl StoredCertificate {
 
     /// Returns why the spec entry `order` needs a new certificate, or `None` if the stored certificate matches it.
     ///
-    /// The entry is compared with the original request, not with the issued certificate. Otherwise, a CA that adds a
-    /// name would cause an endless series of orders.
+    /// The entry is compared with the request that was sent to the CA, not with the issued certificate. A CA may add a
+    /// name to the certificate. Such a certificate would never match the entry, and would be ordered again endlessly.
     pub fn replacement_reason(&self, order: &CertificateOrder) -> Option<ReplacementReason> {
         let Some(record) = &self.record else {
             return Some(ReplacementReason::Uploaded);

@@ -29,7 +29,7 @@ pub use hafleet_query::wire::timestamp;
 use crate::v1;
 
 impl v1::NodeDetail {
-    /// Returns the client connections of the current and old HAProxy processes, or `None` if HAProxy did not respond.
+    /// Counts the client connections of the current and old HAProxy processes. `None` if HAProxy did not respond.
     pub fn connections(&self) -> Option<u64> {
         let old_processes = self.old_processes.iter();
         let old: u64 = old_processes.map(|old| u64::from(old.connections)).sum();

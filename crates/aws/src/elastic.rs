@@ -46,7 +46,7 @@ pub struct PrivateAddress {
 
 impl PrivateAddress {
     /// Returns whether the address is in an *edge zone*: a Local Zone or Wavelength Zone, such as `us-west-2-lax-1a`.
-    /// In contrast, a regular zone's name is the region plus one letter, and its network border group is the region.
+    /// The name of any other zone is the region plus one letter. Only edge zones have their own network border groups.
     pub fn is_in_edge_zone(&self) -> bool {
         self.zone.as_ref().is_some_and(|zone| {
             let suffix = zone.strip_prefix(&self.region);

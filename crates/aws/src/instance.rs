@@ -57,8 +57,8 @@ pub struct SecurityGroup {
 /// The Auto Scaling lifecycle state of an instance, such as `InService`, `Standby` or `Terminating:WaitState` (Amazon EC2
 /// Auto Scaling API Reference, `Instance.LifecycleState`).
 ///
-/// It can also be `Warmed` for an instance in the group's warm pool, or a Spot status such as `marked-for-termination`
-/// (Amazon EC2 User Guide, "Spot request status").
+/// The value can also be `Warmed` for an instance in the group's warm pool, or a Spot status such as
+/// `marked-for-termination` (Amazon EC2 User Guide, "Spot request status").
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(transparent)]
 pub struct Lifecycle(pub String);

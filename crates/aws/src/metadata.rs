@@ -9,7 +9,7 @@ use aws_config::imds::client::error::ImdsError;
 use crate::cause::format_error_chain;
 use crate::error::SourceError;
 
-/// The timeout of one attempt. It is short because the service is link-local, so no network lies in between.
+/// The timeout of one attempt. It is short because the service is link-local.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 const MAX_ATTEMPTS: u32 = 2;

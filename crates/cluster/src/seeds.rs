@@ -42,7 +42,6 @@ impl ResolvedSeeds {
         self.seeds.values().flatten().copied()
     }
 
-    /// Returns whether every seed has at least one address that matches `predicate`.
     pub(crate) fn all_match(&self, predicate: impl Fn(SocketAddr) -> bool) -> bool {
         let mut seeds = self.seeds.values();
         seeds.all(|resolved| resolved.iter().any(|address| predicate(*address)))

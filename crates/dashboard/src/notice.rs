@@ -1,4 +1,4 @@
-//! Flash messages, which show the result of a form on the page after the redirect.
+//! Notices (flash messages). Submitting a form redirects to a page, on which a notice shows the result.
 
 use std::collections::VecDeque;
 

@@ -129,8 +129,8 @@ fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<F
 
 /// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it.
 ///
-/// Certificates are validated before they are stored. Parsing can therefore fail only if a different agent version did
-/// the validation. Such a certificate is skipped, so that the other certificates can still be used.
+/// Returns `None` if parsing fails, so that the other certificates can still be used. Certificates are validated before
+/// they are stored, so parsing can fail only if a different agent version did the validation.
 fn parse_certificate(name: &CertificateName, pem: &Confidential) -> Option<FleetCertificate> {
     match Bundle::read([pem.expose()]) {
         Ok(bundle) => Some(FleetCertificate {

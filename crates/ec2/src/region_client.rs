@@ -63,7 +63,7 @@ impl RegionClient {
             loader =
                 loader.retry_config(RetryConfig::standard().with_max_attempts(attempts.max(1)));
         }
-        // `base` has the agent's own credentials and region. `config` replaces them with the target's role and region.
+        // `base` has the agent's own credentials and region. `config` is a copy with the target's role and region.
         let base = Box::pin(loader.load()).await;
         let region = Region::new(self.target.region.clone());
         let mut config = base.to_builder().region(region.clone());

@@ -35,7 +35,7 @@ pub fn reexec_with_tuned_malloc() {
         .exec();
 }
 
-/// Returns whether [`reexec_with_tuned_malloc`] set this environment variable. Child processes should not inherit it.
+/// Returns whether [`reexec_with_tuned_malloc`] set this variable. If so, child processes should not inherit it.
 pub fn is_malloc_tuning(name: &OsStr, value: &OsStr) -> bool {
     name == TUNABLES_VARIABLE && value == TUNABLES_VALUE
 }

@@ -1,7 +1,7 @@
 //! One Kubernetes cluster, and the reflectors that its discovery sources share.
 //!
 //! A *reflector* is a task that watches one kind of resource (Services, EndpointSlices or Nodes) and caches the
-//! objects. Sources share reflectors, so the number of watches grows with the namespaces, not with the Services.
+//! objects. All sources in a namespace share its reflectors, so discovering another Service there adds no watch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -110,10 +110,10 @@ impl Projection for Slice {
 
 /// Returns `None` for an endpoint that is not ready, or whose address is an FQDN.
 ///
-/// An unready pod is omitted instead of drained. A faulty control plane may mark all pods as unready, and the spec's
-/// `max_shrink` limits how many servers are removed, but not how many are drained.
+/// An unready pod is omitted instead of drained, because the spec's `max_shrink` limits only how many servers are
+/// removed, not how many are drained. That limit protects against a faulty control plane that marks all pods unready.
 fn project_endpoint(endpoint: discovery::Endpoint) -> Option<Pod> {
-    // The API defines no meaning for additional addresses.
+    // Use only the first address. The Kubernetes API defines no meaning for the others.
     let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
     let conditions = endpoint.conditions.unwrap_or_default();
     let is_terminating = conditions.terminating.unwrap_or(false);

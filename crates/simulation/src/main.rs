@@ -115,7 +115,7 @@ fn run_mutation_tests(arguments: &Arguments, out: &mut impl io::Write) -> anyhow
             let (sender, next_flaw_index) = (sender.clone(), &next_flaw_index);
             scope.spawn(move || {
                 while let Some(flaw) = flaws.get(next_flaw_index.fetch_add(1, Ordering::Relaxed)) {
-                    // Sending fails only after a write to stdout has failed.
+                    // Sending fails only if the loop below has returned early, after a failed write to stdout.
                     let _ = sender.send((*flaw, detect_flaw(*flaw, seeds())));
                 }
             });

@@ -1,7 +1,7 @@
 //! Optional integrations, which the CLI crate selects with Cargo features.
 //!
-//! If a spec needs an integration that this binary lacks, the node rejects the spec. If the fleet already has such a
-//! spec, the node cannot lead. It can still be a follower, because only the leader calls EC2 and watches Kubernetes.
+//! A node rejects a new spec that needs an integration that its binary lacks. If the fleet already has such a spec, the
+//! node cannot lead. The node can still be a follower, because only the leader calls EC2 and watches Kubernetes.
 
 use hafleet_aws::EC2_DISABLED;
 use hafleet_aws::{DisabledEc2, Ec2Factory};
@@ -20,7 +20,7 @@ pub struct Features {
 }
 
 impl Features {
-    /// Returns the constructor of EC2 clients. Without the `ec2` feature, it builds a stub client whose calls all fail.
+    /// Returns the constructor of EC2 clients. Without the `ec2` feature, the clients are stubs whose calls all fail.
     pub fn ec2_factory(self) -> Ec2Factory {
         self.ec2.unwrap_or(DisabledEc2::connect)
     }

@@ -1,5 +1,5 @@
-//! Tests a page of the manual by typing its commands into root shells. Each shell runs on a machine of a [`Site`], a
-//! test network of machines with a real systemd.
+//! Tests a page of the manual by typing its commands into root shells. Each shell runs on a *host*, such as lb1. The
+//! hosts are the machines of a [`Site`], a test network in which every machine runs a real systemd.
 
 mod page;
 mod shell;
@@ -38,7 +38,7 @@ pub struct DocRunner {
     page_path: String,
     steps: VecDeque<Step>,
     commands_run: usize,
-    /// The most recent command's output lines that follow the last matched line. Expected lines must match in order.
+    /// The lines of the last command's output that are still unmatched. The page's expected lines must match in order.
     unmatched_output: VecDeque<String>,
     /// The most recently printed join token, which is typed in when a command prompts for it.
     join_token: String,
@@ -79,8 +79,8 @@ impl DocRunner {
         }
     }
 
-    /// Creates a runner with a fleet of lb1, lb2 and lb3, set up as in "Getting started". Returns `None` if this host
-    /// cannot boot systemd.
+    /// Creates a runner with a fleet of lb1, lb2 and lb3, set up as in "Getting started". Returns `None` if the test
+    /// environment cannot boot systemd.
     pub fn with_fleet(page: &str) -> Option<Self> {
         Self::new(page, Site::for_docs(), BTreeMap::new()).set_up_fleet()
     }
@@ -106,7 +106,7 @@ impl DocRunner {
     }
 
     /// Creates a runner whose machines start with an unmanaged HAProxy, and takes over each with `hafleet adopt`.
-    /// Returns `None` if this host cannot boot systemd.
+    /// Returns `None` if the test environment cannot boot systemd.
     pub fn with_adopted(page: &str, load_balancers: &[&str]) -> Option<Self> {
         let mut runner = Self::new(page, Site::for_docs(), BTreeMap::new());
         let config = Site::haproxy_config();
@@ -318,12 +318,11 @@ impl DocRunner {
     /// Waits until `hafleet status` on lb1 reports no problems.
     #[track_caller]
     pub fn wait_healthy(&self) {
-        // The second form is that of releases before 0.4.0, from which the upgrade test starts.
+        // Releases before 0.4.0 print the second summary. The upgrade test starts with such a release.
         let summaries = [": healthy (as seen by lb1)", ": all is well, as lb1"];
         self.wait_status_with_any("lb1", &summaries);
     }
 
-    /// Waits until the output of `hafleet status` on `host` contains `fragment`.
     #[track_caller]
     pub fn wait_status(&self, host: &str, fragment: &str) {
         self.wait_status_with_any(host, &[fragment]);

@@ -38,7 +38,7 @@ pub struct IssuerState {
 }
 
 impl FakeIssuer {
-    /// The ID of the initial key.
+    /// The ID of the initial signing key.
     pub const KEY_ID: &str = "first";
 
     /// Starts a provider on a free port of `ip`.
@@ -105,7 +105,7 @@ impl FakeIssuer {
 }
 
 impl IssuerState {
-    /// Adds valid `iss`, `sub`, `iat` and `exp` claims, unless `claims` overrides them. A null value removes a claim.
+    /// Returns `claims` with valid defaults for `iss`, `sub`, `iat` and `exp`. A claim that is set to null is omitted.
     pub fn complete(&self, claims: Value) -> Value {
         let now = Timestamp::now().as_second();
         let expiry = now + TOKEN_LIFETIME_SECS;

@@ -1,7 +1,7 @@
 //! Tests admissions and temporary access (`--expires-in`).
 //!
-//! An admin *admits* a user or node by issuing its certificate, and the fleet records each admission. When an admin is
-//! revoked, the command lists the users and nodes that this admin admitted.
+//! An admin *admits* a user or node by issuing its certificate, and the fleet records each admission. When
+//! `hafleet pki revoke` revokes an admin, it lists the users and nodes that this admin admitted.
 
 use hafleet_api::v1;
 use hafleet_tests::client::CommandOutput;
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::{EXIT_INVALID, EXIT_REFUSED};
 
-/// Uses the client `admin` to issue a certificate to the user `name`. Saves it where `Fleet::client_as` finds it.
+/// Issues a certificate to the user `name`, acting as `admin`. Saves the certificate where `Fleet::client_as` finds it.
 fn issue_user(fleet: &Fleet, admin: &CliClient<'_>, name: &str, options: &[&str]) -> CommandOutput {
     let out = fleet.ca().directory().with_file_name(name);
     let out = out.display().to_string();
@@ -62,7 +62,7 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     );
     let ada_token = create_token(&ada);
 
-    // Wait until the admissions have replicated to node 1. Then restart only node 1, so that it has no quorum.
+    // Wait until node 1 has the admissions. Then kill all agents and restart only node 1, so that it has no quorum.
     let record = fleet.node(1).settings().data_dir().join("admissions.json");
     wait_until("node 1 has stored the record", FLEET_TIMEOUT, || {
         std::fs::read_to_string(&record).is_ok_and(|text| text.contains("node/n8"))
@@ -105,7 +105,7 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
 
 #[test]
 #[ignore = "needs root"]
-fn renew_reports_that_a_new_certificate_is_not_due() {
+fn recently_issued_certificate_is_not_renewed() {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.create_intermediate_ca();
     issue_user(&fleet, &fleet.client(), "eve", &[]).expect_code(0);
@@ -121,7 +121,7 @@ fn renew_reports_that_a_new_certificate_is_not_due() {
 
 #[test]
 #[ignore = "needs root"]
-fn misspelled_name_is_revoked_with_a_warning() {
+fn revoking_a_misspelled_name_suggests_the_known_name() {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.create_intermediate_ca();
     let (ada, eve) = (fleet.client(), fleet.client_as("eve", &[1]));
@@ -154,7 +154,7 @@ fn misspelled_name_is_revoked_with_a_warning() {
 
 #[test]
 #[ignore = "needs root"]
-fn admin_revoked_while_a_node_was_down_cannot_use_that_node() {
+fn restarted_node_rejects_an_admin_revoked_during_its_downtime() {
     let (fleet, _) = Fleet::start_serving();
     fleet.create_intermediate_ca();
     for name in ["bob", "eve"] {
@@ -188,7 +188,7 @@ fn temporary_access_cannot_be_extended() {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.create_intermediate_ca();
     let (ada, guest) = (fleet.client(), fleet.client_as("guest", &[1]));
-    // For contrast: `--valid-for` only shortens a certificate, which can still be renewed.
+    // Unlike `--expires-in`, `--valid-for` does not limit access. It only shortens a certificate, which can be renewed.
     let renewable_certificate =
         issue_user(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
     assert!(
@@ -219,7 +219,7 @@ fn temporary_access_cannot_be_extended() {
         .run(&["pki", "token", "create"])
         .expect_failure(EXIT_REFUSED, &["cannot create join tokens"]);
 
-    // The admin can grant shorter access. That access expires even while it is in use.
+    // `contractor` can grant access that ends before its own. That access expires even while it is in use.
     let issued = issue_user(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
     assert!(issued.stdout.contains("access ends at"), "{issued}");
     guest.run(&["nodes"]).expect_code(0);

@@ -137,8 +137,8 @@ impl Rfc2136Fleet {
         })
     }
 
-    /// Waits until `name` resolves to the given nodes. Returns the name's ownership TXT record, which has the leader,
-    /// term and sequence number of the last write.
+    /// Waits until `name` resolves to the nodes with these `numbers`. Returns the name's ownership TXT record, which
+    /// has the leader, term and sequence number of the last write.
     #[track_caller]
     fn wait_published(&self, name: &str, numbers: &[usize]) -> Ownership {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();

@@ -21,8 +21,8 @@ use hafleet_tests::scratch::ScratchDir;
 
 use crate::EXIT_INVALID;
 
-/// Runs `hafleet` locally without a fleet. Sets two environment variables for [`probe_script`]. The sandbox must pass
-/// on `GREETING`, and must hide systemd's `NOTIFY_SOCKET`.
+/// Runs `hafleet` locally without a fleet. Sets two environment variables for [`probe_script`]. Inside the sandbox,
+/// `GREETING` must be visible, and systemd's `NOTIFY_SOCKET` must be hidden.
 fn run_locally(scratch: &ScratchDir, args: &[&str]) -> CommandOutput {
     let client = CliClient {
         namespace: None,
@@ -45,7 +45,7 @@ fn check_locally(scratch: &ScratchDir, spec: &str) -> CommandOutput {
 }
 
 /// Returns a Lua script that tries to access files, processes and the environment. The script then raises an error
-/// whose message lists the results.
+/// whose message shows which attempts succeeded, as in `report: make=false append=false …`.
 fn probe_script(directory: &Path) -> String {
     let attempts = [
         ("make", "io.open(dir .. '/marker', 'w')"),
@@ -101,7 +101,7 @@ fn all_sandbox_layers_are_available() {
 }
 
 #[test]
-fn admin_check_reads_referenced_files() {
+fn local_check_reads_referenced_files() {
     let scratch = ScratchDir::new();
     let response = "HTTP/1.0 503 No\r\ncontent-length: 0\r\n\r\n";
     let error_file = scratch.file("503.http", response);
@@ -235,7 +235,7 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
         "resolv.conf",
         "nameserver 127.0.0.1\noptions attempts:1 timeout:1\n",
     );
-    // Checks a spec whose backend server has the host name `server`. A bind mount makes `serve_dns` the resolver.
+    // `check` checks a spec with the host name `server`. A bind mount of resolv.conf makes `serve_dns` the resolver.
     let check = |server: &str| {
         let spec = format!(
             "version: 1\nhaproxy_cfg: |\n  global\n      log logs.example:514 local0\n  \
@@ -272,7 +272,7 @@ fn fleet_with_viewer() -> Fleet {
 
 #[test]
 #[ignore = "needs root"]
-fn viewer_may_check_only_raw_lines_of_the_current_spec() {
+fn viewer_cannot_check_new_raw_lines() {
     let fleet = fleet_with_viewer();
     let scratch = fleet.scratch();
     let check = |user: &str, spec: &str| {
@@ -366,7 +366,7 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
 
 #[test]
 #[ignore = "needs root"]
-fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
+fn viewer_sandbox_hides_keys_and_unreferenced_files() {
     let fleet = fleet_with_viewer();
     let scratch = fleet.scratch();
     let (admin, viewer) = (fleet.client(), fleet.client_as("vic", &[1]));
@@ -386,7 +386,8 @@ fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
     let ticket_keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
     let unrelated = scratch.file("unrelated", "secret");
 
-    // The script has six probes: it opens five files and reads `PATH`. A response header has `y` or `n` for each probe.
+    // The script has six probes: it opens five files and reads `PATH`. The response header `x-seen` has one letter per
+    // probe: `y` for success, or `n` for failure.
     let file_probes = [&managed_pem, &pem_file, &ticket_keys, &unrelated, &list]
         .map(|file| format!("io.open({file:?})"));
     let probes: Vec<_> = file_probes

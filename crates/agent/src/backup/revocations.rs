@@ -1,5 +1,7 @@
-//! Restores revocations. A fleet that reuses the original root CA accepts the original fleet's certificates, so it must
-//! also reject the revoked ones. Revocation lists (CRLs) accumulate, so an old CRL never undoes a later revocation.
+//! Restores the certificate revocation lists (CRLs) of a backup.
+//!
+//! If this fleet reuses the root CA of the backed-up fleet, it accepts that fleet's certificates. It must therefore
+//! also honour that fleet's revocations. CRLs accumulate, so restoring an old CRL never undoes a later revocation.
 
 use std::time::SystemTime;
 
@@ -18,8 +20,8 @@ pub(super) fn shares_root_ca(trust: &TrustApi, backup: &Backup) -> bool {
         .any(|fingerprint| backup.root_cas.contains(fingerprint))
 }
 
-/// Publishes the CRLs in `backup` that were signed by a CA that this fleet trusts. CRLs from the original fleet's
-/// intermediate CA are signed again with this fleet's intermediate CA.
+/// Publishes the CRLs in `backup`. A CRL from a CA that this fleet trusts is published unchanged. A CRL from the
+/// backed-up fleet's intermediate CA is first signed again with this fleet's intermediate CA.
 pub(super) async fn restore(trust: &TrustApi, backup: &Backup) -> Result<(), Failure> {
     if !shares_root_ca(trust, backup) {
         return Ok(());

@@ -4,11 +4,11 @@
 
 use super::*;
 
-/// An intermediate CA renews node certificates, so a certificate has only 7 days left if its renewal is failing.
+/// Nodes renew their certificates early, with an intermediate CA. With only 7 days left, renewal must be failing.
 #[test]
 fn unrenewed_node_certificates_are_reported() {
-    // Gives lb2 a 30-day certificate that expires in `days_left` days. Returns `(id, level, suggests_ca)` for each
-    // problem. `suggests_ca` is true if the remedy is to create an intermediate CA.
+    // `problems_at` gives lb2 a 30-day certificate that expires in `days_left` days. It returns `(id, level,
+    // suggests_ca)` for each problem. `suggests_ca` is true if the remedy is to create an intermediate CA.
     let problems_at = |days_left: i64, has_ca| {
         let (mut view, spec) = fleet();
         let report = Arc::make_mut(&mut view.members[1].report);

@@ -18,7 +18,8 @@ const MAX_APPLY_LAG_MS: i64 = 60_000;
 /// A node with this many old HAProxy processes gets a warning. A few are normal after reloads if some clients are slow.
 const OLD_PROCESS_THRESHOLD: u32 = 5;
 
-/// Reports that HAProxy is not serving. The agent cannot replace a suspended or hung process, so an operator must act.
+/// Reports that HAProxy is not serving. If its process is suspended or hung, the remedy is for an operator to send a
+/// signal, because the agent cannot replace such a process.
 fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     let id = &report.id;
     let (pid, stall_reason) = (report.data_plane.pid, report.data_plane.stall_reason);
@@ -178,8 +179,8 @@ impl HealthSnapshot<'_> {
             if report.canary.is_none() {
                 return Some(local_config_problem(id, local_config));
             }
-            // On a canary, `local_config` describes the candidate. If the node has also failed to apply the fleet's
-            // spec, skip the candidate and report that failure below.
+            // On a canary, `local_config` describes the rollout's candidate. A failure to apply the fleet's spec takes
+            // precedence over a failure to apply the candidate, and is reported below.
             if !matches!(report.apply, ApplyState::Failed { .. }) {
                 return failed_candidate_problem(id, local_config);
             }
@@ -202,7 +203,6 @@ impl HealthSnapshot<'_> {
         self.lagging_node_problem(report)
     }
 
-    /// Reports a node that has not applied the newest spec within [`MAX_APPLY_LAG_MS`].
     fn lagging_node_problem(&self, report: &NodeReport) -> Option<Problem> {
         let (id, spec) = (&report.id, self.spec?);
         let (newest_revision, written_at_ms) = (spec.id.revision, spec.written_at_ms);
@@ -250,7 +250,7 @@ fn local_config_problem(id: &NodeId, local_config: &LocalConfiguration) -> Probl
 }
 
 fn failed_candidate_problem(id: &NodeId, candidate: &LocalConfiguration) -> Option<Problem> {
-    // The `rollout` problem covers healthy canaries, so only a failure is reported here.
+    // Report only a failure. A healthy canary is already covered by the problem with the ID `rollout`.
     let error = candidate.error.as_ref()?;
     Some(Problem {
         cause: truncate_text(error),

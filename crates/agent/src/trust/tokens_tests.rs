@@ -100,7 +100,6 @@ fn rejection_states_the_reason() {
     let expired = check("a", "secret", None, time_at_ms(60_000));
     assert_eq!(expired, Err(JoinTokenError::Expired(time_at_ms(60_000))));
 
-    // A removed token is unknown.
     assert!(tokens.remove("a", time_at_ms(1)).unwrap());
     assert!(!tokens.remove("a", time_at_ms(1)).unwrap());
     assert_eq!(

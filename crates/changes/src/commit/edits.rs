@@ -1,4 +1,4 @@
-//! Commits edits, such as adding a server, each against the newest spec.
+//! Applies edits, such as adding a server, to the newest spec, and commits the result.
 //!
 //! A lock serialises edits so that they do not conflict. If several calls from the same author are waiting for the
 //! lock, they are batched into one revision.
@@ -47,8 +47,8 @@ pub(super) fn feed_file(edits: &[v1::SpecEdit]) -> Option<&str> {
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the newest spec. If `expected` is given, the newest spec must have that revision. `origin`
-    /// selects the checks that the edited spec must pass.
+    /// Applies `edits` to the newest spec. If `expected` is given, only parts may have changed since that revision.
+    /// `origin` selects the checks that the edited spec must pass.
     pub(crate) async fn edit(
         &self,
         edits: &Arc<[v1::SpecEdit]>,
@@ -83,7 +83,7 @@ impl SpecWriter {
             });
         }
         let _lock = self.edit_lock.lock().await;
-        // The previous holder of the lock may have committed this call in its batch.
+        // While this call waited for the lock, an earlier call may have committed these edits in a batch.
         let mut written = receiver.try_recv().ok();
         if written.is_none() && can_batch {
             written = self.commit_batch(&intent.author, edits).await;
@@ -112,8 +112,8 @@ impl SpecWriter {
 
     /// Commits `edits` together with the pending calls of `author`, and replies to those calls.
     ///
-    /// Returns `None` if no call is pending or the batch fails. Each call is then committed separately, so an invalid
-    /// edit fails only its own call.
+    /// Returns `None` if no other call is pending or the batch fails. Each call is then committed separately, so an
+    /// invalid edit fails only its own call.
     async fn commit_batch(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Option<WriteResult> {
         let others = self.take_pending(author, edits);
         if others.is_empty() {
@@ -176,7 +176,7 @@ impl SpecWriter {
         }
     }
 
-    /// Returns a warning for each weight in `edits` that has no effect, because the server has a weight override.
+    /// Returns a warning for each edit that sets a server's weight while an override of that weight takes precedence.
     fn override_warnings(&self, edits: &[v1::SpecEdit]) -> Vec<Diagnostic> {
         let overrides = self.fleet.overrides.newest().value;
         let updates = edits.iter().filter(|edit| edit.action() == Action::Set);

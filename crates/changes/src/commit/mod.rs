@@ -1,7 +1,8 @@
 //! [`SpecWriter`], the only code that writes the spec.
 //!
-//! A commit also affects any rollout, which is stored in the overrides. A rollout's *candidate* is the spec that its
-//! canaries run. Its *last wave* is the period in which the candidate is the fleet's spec but can still be rolled back.
+//! A commit also updates the current rollout, which is stored in the overrides. The rollout's *candidate* is the spec
+//! that the canary nodes run. The rollout's *last wave* starts when the candidate becomes the fleet's spec. During that
+//! wave, the rollout can still be rolled back.
 //!
 //! A *feed update* is an edit by a job that replaces one file regularly.
 
@@ -45,8 +46,8 @@ pub(crate) struct SpecWriter {
     edit_lock: tokio::sync::Mutex<()>,
     /// Edits that are waiting for `edit_lock`. The holder of the lock may commit them together with its own edits.
     pending_edits: Mutex<Vec<PendingEdit>>,
-    /// Held by each part change. An admin's apply or rollback holds it too, so that the parts do not change between
-    /// validation and commit. It is acquired before `edit_lock`.
+    /// Held by each part change. An admin's apply or rollback holds this lock too, so that the parts do not change
+    /// between validation and commit. Acquire this lock before `edit_lock`.
     parts_lock: tokio::sync::Mutex<()>,
     /// Part changes queue on this lock before they acquire `parts_lock`. An admin's write skips this queue, so it waits
     /// for at most one part change.
@@ -61,7 +62,7 @@ pub(crate) enum CommitCause<'a> {
     Edits(&'a Arc<[v1::SpecEdit]>),
     /// The spec differs only in this part. The change must also be applied to any candidate.
     Part(&'a PartId),
-    /// The spec rolls back a last wave. The caller records the end of that rollout.
+    /// The spec undoes a rollout that is in its last wave. The caller records the end of that rollout.
     Revert,
 }
 
@@ -112,7 +113,7 @@ impl SpecWriter {
             cause => cause,
         };
 
-        // 1a. Write the edited candidate to the overrides.
+        // 1a. If a rollout has a candidate, apply the same edits or part change to it, and store it in the overrides.
         let candidate_effect = match (&current, cause) {
             (Some(current), CommitCause::Edits(edits)) => {
                 self.edit_candidate(current, text, edits, &intent).await?
@@ -130,7 +131,7 @@ impl SpecWriter {
             CommitCause::Edits(edits) => feed_file(edits).map(RevisionLabel::Feed),
             CommitCause::Replace | CommitCause::Revert => None,
         };
-        // If `expect` is not met, even an identical text goes through the write below, which reports the conflict.
+        // An identical text counts as unchanged only if `expect` is met. Otherwise, step 3 must report the conflict.
         let is_unchanged = |current: &Arc<Document>| {
             current.body() == text
                 && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
@@ -145,8 +146,8 @@ impl SpecWriter {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. Roll back a leftover candidate that is based on `text`, because writing `text` would reactivate that
-            // candidate. This step is skipped if step 1a has handled the candidate.
+            // 1b. A candidate is active only while the spec has the text on which the candidate is based. If a leftover
+            // candidate is based on `text`, step 3 would reactivate it, so roll it back first.
             if let CandidateEffect::None = candidate_effect {
                 spec.warnings.extend(
                     self.store
@@ -172,7 +173,7 @@ impl SpecWriter {
                 .write(request)
                 .await
                 .map_err(write_failure)?;
-            // 4a. Record the end of a canary whose candidate could not be edited.
+            // 4a. If step 1a could not change the candidate, record the end of its rollout.
             if let CandidateEffect::Ends(ending) = candidate_effect {
                 spec.warnings.push(self.end_canary(ending, author).await);
             }
@@ -181,7 +182,8 @@ impl SpecWriter {
             WriteResult::from(written)
         };
 
-        // 4b. Record the end of a last wave, unless its spec is still current or the caller is reverting it.
+        // 4b. If this commit has replaced the spec of a rollout in its last wave, record the end of that rollout.
+        // After a revert, the caller records the end instead.
         let revision = Some(written.header.id.revision);
         if let Some(rollout) = last_wave_rollout
             && rollout.promoted() != revision
@@ -199,7 +201,7 @@ impl SpecWriter {
         Ok(written.with_warnings(spec.warnings))
     }
 
-    /// Commits `text`, a spec that nodes have already run. Its routing tests and ports are not checked again.
+    /// Commits `text`, a spec that nodes have already run. Validation skips the routing tests and the port checks.
     pub(crate) async fn commit_stored(
         &self,
         text: &str,
@@ -251,7 +253,7 @@ impl SpecWriter {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));
-            // A rollout has no canary nodes yet while it waits for the candidate's discovery sources to be polled.
+            // `rollout.nodes` is empty while the rollout waits for the candidate's discovery sources to be polled.
             let comment = match node_names(&rollout.nodes).as_str() {
                 "" => "poll the discovery sources of a candidate spec".to_owned(),
                 names => format!("start a canary on {names}"),

@@ -20,7 +20,7 @@ const SHA256: &str = "sha256";
 /// The entries of `files` as written in the text, by name.
 pub(crate) type FileEntries = BTreeMap<String, SpecFile>;
 
-/// A spec text split around its block-style `files` section. The section alone parses faster than a long spec.
+/// A spec text, split around its block-style `files` section. Parsing only that section is faster for a long spec.
 struct FilesSection<'t> {
     before: &'t str,
     /// The section itself, starting with the `files:` line.
@@ -42,7 +42,8 @@ impl<'t> FilesSection<'t> {
             offset += line.len();
         }
         let (start, after) = (start?, text.get(offset..)?);
-        // Inside `{…}` or `[…]`, indentation has no meaning, so this `files` could be the key of a nested mapping.
+        // Ignore a section that is inside `{…}` or `[…]`. Indentation has no meaning there, so the unindented `files:`
+        // could be the key of a nested mapping.
         let is_inside_flow_collection = after.starts_with([',', '}', ']']);
         (!is_inside_flow_collection).then_some(Self {
             before: text.get(..start)?,

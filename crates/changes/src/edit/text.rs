@@ -1,8 +1,8 @@
 //! Changes one value in the text of a spec. YAML keeps its comments and formatting, and JSON is serialised again.
 //!
 //! A YAML value cannot be edited in place if it comes from an *alias* (`*name`) or a *merge* (`<<: *name`). An edit
-//! may therefore take several *passes* over the text. Each preparatory pass *expands* one such value, by writing a copy
-//! of the value where the edit needs it. The last pass makes the edit.
+//! may therefore take several *passes* over the text. Each preparatory pass *expands* one alias or merge, by inserting
+//! a copy of the value that it refers to. The last pass makes the edit.
 
 use hafleet_api::Failure;
 use serde_json::Value;
@@ -136,7 +136,7 @@ fn patch_yaml(
 struct Pass<'n> {
     source: Source<'n>,
     anchors: Anchors<'n>,
-    /// The collections that contain the edit, starting with the root. Aliases of these collections must not change.
+    /// The collections that contain the edit, starting with the root. Their aliases must keep the old value.
     ancestors: Vec<Ancestor<'n>>,
 }
 

@@ -40,7 +40,7 @@ impl RolloutOutcomes {
             .map(|promotion| promotion.revision);
         let is_current_spec =
             spec_digest.is_some_and(|spec_digest| rollout.has_candidate(spec_digest));
-        // A later change may already have replaced the promoted spec, but the overrides still record the promotion.
+        // Also check the recorded promotion, because a later change may already have replaced the promoted spec.
         let is_promoted = is_current_spec
             || promoted_revision.is_some_and(|revision| rollout.promoted() == Some(revision));
         let outcome = if is_promoted {

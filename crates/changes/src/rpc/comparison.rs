@@ -12,7 +12,7 @@ use crate::apply::Changes;
 use crate::parts;
 use crate::validate::undo::{check_undo, undone_part_changes};
 
-/// The spec to plan, already *resolved*: its text has the digests of its files and of the teams' parts.
+/// The spec to plan. It is already *resolved*: the digests of its files and of the teams' parts are in its text.
 #[derive(Clone, Copy)]
 pub(super) struct PlannedSpec<'a> {
     pub(super) text: &'a str,
@@ -35,8 +35,8 @@ impl Changes {
         let base_label = base_revision.as_deref().unwrap_or("nothing");
         let base_text = base.as_ref().map_or("", |base| base.body());
 
-        // A team may have changed a part since the planned spec was resolved. That change must not appear as a
-        // difference, so take the parts from `base`, unless the planned spec replaces them.
+        // Use the parts of `base`, unless the planned spec replaces the parts. A team may have changed a part since the
+        // planned spec was resolved, and that change must not appear in the diff.
         let parts_source = if planned.replaces_parts {
             planned.text
         } else {

@@ -1,7 +1,7 @@
 //! `hafleet spec validate` and `hafleet spec render`: check or preview a spec without applying it.
 //!
-//! With `--endpoint`, the fleet does the work with its nodes' settings. Otherwise it is done locally, for editors and
-//! CI pipelines that cannot reach a fleet.
+//! With `--endpoint`, the fleet validates or renders the spec, using its nodes' settings. Otherwise the commands work
+//! locally, for editors and CI pipelines that cannot reach a fleet.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
-/// The runtime socket path in the default agent configuration. Without a fleet, rendering uses the `DEFAULT_*` paths.
+// Rendering without a fleet uses these paths, which match the default agent configuration.
 const DEFAULT_SOCKET: &str = "/var/lib/hafleet/run/haproxy-1.sock";
 /// The parent directory of the maps. Each rendered configuration has its own subdirectory.
 const DEFAULT_MAPS_DIR: &str = "/var/lib/hafleet/haproxy/maps";
@@ -171,8 +171,8 @@ async fn validate_locally(
     file: &SpecFile,
     loaded: &mut LoadedSpec,
 ) -> Result<ValidationReport, Failure> {
-    // `check_proposal` would tolerate errors that the fleet's current spec already has, but that spec is unknown here.
-    // `FEATURES.check` rejects fields that need a Cargo feature that this binary lacks.
+    // `check_proposal` tolerates errors that the fleet's current spec already has. That spec is unknown here, so every
+    // error counts. `FEATURES.check` rejects fields that need a Cargo feature that this binary lacks.
     let current_spec = None;
     spec::check_proposal(loaded, SpecPermission::Apply, current_spec)
         .and_then(|()| crate::FEATURES.check(loaded))
@@ -310,7 +310,7 @@ impl LocalHaproxy {
         Ok([report.unevaluated, report.uncovered].concat())
     }
 
-    /// Runs the routing tests of the spec's parts. Each test is numbered within its own part.
+    /// Runs the routing tests of the spec's parts. An error identifies a test by its index within its part.
     async fn run_part_tests(&self, file: &SpecFile, loaded: &LoadedSpec) -> Result<(), Failure> {
         let numbered = loaded.parts().flat_map(|part| {
             let tests = part.part.tests.iter().enumerate();
@@ -391,7 +391,7 @@ fn uses_node_certificates(spec: &Spec) -> bool {
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
     let mut ca_files = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
-    // TLS binds load their certificates from that directory. So do servers whose CA file is not in the spec.
+    // The directory holds the certificates of TLS binds, and any server CA file that is not in the spec.
     binds.into_iter().any(|bind| bind.tls.is_some())
         || ca_files.any(|ca| !spec.files.contains_key(ca))
 }

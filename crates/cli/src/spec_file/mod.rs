@@ -50,7 +50,7 @@ pub(crate) struct SpecFile {
     cfg_files: Vec<SourceFile>,
     /// Whether the user named the spec's directory instead of its file.
     is_directory: bool,
-    /// The part files that have been read. Unless `with_parts` is set, they are not sent to the fleet.
+    /// The part files that have been read. They are sent to the fleet only if `with_parts` is set.
     pub(crate) parts: part_file::PartFiles,
     /// Whether `parts` are *included*. Included parts are merged into the spec, and replace all of the fleet's parts.
     pub(crate) with_parts: bool,
@@ -336,7 +336,7 @@ impl SpecFile {
         Some((name, line, message))
     }
 
-    /// Replaces each "line N of haproxy_cfg (…)" with a file name and line. Errors from routing tests use that form.
+    /// Replaces each "line N of haproxy_cfg (…)" in a routing test's error with the original file's name and line.
     fn with_source_locations(&self, message: &str) -> String {
         let mut translated = String::new();
         let mut rest = message;
@@ -347,7 +347,7 @@ impl SpecFile {
         translated + rest
     }
 
-    /// Returns the translated text up to and including the first location, and the rest of `message`.
+    /// Splits `message` after its first "line N of haproxy_cfg (…)", and rewrites that location as `FILE:LINE`.
     fn translate_first_location<'a>(&self, message: &'a str) -> Option<(String, &'a str)> {
         let (before, after) = message.split_once(&format!(" of {HAPROXY_CFG_FIELD} ("))?;
         let (before, joined_line) = before.rsplit_once("line ")?;
@@ -378,7 +378,7 @@ impl SourceFile {
         };
         // Allow for UTF-16, which doubles the size.
         let bytes = super::commands::read_bytes(path, 2 * MAX_SPEC_BYTES)?;
-        // The error's message starts with a colon.
+        // `{name}{error}` needs no separator, because the error's message starts with a colon.
         let text = encoding::decode(bytes)
             .map_err(|error| Failure::invalid(format_args!("{name}{error}")))?;
         Ok(Self { name, text })
@@ -426,7 +426,6 @@ fn excerpt(text: &str, diagnostic: &Diagnostic) -> String {
     quoted.collect()
 }
 
-/// Returns the first word of `text` after blank lines and comments.
 fn first_word(text: &str) -> Option<&str> {
     let mut lines = text.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'))?;
@@ -437,7 +436,7 @@ fn starts_with_section(text: &str) -> bool {
     first_word(text).is_some_and(is_section_keyword)
 }
 
-/// Returns whether `text` is a haproxy.cfg. A `.cfg` extension counts unless the text starts like YAML or JSON.
+/// Returns whether `text` is a haproxy.cfg. Any `.cfg` file qualifies, unless it starts like YAML or JSON.
 fn is_haproxy_cfg(path: &Path, text: &str) -> bool {
     let Some(word) = first_word(text) else {
         return false;

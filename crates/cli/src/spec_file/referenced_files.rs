@@ -13,9 +13,9 @@ use crate::failure::Failure;
 
 /// Reads the files that `loaded` references, keyed by entry name. Paths are relative to the spec's `directory`.
 ///
-/// An entry with a digest (`sha256`) does not need its `from` file. The fallback is `directory/ENTRY_NAME`, which
-/// `hafleet spec get --into` writes. If no file with the right digest exists there, the entry is skipped, because the
-/// fleet may already have the content.
+/// If an entry has a digest (`sha256`), its `from` file may be missing. The fallback is `directory/ENTRY_NAME`, which
+/// `hafleet spec get --into` writes. If the fallback is also missing or has another digest, the entry is skipped,
+/// because the fleet may already have the content.
 ///
 /// # Errors
 /// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.
@@ -57,7 +57,7 @@ pub(super) fn read_all(
 fn read_source(directory: &Path, name: &str, from: &str) -> Result<String, Failure> {
     let path = directory.join(from);
     let invalid = |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
-    // `parent_directory` shows an empty `directory` as ".". It needs a file name, so "spec" serves as a dummy.
+    // The error must show an empty `directory` as ".". `parent_directory` does that, given a dummy file name ("spec").
     let metadata = path.metadata().map_err(|error| {
         invalid(&format!(
             "{error} (relative to {}, the directory of the spec file)",

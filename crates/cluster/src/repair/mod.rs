@@ -1,8 +1,8 @@
 //! Anti-entropy repair, which fetches the revisions that peers have and this node lacks.
 //!
 //! The leader's push of a revision can miss a node. Each node therefore gossips the ID of its newest revision of each
-//! document (its *head*). A node that is behind fetches the revision from any peer that has it (a *holder*), and
-//! verifies its digest. [`rules`] contains the logic, and [`Repairer`] performs the I/O.
+//! document. A node that is behind fetches the revision from any peer that has it (a *holder*), and verifies the
+//! revision's digest. [`rules`] contains the logic, and [`Repairer`] performs the I/O.
 
 pub mod rules;
 
@@ -63,7 +63,7 @@ async fn fetch_and_adopt(
     result.ok_or(RepairError::Stopping)?
 }
 
-/// Adds the attached files to `document`, fetching from `peer` those that are not stored locally.
+/// Adds the attached files to `document`. Files that are not stored locally are fetched from `peer`.
 pub(crate) async fn fetch_missing_attachments(
     documents: &Arc<Documents>,
     peer: &mut PeerHandle,

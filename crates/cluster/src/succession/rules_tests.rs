@@ -1,4 +1,5 @@
-//! Tests of *succession*: a node polls its peers, and stands for election if a quorum cannot reach a leader.
+//! Tests of *succession*. In each attempt, a node asks its peers which leader they can reach. If a quorum can reach no
+//! leader, the node stands for election.
 
 use std::collections::BTreeMap;
 
@@ -87,8 +88,8 @@ fn node_is_elected_if_a_quorum_reaches_no_leader() {
         succession.on_promise(&id("d"), PROMISED),
         SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
     );
-    // Node `a` has promised term 5 to itself. When `b` requests the same promise through the `heads` RPC, `a` rejects
-    // the request and responds with the term that `b` must exceed.
+    // Node `a` has promised term 5 to itself, so it rejects `b`'s request for the same promise (the `heads` RPC). The
+    // error carries the term that `b`'s next claim must exceed.
     let rival = handlers::heads(&documents, &id("b"), Term(5));
     assert!(
         matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),

@@ -47,7 +47,7 @@ pub struct WriteRequest {
     pub author: String,
     /// The reason for the change, at most [`MAX_COMMENT_LEN`](crate::MAX_COMMENT_LEN) bytes.
     pub comment: String,
-    /// Whether to write without a quorum. Endpoints never need one, so that discovery continues in every partition.
+    /// Whether to write without a quorum. Endpoints never need a quorum, so discovery continues during a partition.
     pub force: bool,
     /// The files that the body references, at most [`Attachments::MAX_BYTES`] bytes in total.
     pub attachments: Attachments,
@@ -72,7 +72,7 @@ pub struct WriteReceipt {
     pub stored_by: Vec<NodeId>,
     /// The fleet size; see [`View::known_count`](crate::View::known_count).
     pub known_members: usize,
-    /// Whether a quorum stored the revision. If not, it may still lose to another leader's write and become a conflict.
+    /// Whether a quorum stored the revision. If not, another leader's write may still turn it into a conflict.
     pub committed: bool,
 }
 
@@ -82,8 +82,8 @@ pub struct ReplicationStatus {
     pub nodes: Vec<NodeId>,
     /// The fleet size; see [`View::known_count`](crate::View::known_count).
     pub known_members: usize,
-    /// Whether the revision is certain to stay in the history. That holds if a quorum acknowledged the revision to the
-    /// leader that wrote it, or if it is the newest revision on all nodes.
+    /// Whether the revision is certain to stay in the history. Either a quorum has acknowledged the revision to the
+    /// leader that wrote it, or all nodes have it as their newest revision.
     ///
     /// It is not enough that a majority has the revision now. A node may have fetched it after promising its vote to a
     /// later leader. That leader has not seen the revision, and may overwrite it.

@@ -12,7 +12,7 @@ use super::requests::{DnsHandle, DnsRequestError};
 use super::status::plan_response;
 use crate::task_handle::leader_not_ready;
 
-/// How long to wait for the DNS providers. This must expire before a forwarding agent gives up on the call.
+/// How long to wait for the DNS providers. It must be shorter than the timeout of an agent that forwards the call.
 const PROVIDERS_TIMEOUT: Duration = Duration::from_secs(11);
 
 pub async fn list(

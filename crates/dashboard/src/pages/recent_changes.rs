@@ -76,7 +76,7 @@ fn revisions(history: &[v1::RevisionInfo]) -> impl Iterator<Item = Change> {
         let mut earlier = history.iter().skip(index + 1);
         let restored = earlier.find(|earlier| has_new_text && earlier.digest == info.digest);
         let subject = match restored {
-            // The default comment of a rollback starts with "roll back", which would make this label redundant.
+            // Add "(rollback to …)" unless the revision's comment already says so, as the default comment does.
             Some(restored) if !info.comment.starts_with("roll back") => {
                 format!("Spec {} (rollback to {})", info.revision, restored.revision)
             }

@@ -144,8 +144,8 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let update = watcher.wait_for_servers(&[]).await;
     eprintln!("all servers removed after {:?}", start.elapsed());
-    // Allow one update for the deletion, and one periodic repeat per 400 ms. Allow one more, because the division
-    // rounds down.
+    // Allow one update for the deletion, one periodic repeat per 400 ms (the interval minus a margin for jitter), and
+    // one more update because the division rounds down.
     assert!(update.count - count_before <= 2 + (start.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
 }

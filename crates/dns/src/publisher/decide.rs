@@ -4,7 +4,7 @@
 //! - That leader holds a *lease* on the name, and renews the lease by rewriting the ownership record.
 //! - To *release* a name is to delete its records and its ownership record.
 //! - *Drift* is a change to the records that was made outside hafleet.
-//! - `claimant` describes the local node in its role as the leader.
+//! - `claimant` identifies this leader: its fleet, its term, and whether it has a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub(super) struct DecisionContext<'a> {
     pub(super) capacity: NameCapacity,
     /// All record sets of the zone.
     pub(super) records: &'a [RecordSet],
-    /// Of this fleet's ownership records in the zone, the record with the highest term.
+    /// The ownership record with the highest term among this fleet's records in the zone.
     pub(super) highest_ownership: Option<&'a Ownership>,
     /// The longest remaining lease that another leader holds in any zone. Set only if this leader has no quorum.
     pub(super) rival_lease: Option<Duration>,
@@ -101,8 +101,8 @@ impl Decision {
         matches!(self.action, Action::Write { is_removal, .. } if is_removal)
     }
 
-    /// Returns the name's record sets after the action. Returns `None` if the current sets differ from `desired` and
-    /// the action leaves them unchanged.
+    /// Returns the name's record sets after the action, or `None` if the action changes nothing although the sets
+    /// differ from `desired`.
     pub(super) fn resulting_sets(&self) -> Option<Vec<RecordSet>> {
         if self.action == Action::Release {
             return Some(Vec::new());
@@ -144,7 +144,6 @@ impl DecisionContext<'_> {
         decisions
     }
 
-    /// Adds the decisions about a main name and its aliases, and their desired health checks, to `decisions`.
     fn decide_spec_name(&self, spec_name: &PublishedName, decisions: &mut Decisions) {
         let PublicationInput {
             claimant, nodes, ..
@@ -176,7 +175,7 @@ impl DecisionContext<'_> {
                 }
             }
             let is_main = name == main_name;
-            // `wait_reason` applies to an alias only if the alias's target, the main name, has no records yet.
+            // The main name always obeys `wait_reason`. An alias must wait only while the main name has no records.
             let must_wait = is_main || current.sets.is_empty();
             let wait_reason = if must_wait { wait_reason.clone() } else { None };
             let spec_zone = SpecZone::of(spec_name);
@@ -212,8 +211,8 @@ impl DecisionContext<'_> {
         current_nodes
     }
 
-    /// Returns the health checks that the name's records can use. A record keeps its current check until the
-    /// replacement exists.
+    /// Returns the health checks that the name's records can use. A record keeps its current health check until the
+    /// desired health check has been created.
     fn usable_checks(&self, spec_name: &PublishedName, current: &CurrentRecords) -> HealthCheckIds {
         if spec_name.health_check.is_none() {
             return HealthCheckIds::default();
@@ -300,7 +299,8 @@ impl DecisionContext<'_> {
         let lease = self.lease(&current, state);
         let mut held_back: Vec<_> = describe_lease_conflict(&lease).into_iter().collect();
         held_back.extend(plan::delegation(&name, self.records).map(describe_delegation));
-        // If the ownership record that this leader wrote is missing, a newer leader may have released the name.
+        // If this leader's ownership record has disappeared, a newer leader may have released the name. Recreating the
+        // record therefore requires a quorum.
         let is_ownership_deleted = current.ownership_record.is_none() && state.has_written();
         let mut may_write = lease.may_write();
         if may_write && is_ownership_deleted && !self.input.claimant.has_quorum {
@@ -327,7 +327,7 @@ impl DecisionContext<'_> {
         if drift_policy == Some(Drift::Report) {
             changes.clear();
         } else {
-            // Removals of addresses may proceed even if the other changes were dropped.
+            // Addresses may be removed even if the other changes were held back above.
             let removals = plan::removal_changes(&current, allowed, fleet);
             if self.should_send_only_removals(state, &changes, &removals, &current) {
                 changes = removals;
@@ -346,7 +346,7 @@ impl DecisionContext<'_> {
             Lease::Acquirable => true,
             _ => !changes.is_empty(),
         };
-        // A write without record changes, such as a lease renewal, has its own backoff after a rejection.
+        // A write without `changes`, such as a lease renewal, backs off after the provider has rejected such a write.
         let is_suspended = changes.is_empty() && state.are_ownership_writes_suspended(self.now);
         let action = match may_write && is_write_due && !is_suspended {
             true => Action::Write {
@@ -425,7 +425,7 @@ impl DecisionContext<'_> {
                 false
             }
         };
-        // A release leaves no record sets, so a rejected release is stored as a rejection of `[]`.
+        // A rejection by the provider is keyed by the record sets that the write would leave. A release leaves none.
         let rejection = self.name_state(&name).rejection(&[], self.now);
         held_back.extend(rejection.map(describe_rejection));
         let action = match is_releasable && rejection.is_none() && lease.may_write() {
@@ -468,8 +468,8 @@ impl DecisionContext<'_> {
             .is_none_or(|written| self.now.saturating_duration_since(written) >= renewal)
     }
 
-    /// Evaluates the lease on a name. If any ownership record in the zone has a higher term, this leader may write no
-    /// name in the zone. That includes names that the newer leader has released or has not written yet.
+    /// Evaluates the lease on a name. If any ownership record in the zone has a higher term, this leader must not write
+    /// to the zone at all. That rule also protects names that the newer leader has released or has not written yet.
     fn lease(&self, current: &CurrentRecords, state: &NameState) -> Lease {
         let claimant = &self.input.claimant;
         let lease = evaluate_lease(

@@ -1,4 +1,4 @@
-//! Tests of locking and replacing `haproxy.cfg`, and of the marker file that exists until HAProxy has loaded it.
+//! Tests of locking and replacing `haproxy.cfg`. A marker file exists until HAProxy has loaded the replacement.
 
 use super::*;
 

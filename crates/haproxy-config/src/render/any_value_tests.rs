@@ -41,7 +41,7 @@ fn server_mut(backend: &mut Backend, index: usize) -> &mut Server {
     Arc::make_mut(&mut backend.servers[index])
 }
 
-/// Sets one of the spec's 24 text fields, chosen by the index `field`, to `value`. `raw` fields are not included.
+/// Sets one of 24 text fields of `spec` to `value`. The index `field` selects the field, and never selects a `raw` one.
 fn set_field(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let (frontend, backend) = (&mut spec.frontends[0], &mut spec.backends[0]);
@@ -144,7 +144,8 @@ proptest! {
                 prop_assert!(!key.starts_with('#'));
             }
         } else {
-            // These fields of `set_field` accept any printable text. The others need names, hosts or paths.
+            // Rendering failed. The fields with these `set_field` indices must accept any printable text. The other
+            // fields accept only names, hosts or paths.
             let accepts_any_text = matches!(field, 0..=8 | 21..);
             prop_assert!(!accepts_any_text || value.chars().any(char::is_control), "a valid value was rejected");
         }

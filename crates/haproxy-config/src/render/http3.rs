@@ -8,7 +8,7 @@ use super::AddressFamilies;
 use super::frontend::{BindCertificates, FrontendContext, append_client_auth};
 use super::lines::Lines;
 
-/// How long clients cache `Alt-Svc`. After HTTP/3 is disabled, they keep trying it before TCP for up to this long.
+/// How long clients cache `Alt-Svc`. After HTTP/3 is disabled, clients may still try HTTP/3 first for this long.
 const ALT_SVC_MAX_AGE_SECONDS: u32 = 3600;
 /// Binding a lower port requires root or `CAP_NET_BIND_SERVICE`.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;

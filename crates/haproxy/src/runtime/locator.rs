@@ -54,15 +54,15 @@ impl<F: Fn(&Path) -> PathBuf> SocketLocator<'_, F> {
     }
 }
 
-/// Returns whether `address` is currently assigned to this machine. HAProxy can bind a VIP that another node holds, and
-/// a connection to that VIP would reach the other node.
+/// Returns whether `address` is currently assigned to this machine. An address that HAProxy has bound need not be
+/// local: HAProxy can bind a VIP that another node holds. A connection to that VIP would reach the other node.
 pub(crate) fn is_local_address(address: IpAddr) -> bool {
     let unspecified = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // Connecting a UDP socket sends nothing but selects a source address, which equals the destination only if the
-    // destination is local.
+    // Connecting a UDP socket sends no packet, but makes the kernel select a source address. That source address equals
+    // the destination only if the destination is local.
     let source = || {
         let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).ok()?;
         socket.connect((address, DISCARD_PORT)).ok()?;

@@ -39,9 +39,9 @@ impl Capability {
         Self::RestoreHold,
     ];
 
-    /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`. A path such as
-    /// `.backends[].proto` matches any value. With the suffix `: object`, it matches only a mapping. With a suffix such
-    /// as `: "ldap"`, it matches only that string.
+    /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`. A plain path such
+    /// as `.backends[].proto` matches a field with any value. A path with the suffix `: object` matches only a mapping.
+    /// A path with a suffix such as `: "ldap"` matches only that string.
     pub const SPEC_FIELDS: &[(Self, &[&str])] = &[
         (Self::Spec02, FIELDS_0_2),
         (Self::Spec03, FIELDS_0_3),

@@ -17,7 +17,7 @@ pub struct Diagnostic {
     pub column: Option<u64>,
     /// The problem and its remedy.
     pub message: String,
-    /// The part in which the problem is, or `None` if it is in the file that was passed to the parser.
+    /// The part that contains the problem. `None` if the problem is in the file that was passed to the parser.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part: Option<PartId>,
 }
@@ -33,7 +33,7 @@ impl Diagnostic {
         }
     }
 
-    /// Formats the diagnostic as `FILE:LINE:COLUMN: …`. If `file` is `None`, `FILE` is `part ID` or is omitted.
+    /// Formats the diagnostic as `FILE:LINE:COLUMN: …`. Without `file`, a diagnostic in a part uses `part <ID>`.
     fn in_file(&self, file: Option<String>) -> String {
         let file = file.or_else(|| Some(format!("part {}", self.part.as_ref()?)));
         // A column is shown only together with a line.
@@ -74,7 +74,6 @@ impl Diagnostics {
         Self(reported)
     }
 
-    /// Succeeds if `errors` is empty. Otherwise fails with `errors`, shortened by [`Self::truncated`].
     pub(super) fn check(errors: impl IntoIterator<Item = Diagnostic>) -> Result<(), Self> {
         let errors: Vec<_> = errors.into_iter().collect();
         match errors.is_empty() {
@@ -83,7 +82,7 @@ impl Diagnostics {
         }
     }
 
-    /// Formats one diagnostic per line, as `FILE:LINE:COLUMN: …`. For a diagnostic in a part, `FILE` is `part ID`.
+    /// Formats one diagnostic per line, as `FILE:LINE:COLUMN: …`. A diagnostic in a part shows `part <ID>` as `FILE`.
     pub fn with_file(&self, file: &str) -> String {
         self.with_files(|part| part.is_none().then(|| file.to_owned()))
     }

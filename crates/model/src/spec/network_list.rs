@@ -8,8 +8,8 @@
 //! | start, end, prefix length and further columns | `192.0.2.0 192.0.2.255 24 1337 EXAMPLE-AS` |
 //! | JSON lines | `{"cidr": "192.0.2.0/24", "sblid": "SBL1"}` |
 //!
-//! Comments start with `#` or `;`. The output has one CIDR per line, because neither HAProxy nor agents older than
-//! 0.4.0 can read the other formats.
+//! Comments start with `#` or `;`. The parser's output has one CIDR per line, because neither HAProxy nor agents older
+//! than 0.4.0 can read the other formats.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use super::{Network, SpecFile};
 use crate::ParseValueError;
 
-/// If a list with at least this many networks loses more than half of them, its feed is probably broken.
+/// A list that loses over half of its networks causes a warning, but only if it had at least this many networks.
 const MIN_SIZE_FOR_SHRINK_CHECK: usize = 10;
 /// The maximum number of problems that a message describes. Further problems are only counted.
 const MAX_REPORTED: usize = 3;
@@ -153,7 +153,7 @@ impl NetworkList {
 
     /// Returns the address or CIDR at the start of each line that has one. Release 0.3.0 read lists this way.
     ///
-    /// No network of a converted list is missed, because such a list has at most one network per line.
+    /// For a converted list, the result is complete, because such a list has at most one network per line.
     pub fn leading_networks(text: &str) -> impl Iterator<Item = Network> {
         text.lines().filter_map(|line| {
             let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
@@ -161,7 +161,8 @@ impl NetworkList {
         })
     }
 
-    /// Returns a warning if this list is empty or much smaller than its predecessor of `previous_count` networks.
+    /// Returns a warning if this list is empty or much smaller than its previous version, which had `previous_count`
+    /// networks. Such a drop suggests that the feed is broken.
     pub fn shrink_warning(&self, previous_count: usize) -> Option<String> {
         let count = Self::leading_networks(&self.text).count();
         if count == 0 && previous_count > 0 {
@@ -307,16 +308,15 @@ fn parse_json(line: &str) -> Line {
     }
 }
 
-/// Parses an IPv4 address with a netmask of /8 or longer. A shorter mask is more likely a wildcard mask or the end of a
-/// range.
+/// Parses an IPv4 address with a netmask. Rejects masks shorter than /8, which are more likely a wildcard mask or the
+/// last address of a range.
 fn parse_netmask(address: &str, mask: &str) -> Option<Vec<Network>> {
     let (address, mask) = (address.parse().ok()?, mask.parse().ok()?);
     let network = ipnet::Ipv4Net::with_netmask(address, mask).ok()?;
     (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
 }
 
-/// Parses a range in two columns. The range must equal one CIDR, because the columns could otherwise be two unrelated
-/// addresses.
+/// Parses a range in two columns, but only if it equals exactly one CIDR. Any other pair could be unrelated addresses.
 fn parse_unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
     range_to_cidrs(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
 }

@@ -66,7 +66,7 @@ fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
     warnings.collect()
 }
 
-/// Finds the first raw line that configures persistence in `before` but is missing from `after`, and returns its path.
+/// Returns the path of the first raw line that configures persistence in `before` but is missing from `after`.
 fn first_lost_persistence_line(before: &Spec, after: &Spec) -> Option<String> {
     let lines_after: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
     let (path, _) = raw_lines(before)
@@ -195,7 +195,7 @@ fn count_removed_routes(before: &Frontend, after: &Frontend) -> usize {
         .count()
 }
 
-/// Returns a hash key for `route`. A linear search would be too slow for a frontend with thousands of routes.
+/// Returns the key by which routes are indexed. A linear search would be too slow for thousands of routes.
 fn route_key(route: &Route) -> (Option<&str>, Option<&str>) {
     (route.host.as_deref(), route.path_prefix.as_deref())
 }

@@ -1,5 +1,5 @@
-//! The `up` check: whether a backend has enough servers up. A [`Tally`] counts the backend's *active* (non-backup) and
-//! backup servers on one load balancer, by state.
+//! The `up` check: whether enough of a backend's servers are up. A [`Tally`] counts the servers on one load balancer by
+//! state. It counts *active* (non-backup) servers and backup servers separately.
 
 use super::{backend_verdicts, count_with_status, from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
@@ -34,7 +34,7 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
         (critical, ..) => format!("{backend} is not up on {critical} of {total} load balancers"),
     };
 
-    // The Nagios performance data reports the load balancer that has the fewest servers up.
+    // The Nagios performance data reports the lowest number of servers that are up on any load balancer.
     let least_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
     let most_servers_on_a_node = gathered
         .tallies()
@@ -53,8 +53,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
     from_verdicts(verdicts, summary, vec![least_up_metric])
 }
 
-/// Evaluates a backend against the check's minimum server counts. By default, any server that is down causes a WARNING.
-/// If `warn_below` is set, that threshold replaces the default rule.
+/// Evaluates a backend against the check's minimum server counts. Without `warn_below`, a single failed server causes a
+/// WARNING. With `warn_below`, failed servers are tolerated while that many servers are up.
 fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (CheckStatus, String) {
     let (status, message) = evaluate(tally);
     if status == CheckStatus::Critical || status == CheckStatus::Unknown {
@@ -92,7 +92,8 @@ fn is_healthy(tally: &Tally) -> bool {
 pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
     use ServerState::{GoingDown, Unchecked, Untested, Up};
     let (up, total) = (tally.up(), tally.total());
-    // HAProxy's `UP 1/3` is `GoingDown`, and `no check` is `Unchecked`. An `Untested` server awaits its first check.
+    // A `GoingDown` server (`UP 1/3`) has failed some health checks, but still serves. An `Unchecked` server has no
+    // health check, whereas an `Untested` server awaits its first check.
     let serving = up + count(&tally.active, GoingDown);
     let unchecked = count(&tally.active, Unchecked);
     let untested = count(&tally.active, Untested);

@@ -1,5 +1,5 @@
-//! Starts nodes and applies the plan's faults and client requests. Each started process gets a unique *epoch* number,
-//! so that events scheduled for it cannot affect a later process.
+//! Starts simulated nodes, and executes the faults and client requests that the run's plan lists. Each started process
+//! gets a unique *epoch* number, so that events scheduled for that process cannot affect a later process.
 
 use hafleet_model::DocumentKind;
 
@@ -42,7 +42,7 @@ impl World<'_> {
             is_replacement: self.plan.last_node == LastNode::Replacement && is_last,
             fleet,
             clock: self.machines[node].clock(self.started_at, &self.now),
-            // How long this process's failure detector waits before it declares a silent peer dead.
+            // The milliseconds after which the failure detector declares an unresponsive peer dead.
             detection_timeout: rng.between(4_500, 7_000),
             epoch: self.last_epoch,
             injector: FlawInjector(self.plan.flaw),
@@ -71,7 +71,7 @@ impl World<'_> {
                 }
                 Ok(())
             }
-            // Only an invalid node ID gives `None`, and all simulated IDs are valid.
+            // This cannot happen: `None` means an invalid node ID, and all simulated IDs are valid.
             Ok(None) => Ok(()),
             Err(error)
                 if self.machines[node].is_disk_full || self.machines[node].has_lost_power() =>
@@ -92,13 +92,11 @@ impl World<'_> {
         self.machines[node].lose_power();
     }
 
-    /// Returns whether `node` is neither stalled nor blocked on its disk.
     fn is_responsive(&self, node: usize) -> bool {
         let machine = &self.machines[node];
         machine.stalled_until.max(machine.disk_hang_ends_at()) <= self.now()
     }
 
-    /// Returns the node that `node` considers the leader, or `node` itself if it knows no leader.
     fn forwarding_target(&self, node: usize) -> usize {
         let process = self.machines[node].process.as_ref();
         process.and_then(NodeProcess::leader).unwrap_or(node)
@@ -150,7 +148,7 @@ impl World<'_> {
             Action::StepClock { node, by_ms } => self.machines[*node].step_wall_clock(*by_ms),
             Action::FillDisk { node, is_full } => {
                 self.machines[*node].is_disk_full = *is_full;
-                // `set_disk_faults` passes the new `is_disk_full` on to the disk.
+                // This call injects no other fault. It only passes the new `is_disk_full` to the simulated disk.
                 self.machines[*node].set_disk_faults(DiskFaults::default());
             }
             Action::SendImplausibleTerm { node } => {

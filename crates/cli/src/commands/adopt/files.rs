@@ -27,7 +27,7 @@ pub(super) struct LocalConfig {
 
 /// The nodes' configurations and the files to add to the spec.
 pub(super) struct MergeInput {
-    /// Each node's haproxy.cfg, with file paths replaced by their names in the spec.
+    /// Each node's haproxy.cfg. The path of each copied file is replaced by that file's name in the spec.
     pub(super) texts: BTreeMap<String, String>,
     /// The contents of the spec's files, keyed by name.
     pub(super) files: BTreeMap<String, String>,
@@ -79,7 +79,7 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
             }
         };
         for version in &versions {
-            // If the file name is taken, the suffix makes it unique, as in `a-lb2.lst`.
+            // If the spec already has a file of this name, a node name is added to make it unique: `a-lb2.lst`.
             let name_clash_suffix = version.nodes.first().map_or("", String::as_str);
             let name_in_spec =
                 imported.add(Path::new(path), kind, version.content, name_clash_suffix);
@@ -163,7 +163,7 @@ fn group_by_content<'a>(
     Ok(versions)
 }
 
-/// Describes how the other `versions` differ from the first, or returns `None` if there is only one.
+/// Describes how the other `versions` differ from the first. Returns `None` if there is only one version.
 fn describe_differences(path: &str, versions: &[FileVersion<'_>]) -> Option<String> {
     let (base, others) = versions.split_first()?;
     let diffs: Vec<_> = others
@@ -183,7 +183,6 @@ fn describe_differences(path: &str, versions: &[FileVersion<'_>]) -> Option<Stri
     })
 }
 
-/// Formats up to [`MAX_DIFF_LINES`] changed lines in the style of `diff`.
 fn changed_lines(base: &str, other: &str) -> String {
     let (base, other): (Vec<_>, Vec<_>) = (base.lines().collect(), other.lines().collect());
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);

@@ -1,8 +1,8 @@
 //! `hafleet adopt --merge` and `--settle`, which turn the nodes' adopted haproxy.cfg files into one spec.
 //!
-//! An adopted file is the node's *local configuration* (`own_configuration` in the API). The merged spec is a template.
-//! Lines that all nodes share appear once. Wherever the files disagree, the template has a *difference*: a conditional
-//! that gives each node its own version. A user *settles* a difference by choosing one version for all nodes.
+//! An adopted haproxy.cfg is the node's *local configuration* (`own_configuration` in the API). The merged spec holds a
+//! template, in which lines that all nodes share appear once. Wherever the configurations disagree, the template has a
+//! *difference*: a conditional with each node's version. A user *settles* a difference by choosing one version for all.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
@@ -60,7 +60,7 @@ struct MergeReport {
     difference_count: usize,
     reloaded: Vec<String>,
     files: Vec<String>,
-    /// Notes on files that differ between nodes or were not copied into the spec.
+    /// Notes on referenced files, such as maps, that differ between nodes or were not copied into the spec.
     remarks: Vec<String>,
 }
 
@@ -246,7 +246,7 @@ pub(super) async fn settle(
     })
 }
 
-/// Returns the files of the `current` spec, without the files that only the discarded versions referenced.
+/// Returns the files of the `current` spec, except those that `old_text` refers to but `settled_text` no longer does.
 fn files_after_settling(
     current: Option<&Spec>,
     old_text: &str,
@@ -407,7 +407,8 @@ fn merged_spec(
     files.append(&mut spec.files);
     spec.files = files;
     let template = merged.to_template();
-    // A template without conditionals is a plain haproxy.cfg, unless it has escaped template syntax: `{{ "{%" }}`.
+    // A template without conditionals is already a plain haproxy.cfg. The exception is text that was escaped because it
+    // looks like template syntax, as in `{{ "{%" }}`. Only the template engine can unescape such text.
     let is_plain = merged.difference_count() == 0 && !template.contains("{{ \"");
     match is_plain {
         true => spec.haproxy_cfg = Some(template),

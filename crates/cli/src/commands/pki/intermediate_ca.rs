@@ -1,8 +1,8 @@
 //! `hafleet pki intermediate`: creates or replaces an intermediate CA. Agents use that CA to issue certificates without
 //! the root CA's key. An intermediate CA is either shared by the whole fleet, or belongs to a single node.
 //!
-//! The fleet's status has a field `issuer`: the serial number of the fleet's intermediate CA, or empty if it has none.
-//! The `authority` options locate the directory of the root CA.
+//! `FleetStatus::issuer` is the serial number of the fleet's intermediate CA, or empty if the fleet has none.
+//! `IntermediateArgs::authority` holds the command-line options that locate the root CA's directory, `ca_dir`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -119,7 +119,6 @@ pub(super) async fn run(
     })
 }
 
-/// Connects to an agent and fetches the fleet's status. Fails if the fleet has no leader.
 async fn connect_with_leader(target: &Target) -> Result<(PkiClient, v1::FleetStatus), Failure> {
     let mut client = PkiClient::connect(target).await?;
     let status = client.status().await?;
@@ -145,8 +144,8 @@ pub(super) async fn replace(
     target: &Target,
 ) -> Result<(), Failure> {
     let status_before = client.status().await?;
-    // The ledger lists only the CAs that were created with `ca_dir`. Also add the fleet's current CA, which may have
-    // been created on another machine.
+    // `ca_dir` keeps a ledger of the certificates that were issued from it. The fleet's current CA may have been
+    // created on another machine and be missing from the ledger, so add that CA separately.
     let mut old_serials = ledger::fleet_intermediates(ca_dir)?;
     old_serials.push(status_before.issuer.parse().map_err(Failure::invalid)?);
 
@@ -232,7 +231,6 @@ pub(crate) fn stage(intermediate: &IssuedCertificate, directory: &Path) -> anyho
     Ok(intermediate.save_intermediate_ca(directory)?)
 }
 
-/// Returns whether a node's identity directory contains an intermediate CA key.
 fn is_staged(directory: &Path) -> bool {
     directory.join(INTERMEDIATE_CA_KEY_FILE).exists()
 }
@@ -246,8 +244,8 @@ fn create_for_node(
 ) -> Result<(), Failure> {
     let (root_ca, ca_dir) = ca_args.load()?;
     let revocations = crl_files::load(&root_ca, &ca_dir)?;
-    // An earlier revocation covers all of this node's CAs whose validity started before `revoked_before`. The new CA's
-    // validity must not start before that time.
+    // If this node's CAs were revoked earlier, every CA that is valid from before `revoked_before` is rejected. The
+    // new CA's validity must therefore start no earlier than that time.
     let revoked_before = revocations.revoked_before(&Holder::IntermediateCa(node.clone()));
     let intermediate = root_ca
         .issue_node_intermediate(node, args.valid_for, revoked_before, SystemTime::now())

@@ -70,7 +70,7 @@ const SAFE_DIRECTIVES: [&str; 34] = [
     "timeout",
 ];
 
-/// The directives whose second token is an action or a name, and is kept.
+/// The directives whose first two tokens are kept. The second token is only an action or a name.
 const TWO_TOKEN_DIRECTIVES: [&str; 21] = [
     "acl",
     "cookie",
@@ -117,7 +117,7 @@ const SECRET_KEYWORDS: [&str; 14] = [
 ];
 
 /// The phrases after which HAProxy's error messages quote rejected input. The [`Scrubber`] redacts the rest of such a
-/// line. It cannot search for the secrets instead, because a rejected spec is never stored and so was never scanned.
+/// line. A rejected spec is never stored, so the [`Redactor`] has not recorded the secrets in that spec.
 const QUOTED_INPUT_MARKERS: [&str; 9] = [
     "unmatched quote",
     "(in the line `",
@@ -235,8 +235,8 @@ impl Redactor {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Redacts one line of HAProxy configuration. In a template, even an unknown first token is redacted. That token
-    /// could be a secret, because a template expression can span several lines.
+    /// Redacts one line of HAProxy configuration. In a template, a line that starts with an unknown token is redacted
+    /// entirely. Such a line may continue a multi-line template expression, so even its first token may be a secret.
     fn redact_line(&mut self, line: &str, is_template: bool) -> String {
         let tokens = split(line);
         let Some(first) = tokens.first().map(String::as_str) else {
@@ -269,7 +269,7 @@ impl Redactor {
     fn record_line_secrets(&mut self, directive: &str, tokens: &[String]) {
         let precedes_secret = |token: &String| {
             let keyword = token.split('(').next().unwrap_or_default();
-            // Not everything after `http-check send` is secret. Its secrets follow the keywords `hdr` and `body`.
+            // Ignore the `send` in `http-check send`. That directive has secrets only after `hdr` or `body`.
             let is_http_check_send = directive == "http-check" && keyword == "send";
             SECRET_KEYWORDS.contains(&keyword) && !is_http_check_send
         };
@@ -301,8 +301,7 @@ impl Redactor {
         Ok(lines.join("\n"))
     }
 
-    /// Appends a redacted `dotted.key = value` line to `lines` for each value in `table`.
-    /// Each key starts with `prefix`.
+    /// Appends a redacted line, `<prefix>dotted.key = value`, to `lines` for each value in `table`.
     fn redact_toml_table(
         &mut self,
         prefix: &str,
@@ -394,7 +393,6 @@ impl Scrubber {
     }
 }
 
-/// Redacts the rest of `line` after the earliest of the [`QUOTED_INPUT_MARKERS`].
 fn redact_quoted_input(line: &str) -> String {
     let markers = QUOTED_INPUT_MARKERS.iter();
     let marker_ends = markers.filter_map(|marker| Some(line.find(marker)? + marker.len()));

@@ -102,7 +102,8 @@ impl<'a> Poller<'a> {
             node_timeout: NODE_TIMEOUT,
             ..QueryOptions::default()
         };
-        // The connection is cached again only after a successful query, so a failure or timeout causes a reconnect.
+        // Take the cached connection, and put it back only after a successful query. A failure or timeout therefore
+        // makes the next refresh reconnect.
         let mut querier = match self.querier.take() {
             Some(querier) => querier,
             None => Querier::connect(options, self.target)
@@ -113,8 +114,8 @@ impl<'a> Poller<'a> {
         let mut evaluation = querier.evaluate(&self.query).await;
         let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
         if evaluation.as_ref().is_err_and(is_rejected) {
-            // `query_across_reloads` also counts the traffic of old HAProxy processes after a reload. Older agents
-            // reject that query, so fall back to the basic one.
+            // Older agents reject the initial query, `query_across_reloads`. Fall back to the basic query, which omits
+            // the traffic that old HAProxy processes serve after a reload.
             self.query = Overview::query().map_err(|error| error.to_string())?;
             evaluation = querier.evaluate(&self.query).await;
         }

@@ -189,7 +189,7 @@ fn error_rate_is_measured_since_last_successful_refresh() {
     let mut model = loaded_model();
     let mut later = snapshot();
     later.nodes[0].traffic.errors += 10;
-    // The 10 new errors are spread over 3 s plus 1 s.
+    // A refresh fails after 3 s, and the next succeeds 1 s later. The rate is therefore 10 errors in 4 s.
     model.update(Err("no response".into()), 3.0);
     model.update(Ok(later), 1.0);
     press(&mut model, "1");

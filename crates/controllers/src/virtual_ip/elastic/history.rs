@@ -9,14 +9,14 @@ use hafleet_aws::{ElasticIp, PrivateAddress, SourceError};
 use hafleet_kit::Backoff;
 use tokio::time::Instant;
 
-/// The delay before a failed move to an interface is retried. The delay applies only while clients can reach the
-/// address on its current node, because each attempt closes their connections.
+/// The delay before a failed move is retried. Each attempt closes the connections of the Elastic IP's clients. The
+/// delay therefore applies only while clients can still reach the Elastic IP on its current node.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(1800));
 /// How long a failure is remembered if the move is not retried. This must exceed the longest backoff.
 const FAILURE_TTL: Duration = Duration::from_secs(3600);
-/// The delay until the next dry run after the permission was granted.
+/// The delay until the next dry run if the last dry run showed that the move is permitted.
 const GRANTED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
-/// The delay until the next dry run after any other result.
+/// The delay until the next dry run if the last dry run had any other result.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An allocation ID and a network interface ID.
@@ -52,8 +52,8 @@ struct DryRun {
 enum Permission {
     Granted,
     Denied(SourceError),
-    /// The dry run failed for another reason, or the address was unassociated. In the latter case, the permission for
-    /// `DisassociateAddress` cannot be tested.
+    /// The dry run failed without a denial, or the Elastic IP was unassociated. Without an association, a dry run
+    /// cannot test the permission for `DisassociateAddress`.
     Unknown,
 }
 
@@ -88,7 +88,6 @@ impl TargetHistory {
         self.failures.insert(key(address, target), failure);
     }
 
-    /// Forgets any failed move of `address` to the interface of `target`.
     pub(super) fn record_success(&mut self, address: &ElasticIp, target: &PrivateAddress) {
         self.failures.remove(&key(address, target));
     }
@@ -130,7 +129,7 @@ impl TargetHistory {
         self.dry_runs.insert(key(address, target), dry_run);
     }
 
-    /// Returns when the next dry run is due, or `None` if there has been none.
+    /// Returns when the next dry run is due, or `None` if no dry run is recorded.
     pub(super) fn recheck_at(
         &self,
         address: &ElasticIp,

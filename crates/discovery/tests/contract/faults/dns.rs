@@ -65,7 +65,7 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     };
     watcher.wait_for(is_denied).await;
 
-    // A referral contains no answer, but it does not prove that the name has no records. Skip one error, as above.
+    // A referral must be an error: it contains no records, but the name may still have some. Skip one error, as above.
     fixture.set_mode(ServerMode::Referring);
     watcher.wait_for_error().await;
     let error = watcher.wait_for_error().await;

@@ -45,7 +45,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Moves the Elastic IP to a node with `role`, then isolates that node. Returns the time until the address moves again.
+/// Moves the Elastic IP to a node with `role`, then isolates that node. Returns the time until the IP fails over.
 fn time_failover(elastic: &ElasticIpFleet, role: HolderRole) -> Duration {
     let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let leader = fleet.wait_leader();
@@ -67,7 +67,7 @@ fn time_failover(elastic: &ElasticIpFleet, role: HolderRole) -> Duration {
                 .expect_code(0);
         }
     };
-    // Draining `others` forces the address onto one of `candidates`.
+    // Draining `others` forces the Elastic IP onto one of `candidates`.
     run_on_others("drain");
     let holder = elastic.wait_held_by(id, &candidates);
     run_on_others("undrain");

@@ -1,4 +1,4 @@
-//! The cluster layer: replication latency, failure detection, and how their costs grow with fleet size.
+//! Benchmarks of the cluster layer: replication latency, failure detection, and how their costs grow with fleet size.
 
 mod flood;
 mod in_process;

@@ -80,7 +80,7 @@ pub(crate) struct ApplyOutcome {
     /// The planner's reason for choosing that method.
     pub(crate) reason: String,
     pub(crate) took: Duration,
-    /// The time until HAProxy returned the expected response, or zero if the request did not wait for one.
+    /// The time until HAProxy returned the expected body. Zero except for [`HelperRequest::ApplyAndWait`].
     pub(crate) served: Duration,
 }
 

@@ -1,6 +1,6 @@
-//! Measures the false-alarm rate by replaying whole rollouts over recorded counters. Nothing changed during the
+//! Measures the false-alarm rate by replaying whole rollouts over recorded counters. The spec never changed during the
 //! recording, so every failure or retry is a false alarm. In a *retry*, the analysis reverts the canary and then
-//! applies the candidate to it again.
+//! applies the candidate to the canary again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ const MIN_HISTORY_SECS: usize = 60;
 const MAX_HISTORY_SECS: usize = 600;
 /// A replay starts at least this many seconds before the end of the recording.
 const MAX_REPLAY_SECS: usize = 300;
-/// The agents' sampling interval in seconds between rollouts.
-const IDLE_INTERVAL: usize = 5;
+/// The interval at which agents sample their counters while no rollout is running.
+const IDLE_INTERVAL_SECS: usize = 5;
 // The recording has no reloads and no wall-clock times, so all samples use the same placeholders.
 const PROCESS_ID: u64 = 1;
 const WALL_CLOCK_MS: i64 = 0;
@@ -33,7 +33,7 @@ struct Replay {
     /// For each second of the recording: its time, and each node's counters.
     samples: Vec<(Duration, Vec<Sample>)>,
     node_ids: Vec<NodeId>,
-    /// The possible scopes of a replayed change: the frontend, a global setting, or the busiest backend.
+    /// The possible scopes of a replayed change. The change affects the frontend, all proxies, or the busiest backend.
     scopes: [Scope; 3],
 }
 
@@ -53,7 +53,7 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
     let recording = recording::load_or_record(length).into_iter();
     let samples = recording.map(|(at, pages)| (at, pages.iter().map(parse).collect()));
 
-    // `scope` returns the part of the configuration that is affected if `from` is replaced with `to` in the spec.
+    // `scope` returns the proxies that are affected if the text `from` is replaced with `to` in the spec.
     let text = recording::spec();
     let load = |text: &str| spec::load(text).expect("a valid spec").spec;
     let scope = |from, to| Scope::between(&load(&text), &load(&text.replace(from, to)));
@@ -161,13 +161,13 @@ impl Replay {
         outcome
     }
 
-    /// Returns a monitor that has sampled `node` every `IDLE_INTERVAL` seconds up to `second`.
+    /// Returns a monitor that has sampled `node` every `IDLE_INTERVAL_SECS`, up to `second` of the recording.
     fn monitor(&self, node: usize, second: usize) -> Monitor {
         let mut monitor = Monitor::default();
         let is_canary = false;
         let history = &self.samples[second.saturating_sub(MAX_HISTORY_SECS)..=second];
         // Stepping backwards from the end ensures that the sample at `second` is included.
-        for (now, samples) in history.iter().rev().step_by(IDLE_INTERVAL).rev() {
+        for (now, samples) in history.iter().rev().step_by(IDLE_INTERVAL_SECS).rev() {
             monitor.observe(*now, WALL_CLOCK_MS, samples[node].clone(), is_canary);
         }
         monitor

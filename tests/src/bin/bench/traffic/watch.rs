@@ -1,4 +1,4 @@
-//! The delay of `hafleet tail`, and the accuracy and memory of `hafleet top clients`.
+//! Measures the delay of `hafleet tail`, and the accuracy and memory use of `hafleet top clients`.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -69,8 +69,8 @@ fn tail_delay(requests: u32) -> Measurement {
     ))
 }
 
-/// Checks that `hafleet top clients` finds the frequent clients among `other_clients` clients that send one request each. Also
-/// measures the growth of the agent's memory.
+/// Checks that `hafleet top clients` finds the frequent clients, while `other_clients` further clients send one request
+/// each. Also measures the growth of the agent's memory.
 fn top_clients(other_clients: u32) -> [Measurement; 2] {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_and_wait(1, &fleet.spec_with_client_header("first"));
