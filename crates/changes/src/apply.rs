@@ -152,7 +152,7 @@ impl Changes {
         // Resolving the files and parts rewrites the text, which can move lines. `line_shift` maps the line numbers in
         // diagnostics back to the caller's text.
         let text = resolved.text.as_str();
-        let line_shift = resolved.shift;
+        let line_shift = resolved.line_shift;
 
         // If the caller gave a base revision, check whether the proposal undoes other users' later changes. A
         // concurrent write would invalidate that check, so by default the commit expects the now-current revision.
@@ -187,7 +187,7 @@ impl Changes {
                 let previous_rollout = self.fleet.promoted_rollout();
                 let started = rollouts.start(text, origin, expected, *new_rollout).await;
                 let (rollout, written, rollout_warnings) =
-                    started.map_err(|failure| line_shift.failure(failure))?;
+                    started.map_err(|failure| line_shift.remap_failure(failure))?;
                 if let Some(previous_rollout) = previous_rollout {
                     let ending = RolloutEnding::interrupted_by(author);
                     store
@@ -198,7 +198,7 @@ impl Changes {
                     &current,
                     &rollout,
                     written,
-                    [line_shift.diagnostics(rollout_warnings), warnings].concat(),
+                    [line_shift.remap_diagnostics(rollout_warnings), warnings].concat(),
                 );
             }
             // The caller has resubmitted the committed spec, which aborts the running rollout.
@@ -212,8 +212,8 @@ impl Changes {
 
         // No canary is needed, so commit the spec now.
         let spec = writer.validate(text, origin, &intent).await;
-        let mut spec = spec.map_err(|failure| line_shift.failure(failure))?;
-        spec.warnings = line_shift.diagnostics(std::mem::take(&mut spec.warnings));
+        let mut spec = spec.map_err(|failure| line_shift.remap_failure(failure))?;
+        spec.warnings = line_shift.remap_diagnostics(std::mem::take(&mut spec.warnings));
         let written = writer.replace(spec, expected, parts_guard.as_ref(), intent.clone());
         let mut written = written.await?;
         written.warnings.extend(warnings);

@@ -34,7 +34,7 @@ pub(crate) struct ResolvedSpec {
     /// The contents of the files that are not inline. The spec cache keeps them only while this value exists.
     pub(crate) attachments: Attachments,
     /// Maps line numbers in `text` back to the unresolved text, which lacked the digests.
-    pub(crate) shift: LineShift,
+    pub(crate) line_shift: LineShift,
 }
 
 /// Resolves, edits and compares spec texts, with file contents from the spec cache.
@@ -154,11 +154,11 @@ impl SpecFiles {
         check_total_size(&attachments)?;
         specs.register_files(&attachments);
         let text = block_in_place(|| with_digests(&text, &new_digests))?;
-        let shift = LineShift::between(loaded.text(), &text);
+        let line_shift = LineShift::between(loaded.text(), &text);
         Ok(ResolvedSpec {
             text: join_parts(&text, parts),
             attachments,
-            shift,
+            line_shift,
         })
     }
 

@@ -40,7 +40,7 @@ impl LineShift {
         }
     }
 
-    pub(crate) fn diagnostic(self, mut diagnostic: Diagnostic) -> Diagnostic {
+    pub(crate) fn remap_diagnostic(self, mut diagnostic: Diagnostic) -> Diagnostic {
         // The line numbers of a team's part refer to the part's own file, which is not rewritten.
         if diagnostic.part.is_some() {
             return diagnostic;
@@ -66,16 +66,16 @@ impl LineShift {
         diagnostic
     }
 
-    pub(crate) fn diagnostics(self, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
+    pub(crate) fn remap_diagnostics(self, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
         let diagnostics = diagnostics.into_iter();
         diagnostics
-            .map(|diagnostic| self.diagnostic(diagnostic))
+            .map(|diagnostic| self.remap_diagnostic(diagnostic))
             .collect()
     }
 
     /// Translates the diagnostics of an invalid spec. A `Remote` failure can have diagnostics too, because a node
     /// without HAProxy asks a peer to validate specs.
-    pub(crate) fn failure(self, failure: Failure) -> Failure {
+    pub(crate) fn remap_failure(self, failure: Failure) -> Failure {
         let diagnostics = match &failure {
             Failure::InvalidSpec(diagnostics) => diagnostics.0.clone(),
             Failure::Remote(status) => failure::diagnostics(status),
@@ -85,7 +85,7 @@ impl LineShift {
             .iter()
             .any(|diagnostic| diagnostic.line.is_some())
         {
-            true => Failure::InvalidSpec(Diagnostics(self.diagnostics(diagnostics))),
+            true => Failure::InvalidSpec(Diagnostics(self.remap_diagnostics(diagnostics))),
             false => failure,
         }
     }
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!([1, 2, 3, 4].map(|line| removed.line(line)), [1, 2, 5, 6]);
         let failure = Diagnostic::new("tests[0]", "decided by raw (line 6): `a (line b)`");
         assert_eq!(
-            added.diagnostic(failure).message,
+            added.remap_diagnostic(failure).message,
             "decided by raw (line 4): `a (line b)`"
         );
     }

@@ -240,7 +240,7 @@ impl RolloutStore {
             let comment = match ending {
                 RolloutEnding::Completed(last_wave) => {
                     overrides.promotion = Some(Promotion {
-                        spec: rollout.submitted,
+                        spec: rollout.submitted_digest,
                         revision,
                         at_ms: now_ms(),
                         conclusion: self.overall_conclusion(rollout, last_wave),
@@ -251,7 +251,7 @@ impl RolloutStore {
                 | RolloutEnding::Aborted(reason)
                 | RolloutEnding::Replaced(reason) => {
                     overrides.rollback = Some(RollbackRecord {
-                        spec: rollout.submitted,
+                        spec: rollout.submitted_digest,
                         nodes: rollout.nodes.clone(),
                         at_ms: now_ms(),
                         reason: reason.clone(),
@@ -301,7 +301,7 @@ impl RolloutStore {
     ) -> Result<(), Failure> {
         let mut rollout = Rollout {
             patches: Vec::new(),
-            submitted: revision_id.digest,
+            submitted_digest: revision_id.digest,
             nodes: BTreeSet::new(),
             plan: Some(RolloutPlan {
                 promoted: Some(revision_id.revision),

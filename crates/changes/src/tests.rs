@@ -241,7 +241,7 @@ async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     // Simulate a canary whose HAProxy rejected the candidate. A canary gossips that error in `local_config`.
     fleet.cluster.update_report(|report| {
         report.canary = Some(CanaryState {
-            candidate: rollout.submitted,
+            candidate: rollout.submitted_digest,
             is_running: false,
         });
         report.local_config = Some(LocalConfiguration {
@@ -301,7 +301,7 @@ fn canary_ended_message_lists_the_nodes_if_there_are_any() {
     let message = |nodes: &[&str]| {
         let patch = hafleet_model::rollout::SpecPatch::between("a", "b");
         crate::rollout_store::canary_ended_message(&Rollout {
-            submitted: patch.result,
+            submitted_digest: patch.result,
             patches: vec![patch],
             nodes: nodes.iter().map(|id| NodeId::new(*id).unwrap()).collect(),
             plan: None,

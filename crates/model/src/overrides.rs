@@ -297,7 +297,7 @@ impl Overrides {
         self.drop_rollout();
         if let Some(rollout) = unpromoted {
             self.rollback = Some(RollbackRecord {
-                spec: rollout.submitted,
+                spec: rollout.submitted_digest,
                 nodes: rollout.nodes.clone(),
                 at_ms: now_ms,
                 reason,
@@ -507,7 +507,7 @@ mod tests {
     fn rollout_round_trips_expires_and_leaves_a_rollback_record() {
         let patch = crate::rollout::SpecPatch::between("a", "b");
         let rollout = Rollout {
-            submitted: patch.result,
+            submitted_digest: patch.result,
             patches: vec![patch.clone()],
             nodes: [NodeId::new("lb-1").unwrap()].into(),
             plan: None,

@@ -87,7 +87,7 @@ pub struct Rollout {
     pub patches: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     #[serde(rename = "given")]
-    pub submitted: Digest,
+    pub submitted_digest: Digest,
     /// The canaries: the nodes that run the candidate.
     pub nodes: BTreeSet<NodeId>,
     /// The state of an automatic rollout; `None` for a manual canary.
@@ -242,7 +242,7 @@ impl Rollout {
     }
 
     pub fn has_same_candidate(&self, other: &Self) -> bool {
-        self.submitted == other.submitted
+        self.submitted_digest == other.submitted_digest
     }
 
     /// Returns whether the candidate was promoted to the spec revision `id`. Always `false` for a manual canary.

@@ -27,7 +27,7 @@ fn canary_until(until_ms: i64) -> Overrides {
     Overrides {
         rollout: Some(Arc::new(Rollout {
             patches: vec![SpecPatch::between(OLD, NEW)],
-            submitted: digest(NEW),
+            submitted_digest: digest(NEW),
             nodes: [node("lb3")].into(),
             plan: None,
             provenance,
@@ -103,7 +103,7 @@ fn spec_edit_is_applied_to_candidate() {
     );
     let rollout = after.rollout.unwrap();
     assert!(rollout.has_candidate(digest(NEW)) && rollout.has_candidate(digest(&candidate)));
-    assert_eq!(rollout.submitted, digest(NEW));
+    assert_eq!(rollout.submitted_digest, digest(NEW));
 
     // After a second edit, only the patches for the last two spec texts are kept.
     let edited_twice = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
@@ -197,7 +197,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
             let candidate = format!("{}candidate {index}\n", snapshot.spec);
             let rollout = Rollout {
                 patches: vec![SpecPatch::between(&snapshot.spec, &candidate)],
-                submitted: digest(&candidate),
+                submitted_digest: digest(&candidate),
                 ..Rollout::clone(canary_until(DEADLINE_MS).rollout.as_ref().unwrap())
             };
             snapshot.overrides.rollout = Some(Arc::new(rollout));

@@ -56,9 +56,9 @@ pub enum Flaw {
     /// A leader trusts its failure detector instead of asking a quorum to confirm its term.
     TermNotConfirmed,
     /// A leader without a quorum moves the Elastic IP immediately.
-    AddressNotFenced,
+    ElasticIpMovedWithoutQuorum,
     /// A DNS batch is applied even if the records have changed since they were read.
-    FenceNotCompared,
+    DnsBatchUnconditional,
     /// Old DNS records are deleted in one batch, and their replacements are created in the next.
     BatchSplit,
     /// Every node runs the candidate spec, not only the canaries.
@@ -73,7 +73,7 @@ pub enum Flaw {
     PromotionUnconditional,
     /// The next wave starts without observing the current one.
     WaveNotAnalysed,
-    /// A new leader does not resume a rollout in progress.
+    /// No leader resumes a rollout after its first wave.
     RolloutNotResumed,
     /// The leader never removes a finished rollout from the overrides.
     RolloutNotRemoved,
@@ -103,8 +103,10 @@ impl Flaw {
             Self::ClaimsIgnored => &["I2"],
             Self::PeersNotPolled => &["I20"],
             Self::NothingRepaired => &["I3"],
-            Self::FenceNotCompared => &["I9"],
-            Self::LeaseNotAwaited | Self::TermNotConfirmed | Self::AddressNotFenced => &["I21"],
+            Self::DnsBatchUnconditional => &["I9"],
+            Self::LeaseNotAwaited | Self::TermNotConfirmed | Self::ElasticIpMovedWithoutQuorum => {
+                &["I21"]
+            }
             Self::ForgedTermsAccepted => &["I12"],
             Self::AdmissionNotAnnounced => &["I13"],
             Self::FleetIdNotPersisted => &["I14"],
@@ -128,7 +130,6 @@ impl Flaw {
 }
 
 /// The hooks through which the drivers inject a flaw. Without a flaw, every hook gives the correct behaviour.
-/// In a hook's comment, "the flaw" is the [`Flaw`] that the hook checks for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FlawInjector(pub(crate) Option<Flaw>);
 
@@ -151,7 +152,8 @@ impl FlawInjector {
         !self.injects(Flaw::RevocationsNotFetched)
     }
 
-    /// Returns the membership view from which a write computes its quorum. The flaw keeps only the live members.
+    /// Returns the membership view from which a write computes its quorum.
+    /// [`Flaw::MajorityOfLive`] keeps only the live members.
     pub(crate) fn view_for_write(self, view: &Arc<View>) -> Arc<View> {
         if !self.injects(Flaw::MajorityOfLive) {
             return Arc::clone(view);
@@ -163,8 +165,8 @@ impl FlawInjector {
         Arc::new(view)
     }
 
-    /// Returns the term in which the leader last read the newest revisions from a quorum. The flaw returns the current
-    /// `term`, which makes the leader skip that read.
+    /// Returns the term in which the leader last read the newest revisions from a quorum.
+    /// [`Flaw::NewestRevisionsNotRead`] returns the current `term`, which makes the leader skip that read.
     pub(crate) fn prepared_term(self, prepared: Option<Term>, term: Term) -> Option<Term> {
         match self.injects(Flaw::NewestRevisionsNotRead) {
             true => Some(term),
@@ -185,7 +187,8 @@ impl FlawInjector {
         self.injects(Flaw::NothingRepaired) || (is_gap && self.injects(Flaw::HistoryGapsNotFetched))
     }
 
-    /// Returns whether gossip may use a generation of a peer. The flaw accepts only the peer's oldest known generation.
+    /// Returns whether gossip may use a generation of a peer.
+    /// [`Flaw::OldestGenerationUsed`] accepts only the peer's oldest known generation.
     pub(crate) fn accepts_generation(self, is_oldest: bool) -> bool {
         is_oldest || !self.injects(Flaw::OldestGenerationUsed)
     }
@@ -205,7 +208,7 @@ impl FlawInjector {
         facts
     }
 
-    /// Returns the leader that a peer reports as reachable during an election. The flaw hides that leader.
+    /// Returns the leader that a peer reports as reachable during an election. [`Flaw::PeersNotPolled`] hides it.
     pub(crate) fn reported_leader(self, leader: Option<NodeId>) -> Option<NodeId> {
         match self.injects(Flaw::PeersNotPolled) {
             true => None,
@@ -263,7 +266,7 @@ impl FlawInjector {
         !self.injects(Flaw::WaveNotAnalysed)
     }
 
-    /// Returns whether a leader starts observing `wave`. With the flaw, a rollout stalls after its first wave (wave 0).
+    /// Returns whether a leader starts observing `wave`. [`Flaw::RolloutNotResumed`] allows only the first wave (0).
     pub(crate) fn resumes_rollout(self, wave: usize) -> bool {
         wave == 0 || !self.injects(Flaw::RolloutNotResumed)
     }
@@ -272,8 +275,8 @@ impl FlawInjector {
         !self.injects(Flaw::RolloutNotRemoved)
     }
 
-    /// Returns the `has_quorum` value for the DNS logic. The flaw always claims a quorum, so the leader does not wait
-    /// for another leader's lease on a DNS name to expire.
+    /// Returns the `has_quorum` value for the DNS logic. [`Flaw::LeaseNotAwaited`] always claims a quorum, so the
+    /// leader does not wait for another leader's lease on a DNS name to expire.
     pub(crate) fn assumes_quorum(self, has_quorum: bool) -> bool {
         has_quorum || self.injects(Flaw::LeaseNotAwaited)
     }
@@ -284,15 +287,15 @@ impl FlawInjector {
 
     /// Returns whether a leader without a quorum waits before it moves the Elastic IP.
     pub(crate) fn fences_addresses(self) -> bool {
-        !self.injects(Flaw::AddressNotFenced)
+        !self.injects(Flaw::ElasticIpMovedWithoutQuorum)
     }
 
     /// Returns the batch that is sent to Route 53. `current` holds the records that the leader has read.
     pub(crate) fn batch(self, batch: Vec<Change>, current: &[RecordSet]) -> Vec<Change> {
         match self.0 {
-            // Deletions and creations fail if the zone has changed, which makes a batch a compare-and-swap. The flaw
+            // Deletions and creations fail if the zone has changed, which makes a batch a compare-and-swap. This flaw
             // sends only upserts, which always succeed.
-            Some(Flaw::FenceNotCompared) => {
+            Some(Flaw::DnsBatchUnconditional) => {
                 let unconditional = |change| match change {
                     Change::Delete(_) => None,
                     Change::Create(set) | Change::Upsert(set) => Some(Change::Upsert(set)),

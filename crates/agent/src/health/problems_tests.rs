@@ -210,7 +210,7 @@ fn with_canary(spec: &Header, nodes: &[&str]) -> Overrides {
     let mut patch = rollout::SpecPatch::between("a", "b");
     patch.base = spec.id.digest;
     let rollout = Rollout {
-        submitted: patch.result,
+        submitted_digest: patch.result,
         patches: vec![patch],
         nodes: nodes.iter().map(|id| NodeId::new(*id).unwrap()).collect(),
         plan: None,
@@ -590,7 +590,7 @@ fn paused_rollout_warns_after_an_hour() {
         // A rollout is active only if its patch applies to the current spec.
         patch.base = spec.id.digest;
         let mut rollout = Rollout {
-            submitted: patch.result,
+            submitted_digest: patch.result,
             patches: vec![patch],
             nodes: [NodeId::new("lb3").unwrap()].into(),
             plan: Some(RolloutPlan {

@@ -248,7 +248,7 @@ impl SpecWriter {
             let mut overrides = stored.clone();
             // `submitted` is the digest of the candidate before any edits, so it identifies the rollout throughout.
             let has_other_candidate =
-                |previous: &Arc<Rollout>| previous.submitted != rollout.submitted;
+                |previous: &Arc<Rollout>| previous.submitted_digest != rollout.submitted_digest;
             if stored.rollout.as_ref().is_some_and(has_other_candidate) {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }

@@ -32,7 +32,7 @@ impl RolloutOutcomes {
         let last_rollback = overrides.rollback.as_ref();
         let caused_regression = last_rollback.is_some_and(|last_rollback| {
             // Both values are the digest of a candidate as it was submitted.
-            last_rollback.spec == rollout.submitted && last_rollback.is_regression
+            last_rollback.spec == rollout.submitted_digest && last_rollback.is_regression
         });
         let promoted_revision = overrides
             .promotion

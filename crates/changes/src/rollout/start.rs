@@ -74,7 +74,7 @@ impl Rollouts {
         } = new_rollout;
         let mut rollout = Rollout {
             // The digest of the candidate, which identifies the rollout.
-            submitted: patch.result,
+            submitted_digest: patch.result,
             patches: vec![patch],
             nodes,
             plan,

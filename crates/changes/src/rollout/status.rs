@@ -32,7 +32,7 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
         None => rollout.nodes.iter().map(node).collect(),
     };
     v1::Rollout {
-        digest: rollout.submitted.to_string(),
+        digest: rollout.submitted_digest.to_string(),
         nodes,
         provenance: Some(rollout.provenance.clone().into()),
         waves: waves.iter().map(ToString::to_string).collect(),

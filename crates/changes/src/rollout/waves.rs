@@ -83,7 +83,7 @@ impl Rollouts {
         // team has changed a part during the rollout. A resubmitted spec then includes the changed part.
         let is_resubmitted = |rollout: &Rollout| {
             let patch = rollout.patch_for(current.revision_id().digest);
-            rollout.submitted == digest || patch.is_some_and(|patch| patch.result == digest)
+            rollout.submitted_digest == digest || patch.is_some_and(|patch| patch.result == digest)
         };
         match in_progress {
             Some(rollout) if is_resubmitted(&rollout) && options.client_supports_rollouts => {
@@ -387,10 +387,10 @@ fn expect_same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure>
     }
 }
 
-/// Fails if `expected` differs from `rollout.submitted`. An empty `expected` matches any rollout.
+/// Fails if `expected` differs from `rollout.submitted_digest`. An empty `expected` matches any rollout.
 pub(crate) fn expect_digest(rollout: &Rollout, expected: &str) -> Result<(), Failure> {
     let expected: Option<Digest> = optional("expected_digest", expected)?;
-    match expected.is_none_or(|expected| rollout.submitted == expected) {
+    match expected.is_none_or(|expected| rollout.submitted_digest == expected) {
         true => Ok(()),
         false => Err(Failure::invalid(
             "expected_digest",

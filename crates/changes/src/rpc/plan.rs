@@ -59,7 +59,7 @@ pub async fn plan(
     };
 
     // Adding the digests moves lines, so map line numbers in errors back to the submitted text.
-    let shift_lines = |failure| resolved.shift.failure(failure);
+    let shift_lines = |failure| resolved.line_shift.remap_failure(failure);
 
     // Rendering fails if the spec has content that only an admin may submit, and the caller is not an admin. With
     // `allow_unvalidated`, the caller still gets a comparison with the current spec.
@@ -78,8 +78,8 @@ pub async fn plan(
     }
     let report = changes.validator.check_with_haproxy(&rendered, spec).await;
     let mut warnings = resolved
-        .shift
-        .diagnostics(report.map_err(shift_lines)?.warnings);
+        .line_shift
+        .remap_diagnostics(report.map_err(shift_lines)?.warnings);
 
     let waves = changes.rollouts.planned_waves(spec);
     if !waves.is_empty() {

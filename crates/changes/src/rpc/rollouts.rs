@@ -77,8 +77,8 @@ pub async fn start(
     let (rollout, written, warnings) = rollouts
         .start(&resolved.text, origin, expected, new_rollout)
         .await
-        .map_err(|failure| resolved.shift.failure(failure))?;
-    let warnings = resolved.shift.diagnostics(warnings);
+        .map_err(|failure| resolved.line_shift.remap_failure(failure))?;
+    let warnings = resolved.line_shift.remap_diagnostics(warnings);
     let revision = written.map(|written| written.header.id.revision);
     audit.set_revision(DocumentKind::Overrides, revision);
     Ok(Response::new(v1::StartRolloutResponse {
@@ -122,10 +122,11 @@ pub async fn get(
 
     // Add the progress of the current wave. Ignore the controller's status if it is still about an earlier rollout.
     let status = rollouts.status.borrow().clone();
-    let status = status.filter(|status| status.candidate_digest == rollout.submitted);
+    let status = status.filter(|status| status.candidate_digest == rollout.submitted_digest);
     let mut rollout = Rollout::clone(&rollout);
     if let Some(status) = &status {
-        // Prefer the status's canary list. The stored list is empty while the rollout is suspended before a retry.
+        // Use the controller's list of canaries. Before the controller retries a suspect candidate, it returns the
+        // canaries to the current spec by emptying the stored list.
         rollout.nodes.clone_from(&status.nodes);
     }
 

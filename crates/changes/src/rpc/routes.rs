@@ -42,9 +42,9 @@ pub async fn get<A: Admin>(
 
     let renderer = &changes.local.renderer;
     let uses_stored_spec = text.is_empty();
-    // `resolve_proposal` inserts file digests into a submitted spec, which changes its line numbers. `shift` maps line
+    // `resolve_proposal` inserts file digests into a submitted spec, which changes its line numbers. `line_shift` maps line
     // numbers back to the text that the caller sent.
-    let (spec, shift) = if uses_stored_spec {
+    let (spec, line_shift) = if uses_stored_spec {
         let document = changes.fleet.revision(None)?;
         let spec = renderer.read(document.body(), SpecOrigin::Stored);
         (spec, LineShift::default())
@@ -55,9 +55,9 @@ pub async fn get<A: Admin>(
             .resolve_proposal(&text, files, Some(&permit))
             .await?;
         let spec = renderer.read(&resolved.text, SpecOrigin::Proposed(permission));
-        (spec, resolved.shift)
+        (spec, resolved.line_shift)
     };
-    let mut spec = spec.map_err(|failure| shift.failure(failure))?;
+    let mut spec = spec.map_err(|failure| line_shift.remap_failure(failure))?;
     // The caller's permission limits what HAProxy may read in the sandbox, even for the stored spec.
     spec.permission = permission;
 
@@ -65,13 +65,15 @@ pub async fn get<A: Admin>(
     let state = FleetState::Applied { blocks: &blocks };
     let results = spec.trace_routes(&renderer.inspector, &[test], state).await;
     // Take the result of the only test. That result has one trace per HTTP version.
-    let result = results.map_err(|failure| shift.failure(failure))?.pop();
+    let result = results
+        .map_err(|failure| line_shift.remap_failure(failure))?
+        .pop();
     let mut traces = match result {
         Some(Ok(traces)) => traces,
         Some(Err(reason)) => return Err(invalid_field("url", reason).into()),
         None => Vec::new(),
     };
-    shift_rule_lines(&mut traces, shift);
+    shift_rule_lines(&mut traces, line_shift);
     let mut route = route_message(traces)
         .ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;
     if uses_stored_spec {
@@ -81,11 +83,11 @@ pub async fn get<A: Admin>(
 }
 
 /// Maps the line number of each rule in `traces` back to the text that the caller sent.
-fn shift_rule_lines(traces: &mut [RouteTrace], shift: LineShift) {
+fn shift_rule_lines(traces: &mut [RouteTrace], line_shift: LineShift) {
     for trace in traces {
         let differences = trace.differences.iter_mut().map(|(rule, _)| rule);
         for rule in trace.rules.iter_mut().chain(differences) {
-            *rule = shift.diagnostic(rule.clone());
+            *rule = line_shift.remap_diagnostic(rule.clone());
         }
     }
 }

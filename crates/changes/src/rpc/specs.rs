@@ -52,10 +52,10 @@ pub async fn check(
         .resolve_proposal(&spec, files, permit.as_ref())
         .await?;
     // `resolved.text` refers to the files by digest, so its line numbers can differ from those of the submitted text.
-    // `shift` converts the line numbers in diagnostics back.
-    let shift = resolved.shift;
+    // `line_shift` converts the line numbers in diagnostics back.
+    let line_shift = resolved.line_shift;
     let rendered_spec = changes.local.renderer.read(&resolved.text, origin);
-    let mut rendered_spec = rendered_spec.map_err(|failure| shift.failure(failure))?;
+    let mut rendered_spec = rendered_spec.map_err(|failure| line_shift.remap_failure(failure))?;
     rendered_spec.enforces_tests = !without_tests;
 
     // Another agent sets `this_node_only` to check a spec with this node's HAProxy. That agent runs the other checks.
@@ -75,9 +75,9 @@ pub async fn check(
                 .await
         }
     };
-    let report = report.map_err(|failure| shift.failure(failure))?;
-    let warnings = shift
-        .diagnostics([report.warnings, report.untested].concat())
+    let report = report.map_err(|failure| line_shift.remap_failure(failure))?;
+    let warnings = line_shift
+        .remap_diagnostics([report.warnings, report.untested].concat())
         .into_iter();
     Ok(Response::new(v1::CheckSpecResponse {
         warnings: warnings.map(Into::into).collect(),
@@ -117,7 +117,7 @@ pub async fn render(
                 .local
                 .renderer
                 .read(&resolved.text, SpecOrigin::Proposed(permission))
-                .map_err(|failure| resolved.shift.failure(failure))?
+                .map_err(|failure| resolved.line_shift.remap_failure(failure))?
         }
     };
     Ok(Response::new(v1::RenderSpecResponse {

@@ -217,7 +217,7 @@ mod tests {
         let overrides_with_deadline = |until_ms| Overrides {
             rollout: Some(Arc::new(Rollout {
                 patches: vec![hafleet_model::rollout::SpecPatch::between("a", "b")],
-                submitted: hafleet_model::Digest::of(b"b"),
+                submitted_digest: hafleet_model::Digest::of(b"b"),
                 nodes: [NodeId::new("lb3").unwrap()].into(),
                 plan: None,
                 provenance: hafleet_model::overrides::Provenance {

@@ -94,7 +94,7 @@ struct ListenerState {
 
 impl fmt::Debug for ListenerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared")
+        f.debug_struct("ListenerState")
             .field("settings", &self.settings)
             .finish_non_exhaustive()
     }

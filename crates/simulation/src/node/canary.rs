@@ -401,7 +401,7 @@ fn new_rollout(
 ) -> Rollout {
     let patch = SpecPatch::between(spec, candidate);
     let mut rollout = Rollout {
-        submitted: patch.result,
+        submitted_digest: patch.result,
         patches: vec![patch],
         nodes: node_ids(canary_mask),
         plan: ttl.is_none().then(wave_plan),

@@ -56,7 +56,7 @@ impl LastWave {
         };
         let nodes = view.live().filter(is_monitored);
         Self {
-            candidate_digest: rollout.submitted,
+            candidate_digest: rollout.submitted_digest,
             promotion_conclusion,
             processes: nodes
                 .map(|member| (member.report.id.clone(), ProcessCheck::default()))
@@ -158,7 +158,7 @@ impl RolloutController {
 
         // Discard the state of an earlier rollout.
         self.last_wave
-            .take_if(|wave| wave.candidate_digest != rollout.submitted);
+            .take_if(|wave| wave.candidate_digest != rollout.submitted_digest);
         let new_wave = || LastWave::new(&self.view.borrow(), &rollout, None);
         let wave = self.last_wave.get_or_insert_with(new_wave);
         self.next_poll = Some(Instant::now() + poll::INTERVAL);

@@ -284,7 +284,7 @@ impl RolloutController {
 
     fn publish_status(&self) {
         let status = self.wave.as_ref().map(|wave| RolloutStatus {
-            candidate_digest: wave.rollout.submitted,
+            candidate_digest: wave.rollout.submitted_digest,
             nodes: wave.rollout.nodes.clone(),
             progress: wave.progress(),
             next_wave_at_ms: wave.next_wave_at_ms(),
@@ -323,7 +323,7 @@ impl Wave {
 /// Returns whether both rollouts have the same candidate and nodes. If `stored` is unassigned, the nodes are ignored.
 fn has_same_candidate_and_nodes(stored: &Rollout, expected: &Rollout) -> bool {
     let has_same_nodes = stored.nodes == expected.nodes || stored.nodes.is_empty();
-    stored.submitted == expected.submitted && has_same_nodes
+    stored.submitted_digest == expected.submitted_digest && has_same_nodes
 }
 
 impl LeaderTask for RolloutController {
