@@ -63,11 +63,11 @@ pub(crate) async fn wait(
     timeout: Duration,
     stage: DrainStage,
 ) -> Result<(), Failure> {
-    let label = match stage {
-        DrainStage::OutOfDns => format!("waiting until {node} is withdrawn from DNS"),
-        DrainStage::Stoppable => format!("waiting until {node} is safe to stop"),
+    let goal = match stage {
+        DrainStage::OutOfDns => "withdrawn from DNS",
+        DrainStage::Stoppable => "safe to stop",
     };
-    let mut progress = Progress::start(label);
+    let mut progress = Progress::start(format!("waiting until {node} is {goal}"));
     let mut last_status = "no agent has reported the drain's progress".to_owned();
     let stage_reached = async {
         loop {
@@ -93,7 +93,7 @@ pub(crate) async fn wait(
     drop(progress);
     Err(Failure::new(
         Exit::Unreachable,
-        format!("the node is still not safe to stop after {timeout:?}: {last_status}"),
+        format!("the node is still not {goal} after {timeout:?}: {last_status}"),
     ))
 }
 
