@@ -19,8 +19,9 @@ use crate::spec::TRAFFIC_PORT;
 /// The time allowed for the demo to become ready or to exit.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The directories that the demo must leave empty, as (environment variable, name of the scratch subdirectory).
-const WATCHED_DIRS: [(&str, &str); 3] = [
+/// The directories that the demo must leave empty. Each pair is an environment variable and the scratch subdirectory
+/// that the variable points to.
+const MUST_STAY_EMPTY_DIRS: [(&str, &str); 3] = [
     ("HOME", "home"),
     ("TMPDIR", "tmp"),
     ("XDG_RUNTIME_DIR", "run"),
@@ -60,7 +61,7 @@ impl Demo {
         let namespace = Namespace::new("demo");
         let (output_path, dir) = (scratch.new_path("output"), scratch.directory("demo"));
         let file = fs::File::create(&output_path).expect("file should be writable");
-        for (name, directory) in WATCHED_DIRS {
+        for (name, directory) in MUST_STAY_EMPTY_DIRS {
             command.env(name, scratch.directory(directory));
         }
         command
@@ -156,8 +157,8 @@ impl Demo {
             !rules.contains("drop") && !rules.contains("queue") && !rules.contains("hafleet"),
             "{rules}"
         );
-        let watched_dirs = WATCHED_DIRS.map(|(_, directory)| directory);
-        for directory in watched_dirs.into_iter().chain([WORKING_DIR]) {
+        let empty_dirs = MUST_STAY_EMPTY_DIRS.map(|(_, directory)| directory);
+        for directory in empty_dirs.into_iter().chain([WORKING_DIR]) {
             let path = self.scratch.directory(directory);
             let entries: Vec<_> = fs::read_dir(path)
                 .expect("directory should be accessible")

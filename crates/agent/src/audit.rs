@@ -1,7 +1,7 @@
 //! The audit log of changes and denied requests. Records are kept in memory for queries, written to the agent's log,
 //! and appended to a file if one is configured.
 //!
-//! A failure to write a record does not fail the request. The failure is logged once.
+//! A failure to write a record to the file does not fail the request. Only the first of consecutive failures is logged.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -28,7 +28,8 @@ use crate::config::AuditConfig;
 
 /// The number of in-memory records for authenticated callers.
 const MAX_RECORDS: usize = 1_000;
-/// The size of the buffer for unauthenticated callers. It is separate, so that they cannot evict other records.
+/// The number of in-memory records for unauthenticated callers. They have a separate buffer, so that a flood of their
+/// requests cannot evict the records of authenticated callers.
 const MAX_UNAUTHENTICATED_RECORDS: usize = 200;
 /// The rate limits for recording the requests of unauthenticated callers.
 const PER_ADDRESS_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };

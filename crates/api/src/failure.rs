@@ -56,7 +56,7 @@ pub enum Failure {
     UnknownNode(NodeId),
     #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),
-    /// The request needs an intermediate CA, but none is available. The string is the start of the message.
+    /// The request needs an intermediate CA, but none is available. The string describes what is missing.
     #[error(
         "{0}: create an intermediate CA with `hafleet pki intermediate`, which requires the root CA's key"
     )]
@@ -64,8 +64,8 @@ pub enum Failure {
     /// Some live nodes run a version that does not support the request. The string lists those nodes.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
-    /// The call would extend the access of a caller who has a temporary certificate. The string states the restriction,
-    /// such as "cannot be renewed".
+    /// The caller has a temporary certificate, and the call would extend the caller's access. The string states the
+    /// restriction, such as "cannot be renewed".
     #[error(
         "your certificate was issued with --expires-in or by `hafleet login`, and {0}: ask an admin for another certificate"
     )]
@@ -144,7 +144,7 @@ pub enum Failure {
         author: String,
         reason: String,
     },
-    /// The stored part does not have the expected digest.
+    /// A compare-and-swap on a team's part failed, because the stored part does not have the expected digest.
     #[error(
         "{0} has changed in the meantime, so nothing was written; review `hafleet part get {0}` and retry"
     )]
@@ -156,7 +156,8 @@ pub enum Failure {
     ClientLacksRollouts,
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     PreviouslyRolledBack(String),
-    /// The spec would undo a revision that was written while the command waited. The string describes that revision.
+    /// Another revision was written while the command waited, typically for a rollout. Applying the caller's spec would
+    /// undo that revision. The string describes the revision.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
@@ -234,7 +235,8 @@ fn format_missing(missing: &[String]) -> String {
 
 /// The values of `ErrorInfo.reason`. Clients use them to distinguish errors that have the same status code.
 pub mod reason {
-    /// The expected revision is no longer current. Metadata: `current`. A conflict on a team's part has no metadata.
+    /// A compare-and-swap failed. The metadata key `current` holds the current revision, unless the conflict is on a
+    /// team's part.
     pub const REVISION_CONFLICT: &str = "REVISION_CONFLICT";
     /// There is no quorum. Metadata: `live`, `known`, `needed` and the human-readable `missing`.
     pub const NO_MAJORITY: &str = "NO_MAJORITY";
@@ -353,7 +355,8 @@ fn set_reason(details: &mut ErrorDetails, reason: &str) {
     details.set_error_info(reason, DOMAIN, HashMap::<String, String>::new());
 }
 
-/// Returns the diagnostic's path for a gRPC field violation. A path inside a part gets the prefix `part TEAM/NAME: `.
+/// Returns the diagnostic's path, for use in a gRPC field violation. If the diagnostic is about a team's part, the path
+/// gets the prefix `part TEAM/NAME: `.
 fn path_with_part(diagnostic: &Diagnostic) -> String {
     match &diagnostic.part {
         Some(part) => format!("part {part}: {}", diagnostic.path),
@@ -361,7 +364,7 @@ fn path_with_part(diagnostic: &Diagnostic) -> String {
     }
 }
 
-/// Reverses [`path_with_part`] for a `field` that names a part.
+/// Reverses [`path_with_part`]. Returns the part and the path within it, or `None` if `field` names no part.
 fn split_part(field: &str) -> Option<(PartId, String)> {
     let (part, path) = field.strip_prefix("part ")?.split_once(": ")?;
     Some((part.parse().ok()?, path.to_owned()))

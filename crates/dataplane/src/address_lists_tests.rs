@@ -1,13 +1,17 @@
-//! Tests of address list files. A suspicious update is *held back*: the old list stays in effect until it is approved.
+//! Tests of address lists, the local files that access rules name in `deny_file` or `allow_file`.
+//!
+//! A suspicious update of a file is *held back*: the old list stays in effect until an operator approves the update.
+//! The agent keeps a *persisted copy* of the list in effect, so that the old list also survives a restart.
 use hafleet_model::spec;
 
 use super::*;
 
-/// The argument of `approve`. `FORCE` also accepts *lockout* entries, such as an entry that denies all clients.
+/// The argument of `approve`. Only a forced approval accepts a *lockout* entry, such as a CIDR that denies all clients.
 const FORCE: bool = true;
 const NO_FORCE: bool = false;
 
-/// Writes a list of `count` addresses, backdated past `MIN_FILE_AGE`. Each `count` gets a different mtime.
+/// Writes a list of `count` addresses. Backdates the file, because a file newer than `MIN_FILE_AGE` counts as still
+/// being written. The mtime depends on `count`, so that each write is noticed.
 fn write(path: &Path, count: u8) {
     let lines = (0..count).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();
@@ -17,7 +21,7 @@ fn write(path: &Path, count: u8) {
 }
 
 #[test]
-fn broken_deny_list_update_is_held_back() {
+fn update_is_held_back_if_deny_list_shrinks_or_disappears() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("feed.txt");
     let text = format!(
@@ -114,7 +118,7 @@ impl Node {
         }
     }
 
-    /// Writes the list, backdated past `MIN_FILE_AGE`. Each write gets a later mtime than the previous write.
+    /// Writes the list, with an mtime that is older than `MIN_FILE_AGE` but later than that of the previous write.
     fn write(&mut self, content: &str) {
         let path = self.home.path().join("list");
         fs::write(&path, content).unwrap();
@@ -166,8 +170,8 @@ fn new_lockout_entry_is_skipped_until_forced() {
 #[test]
 fn agent_upgrade_does_not_change_which_addresses_are_denied() {
     let mut node = Node::new("deny_file");
-    // Agent 0.3.0 read only the first address of a range, so it converted `file` below to `old_conversion`. Start with
-    // `old_conversion` as the persisted copy. The restart then simulates the upgrade.
+    // Agent 0.3.0 read only the first address of a range. For the content in `file` below, it persisted
+    // `old_conversion`. Recreate that state, and then restart to simulate the upgrade.
     let old_conversion = "192.0.2.8\n0.0.0.0/0\n";
     node.write(old_conversion);
     node.apply();

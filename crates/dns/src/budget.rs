@@ -10,7 +10,8 @@ use hafleet_kit::RateQuota;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The spacing between requests after the first throttling error. Each further error doubles the spacing.
+/// The *spacing* is the minimum time between two requests. It applies only after the provider has throttled a request.
+/// It starts at this value, and doubles with each further throttling error.
 const INITIAL_SPACING: Duration = Duration::from_millis(250);
 
 const MAX_SPACING: Duration = Duration::from_secs(2);
@@ -21,8 +22,10 @@ const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// A token bucket for requests. Clones share the bucket.
 ///
 /// Other clients share the account, so the provider may throttle requests that are within this budget. After a
-/// throttling error, the budget enforces a minimum time between requests, the *spacing*. A retry sends a read and then
-/// a write. Without the spacing, the provider could accept the read and throttle the write on every retry.
+/// throttling error, the budget therefore also spaces out requests.
+///
+/// The spacing matters because a DNS update is a read followed by a write. If the two are sent back to back, the read
+/// can use up the provider's last token on every retry, and the write never succeeds.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Mutex<State>>);
 

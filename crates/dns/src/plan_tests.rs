@@ -1,5 +1,8 @@
-//! Tests the planning of changes to a DNS name's records. Each name has a TXT *ownership record*, which identifies its
-//! last writer. `with_fence` adds changes that replace this record, and so turns a write into a compare-and-swap.
+//! Tests the planning of changes to a DNS name's records.
+//!
+//! Each name has a TXT *ownership record*, which identifies its last writer. `with_fence` extends a write so that it
+//! also deletes the ownership record that was read, and creates a new one. The deletion fails if another writer came
+//! first, which makes the write a compare-and-swap.
 
 use hafleet_model::{NodeId, Term};
 use proptest::prelude::*;
@@ -99,7 +102,7 @@ fn foreign_records_are_never_modified() {
             "www.test A theirs",
         ),
         (
-            // This set belongs to the fleet `shop2`, not `shop`.
+            // The identifier shows that this record set belongs to the fleet `shop2`, not `shop`.
             vec![ownership_record.clone(), multivalue_set("hafleet-shop2-a")],
             "hafleet-shop2-a",
         ),
@@ -117,7 +120,7 @@ fn foreign_records_are_never_modified() {
 }
 
 #[test]
-fn routing_change_deletes_before_creating() {
+fn routing_policy_change_deletes_before_creating() {
     let current = current_from(&[ownership(1).record("www.test"), a_record("192.0.2.1")]);
     let desired = multivalue_set("hafleet-shop-a");
     let changes = diff_records(
@@ -137,7 +140,7 @@ fn routing_change_deletes_before_creating() {
 }
 
 #[test]
-fn releasing_deletes_all_records_and_wildcards_can_be_owned() {
+fn release_deletes_all_records_and_owned_names_include_wildcards() {
     let sets = [ownership(1).record("www.test"), a_record("192.0.2.1")];
     let released = release_changes("www.test", &current_from(&sets), &fleet()).unwrap();
     assert_eq!(released.changes, sets.map(Change::Delete));

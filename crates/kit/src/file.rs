@@ -38,8 +38,8 @@ impl StagedFile {
     }
 
     fn create_unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
-        // A `Location` is an open directory plus a file name. "new" is a placeholder until `tempfile` picks a unique
-        // name. The closure then creates the file relative to the open directory.
+        // A `Location` is an open directory plus a file name. The name "new" is only a placeholder. The closure
+        // replaces it with the unique name that `tempfile` picks, and creates the file relative to the open directory.
         let mut location = Location::no_follow(&directory.join("new"))?;
         let created = tempfile::Builder::new().make_in(directory, |path| {
             location.name = path.file_name().unwrap_or_default().to_owned();
@@ -268,8 +268,10 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.remove_all())
 }
 
-/// Walks up from `path`, and returns the first file or directory that a non-root user can modify. Such a user could
-/// replace the file at `path`. `path` must be absolute and free of symlinks. An unreadable path counts as modifiable.
+/// Returns the first of `path` and its ancestors that a non-root user can modify. Such a user could replace the file at
+/// `path`. An entry whose metadata cannot be read counts as modifiable.
+///
+/// `path` must be absolute and free of symlinks.
 pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
     let is_protected = |ancestor: &Path| {
         std::fs::metadata(ancestor).is_ok_and(|metadata| is_writable_only_by_root(&metadata))

@@ -1,5 +1,7 @@
-//! The *proxies* (HAProxy frontends and backends) that a spec change can affect. A *route* is a backend together with
-//! the condition under which a frontend sends requests to it. A default backend has an empty condition.
+//! Determines which *proxies* (HAProxy frontends and backends) a spec change can affect.
+//!
+//! A *route* is a backend together with the condition under which a frontend sends requests to it. A default backend is
+//! a route with an empty condition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,13 +16,15 @@ use crate::counters::ProxyId;
 pub struct Scope {
     /// Whether any proxy may be affected, for example because `global`, a template or a file changed.
     pub(crate) is_global: bool,
-    /// Proxies whose definition or routes changed. A rollout passes only if they serve successful requests.
+    /// Proxies that are new, were modified or gained a route. A rollout passes only if they serve successful requests.
     pub(crate) changed: BTreeSet<ProxyId>,
-    /// Other affected proxies, such as the backends of a modified frontend. They may stay idle, but must not regress.
+    /// Other affected proxies, such as the backends of a modified frontend. A rollout can pass even if they get no
+    /// requests, but it fails if their traffic regresses.
     pub(crate) watched: BTreeSet<ProxyId>,
     /// Frontends whose `bind` lines changed. Only such a change can stop clients from connecting at all.
     pub(crate) rebound: BTreeSet<ProxyId>,
-    /// Removed proxies that may only have been renamed. Their traffic must reappear at another proxy.
+    /// Proxies that were removed while a proxy of the same kind was added. This may be a rename, so their traffic must
+    /// reappear at another proxy.
     pub(crate) replaced: BTreeSet<ProxyId>,
     /// Proxies that are new or have a new route. They may take over the traffic of `donors`.
     pub(crate) gainers: BTreeSet<ProxyId>,
@@ -69,7 +73,8 @@ impl Scope {
         let routed_backends: BTreeSet<&str> =
             new.routes.keys().map(|(backend, _)| *backend).collect();
         let has_dynamic_route = routed_backends.iter().any(|backend| is_dynamic(backend));
-        // Put a backend without a route in `watched`. It gets no requests, but `changed` proxies must serve requests.
+        // Added, modified and newly routed proxies belong in `changed`. The exception is a backend that no route leads
+        // to. It can never serve the requests that `changed` requires, so it goes in `watched`.
         let affected = added_or_modified.iter().chain(&scope.gainers);
         for proxy in affected.filter(|proxy| new.proxies.contains_key(*proxy)) {
             let can_get_requests =
@@ -80,7 +85,7 @@ impl Scope {
             };
         }
 
-        // Shared settings can affect any proxy. If the spec has a template, so can the settings of a single proxy,
+        // A change to shared settings can affect any proxy. With a template, every proxy's settings count as shared,
         // because the template can use them anywhere in the configuration.
         scope.is_global |= old.shared_lines != new.shared_lines
             || (after.template.is_some() && !added_or_modified.is_empty())
@@ -98,8 +103,8 @@ impl Scope {
         self.is_global || self.changed.contains(proxy) || self.watched.contains(proxy)
     }
 
-    /// Returns the names that a user can pass to `--accept` to allow a loss of traffic at `proxy`. These are the
-    /// proxy's name and, for a backend, the names of its modified frontends.
+    /// Returns the names that exempt `proxy` from the check for lost traffic, if a user passes one to `--accept`.
+    /// These are the proxy's own name and, for a backend, the names of the modified frontends that route to it.
     pub(crate) fn accepting_names<'a>(
         &'a self,
         proxy: &'a ProxyId,
@@ -149,7 +154,7 @@ fn possibly_renamed_proxies(old: &Outline<'_>, new: &Outline<'_>) -> BTreeSet<Pr
     renamed.cloned().collect()
 }
 
-/// Returns the lines of a frontend's `raw` list, in which one entry can have several lines.
+/// Returns the lines in a frontend's `raw` list. Entries that span several lines are split.
 fn raw_lines(frontend: &Frontend) -> impl Iterator<Item = &str> {
     frontend.raw.iter().flat_map(|text| text.lines())
 }
@@ -237,7 +242,7 @@ impl<'a> Outline<'a> {
             let lines = std::iter::once(section.header.clone()).chain(lines);
             let lines: Vec<_> = lines.filter(|words| !words.is_empty()).collect();
             let name = section.name().unwrap_or_default();
-            // The `is_frontend` flag of each proxy that the section defines. A `listen` section defines two.
+            // One `is_frontend` flag per proxy that the section defines. `listen` defines a frontend and a backend.
             let is_frontend_values: &[bool] = match section.kind() {
                 "frontend" => &[true],
                 "backend" => &[false],

@@ -1,8 +1,11 @@
 //! Generates a [`Plan`], the schedule of faults and client requests, from a seed.
 //!
 //! The schedule is a plain list that is built before the simulation starts. A failing plan can therefore be reduced to
-//! fewer actions. Each optional scenario, such as a late join, has its own random number generator, seeded with
-//! `seed ^ arbitrary_constant`. The scenario's random choices thus do not affect the rest of the plan.
+//! fewer actions.
+//!
+//! Some *scenarios*, such as a node that joins late, occur only for some seeds. Such a scenario draws from a separate
+//! random number generator, so that it does not affect the rest of the plan. That generator is seeded with the plan's
+//! seed XOR an arbitrary constant.
 
 use std::fmt;
 
@@ -242,7 +245,7 @@ fn format_node_set(bits: u16) -> String {
 /// How the node with the highest index joins the fleet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastNode {
-    /// The node is an ordinary member. It starts with the other nodes, or later if [`Plan::late_join_at`] is set.
+    /// The node has no special history. It starts with the other nodes, unless [`Plan::late_join_at`] delays its start.
     Founder,
     /// The node replaces a decommissioned machine. Two of its three configured peer addresses no longer exist.
     Replacement,
@@ -259,11 +262,11 @@ pub struct Plan {
     pub nodes: usize,
     /// Whether nodes use the real redb store, on a device that loses unsynced writes.
     pub has_real_store: bool,
-    /// The time of the last node's first start, if that node joins late. A late node starts without the fleet's
-    /// revocation list. If this is set, `last_node` is always `Founder`.
+    /// If set, the node with the highest index joins late: it first starts at this time, and without the fleet's
+    /// revocation list. A late join is combined only with [`LastNode::Founder`].
     pub late_join_at: Option<Millis>,
     pub last_node: LastNode,
-    /// The bug to inject, which is only set for mutation testing.
+    /// A bug to inject, to verify that the simulation detects it. Only mutation tests set this.
     pub flaw: Option<Flaw>,
     /// The actions and their times, in chronological order.
     pub actions: Vec<(Millis, Action)>,
@@ -277,7 +280,8 @@ pub const RECOVERY_PERIOD: Millis = 45_000;
 
 const EARLIEST_WRITE_AT: Millis = 2_000;
 
-// Each pair of constants selects the seeds that get an optional scenario: `seed % *_EVERY == *_REMAINDER`.
+// Each pair of constants selects the seeds for one scenario. For example, a plan uses the real store if
+// `seed % REAL_STORE_EVERY == REAL_STORE_REMAINDER`.
 const REAL_STORE_EVERY: u64 = 64;
 const REAL_STORE_REMAINDER: u64 = 63;
 const LATE_JOIN_EVERY: u64 = 16;
@@ -343,8 +347,8 @@ impl Plan {
             late_join_at,
             last_node: match last_node {
                 _ if late_join_at.is_some() => LastNode::Founder,
-                // If faults start immediately, this fleet may still be forming when it meets the foreign node. It could
-                // then adopt that node's documents, which I14 does not rule out. Use an ordinary member instead.
+                // I14 protects only documents that a quorum has stored. If faults start immediately, this fleet may
+                // have none yet, and may legitimately adopt the other fleet's documents. Avoid that combination.
                 LastNode::FromOtherFleet if faults_start_at == 0 => LastNode::Founder,
                 last_node => last_node,
             },
@@ -378,8 +382,9 @@ impl Plan {
     }
 }
 
-/// For one seed in eight, isolates the leader after all other faults. The partition lasts up to three times as long as
-/// the leader's lease on the DNS records. Returns the time at which all faults end, including this partition.
+/// For one seed in eight, isolates the leader after all other faults. Returns the updated `faults_end_at`.
+///
+/// The isolation lasts up to 45 s, which is three times as long as the leader's lease on the DNS records.
 fn maybe_isolate_leader(
     seed: u64,
     faults_end_at: Millis,
@@ -486,7 +491,7 @@ impl ActionGenerator {
         }
     }
 
-    /// Schedules a random fault from `at` to `until`. Faults whose match arm covers more numbers are more likely.
+    /// Schedules a random fault from `at` to `until`. The size of each match arm's range is the weight of that fault.
     fn add_fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
         let mut schedule = |at, action| self.actions.push((at, action));

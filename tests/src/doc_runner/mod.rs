@@ -1,5 +1,5 @@
-//! Tests a page of the manual by typing its commands into root shells. Each shell runs on a *host*, such as lb1. The
-//! hosts are the machines of a [`Site`], a test network in which every machine runs a real systemd.
+//! Tests a page of the manual by typing its commands into root shells. The shells run on the machines of a [`Site`], a
+//! test network in which every machine runs a real systemd. A `host` argument is the name of a machine, such as lb1.
 
 mod page;
 mod shell;
@@ -38,7 +38,8 @@ pub struct DocRunner {
     page_path: String,
     steps: VecDeque<Step>,
     commands_run: usize,
-    /// The lines of the last command's output that are still unmatched. The page's expected lines must match in order.
+    /// The output lines of the last command that follow the most recently matched line. The next line that the page
+    /// shows as output must be among them.
     unmatched_output: VecDeque<String>,
     /// The most recently printed join token, which is typed in when a command prompts for it.
     join_token: String,
@@ -85,7 +86,7 @@ impl DocRunner {
         Self::new(page, Site::for_docs(), BTreeMap::new()).set_up_fleet()
     }
 
-    /// Sets up the fleet of [`Self::with_fleet`] on this runner's site, reusing existing machines.
+    /// Like [`Self::with_fleet`], but for an existing runner. Boots only the machines that are not running yet.
     pub fn set_up_fleet(mut self) -> Option<Self> {
         self.start_server("10.0.1.11:8080", "site1");
         for name in FLEET_HOSTS {
@@ -116,7 +117,7 @@ impl DocRunner {
             let machine =
                 site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files)?;
             runner.open_shell(machine);
-            // Only the first machine has no join token yet. It creates the fleet, and the others join.
+            // The first machine creates the fleet. After that the runner has a join token, so the other machines join.
             match runner.join_token.is_empty() {
                 true => runner.run_command(name, "hafleet init --fleet shop"),
                 false => runner.run_command(name, "hafleet init --join lb1"),
@@ -238,11 +239,12 @@ impl DocRunner {
         self.unmatched_output.drain(..=index);
     }
 
-    /// Runs the page's command that starts with `first_line`, and keeps its output for [`Self::expect_output_line`].
+    /// Runs a command of the page, and keeps its output for [`Self::expect_output_line`]. The command may span several
+    /// lines, of which `first_line` is the first.
     fn run_page_command(&mut self, location: &str, host: &str, first_line: &str) -> CompletedStep {
         let mut command = first_line.to_owned();
         let mut result = self.enter_line(location, host, first_line);
-        // A command that spans several lines consumes one step per line.
+        // Each further line of the command is a separate step.
         while let LineResult::Incomplete = result {
             let next = self.steps.pop_front();
             let Some(Action::Type(text)) = next.map(|step| step.action) else {
@@ -318,7 +320,7 @@ impl DocRunner {
     /// Waits until `hafleet status` on lb1 reports no problems.
     #[track_caller]
     pub fn wait_healthy(&self) {
-        // Releases before 0.4.0 print the second summary. The upgrade test starts with such a release.
+        // Releases before 0.4.0 print "all is well". The upgrade test starts with such a release.
         let summaries = [": healthy (as seen by lb1)", ": all is well, as lb1"];
         self.wait_status_with_any("lb1", &summaries);
     }

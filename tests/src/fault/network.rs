@@ -72,8 +72,8 @@ impl Fault for Partition {
     }
 
     fn duration(&self) -> FaultDuration {
-        // Test fleets have three or four nodes. With one node isolated, a quorum remains, so the fault can last until
-        // two writes succeed. With more nodes isolated, no write may succeed, so the fault lasts for a fixed time.
+        // Test fleets have three or four nodes. If one node is isolated, a quorum remains, so the fault can last until
+        // two writes succeed. If more nodes are isolated, there may be no quorum, so the fault lasts for a fixed time.
         if self.isolated.len() == 1 {
             FaultDuration::UntilWrites(2)
         } else {
@@ -133,7 +133,7 @@ impl Fault for OneWayPartition {
     }
 }
 
-/// Repeatedly partitions a node and heals the partition. All of this happens in `inject`, which leaves the link up.
+/// Repeatedly partitions a node and heals the partition. `inject` runs all cycles, so `recover` has nothing to do.
 #[derive(Debug)]
 pub struct FlappingLink {
     node: usize,

@@ -25,11 +25,13 @@ const PORT: u16 = 6443;
 const ADMIN_TOKEN: &str = "admin-token";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The controllers to run. The Node lifecycle controller would mark Nodes without a kubelet as not ready.
+/// The Kubernetes controllers to run. The Node lifecycle controller is left out, because the test's Nodes have no
+/// kubelet and it would mark them as not ready.
 const CONTROLLERS: &str = "endpointslice-controller,serviceaccount-controller,serviceaccount-token-controller,\
                            garbage-collector-controller";
 
-/// Returns `HAFLEET_KUBERNETES`, or else the directory into which `make test-kubernetes` installs Kubernetes.
+/// Returns the directory with the Kubernetes binaries. This is `$HAFLEET_KUBERNETES` if set, and otherwise the
+/// directory into which `make test-kubernetes` installs them.
 fn program_directory() -> PathBuf {
     let default = || repository_root().join(".tools/kubernetes/bin");
     env::var_os("HAFLEET_KUBERNETES").map_or_else(default, PathBuf::from)
@@ -39,8 +41,8 @@ pub fn is_installed() -> bool {
     program_directory().join("kube-apiserver").is_file()
 }
 
-/// A control plane with RBAC and service account tokens. Dropping it stops its processes, and prints the end of their logs
-/// if the test has failed.
+/// A control plane with RBAC and service account tokens. Dropping it stops its processes. If the test has failed, it
+/// also prints the end of their logs.
 #[derive(Debug)]
 pub struct ControlPlane {
     api_server: Option<Daemon>,
@@ -127,7 +129,7 @@ impl ControlPlane {
         self.namespace.output(&mut self.command(script))
     }
 
-    /// Issues a token for an existing service account. `options` are those of `kubectl create token`, such as `--audience`.
+    /// Issues a token for an existing service account. `options` are passed to `kubectl create token`.
     pub fn service_account_token(
         &self,
         kube_namespace: &str,

@@ -16,7 +16,7 @@ use hafleet_tests::pebble::{EAB_CREDENTIALS, Pebble};
 use hafleet_tests::scratch::ScratchDir;
 use jiff::Timestamp;
 
-/// Order hooks that do nothing, because the HTTP-01 responder is stateless.
+/// Order hooks that do nothing. [`serve_http_challenges`] can respond to any challenge, so none has to be published.
 struct NoopHooks;
 
 impl OrderHooks for NoopHooks {
@@ -103,7 +103,7 @@ fn orders_and_key_rotation_succeed_despite_rejected_nonces() {
     let scenario = async {
         let directory = pebble.directory_url();
         let settings = ca_settings(&directory, pebble.ca_pem());
-        // The CA requires an external account binding.
+        // The CA requires an external account binding (EAB), so connecting without one fails.
         let without_binding = CaClient::connect(&settings, &account).await;
         let error = without_binding.err().unwrap();
         assert!(error.message.contains("externalAccountBinding"), "{error}");
@@ -116,7 +116,7 @@ fn orders_and_key_rotation_succeed_despite_rejected_nonces() {
         let ca = CaClient::connect(&settings, &account).await;
         let ca = ca.unwrap();
 
-        // The first certificate has a renewal window within its lifetime.
+        // The CA suggests a renewal window that lies within the certificate's lifetime.
         let first = obtain_certificate(&ca, &["127.0.0.1"], CertificateKey::Ecdsa, None)
             .await
             .unwrap();
@@ -142,8 +142,8 @@ fn orders_and_key_rotation_succeed_despite_rejected_nonces() {
             assert!(error.message.contains(fragment), "{error}");
         }
 
-        // Rotate the account key. In the first iteration, `connect` sends the new key to the CA. The second iteration
-        // repeats the rotation, as a new leader would if the old leader died before it recorded the result.
+        // Rotate the account key. In the first iteration of the loop, `connect` sends the new key to the CA. The second
+        // iteration simulates a new leader that does not know that the rotation has finished, and repeats it.
         account.registrations.get_mut(&directory).unwrap().account =
             Some(ca.registration().account_url);
         account.rotate_key(new_account().unwrap());
@@ -183,7 +183,8 @@ fn ca_failures_are_classified_with_their_retry_time() {
             Err(error) => error,
         }
     };
-    // Rounds down to whole hours. A minute is added first, because time has passed since the CA's response.
+    // Returns the time until `retry_after` in whole hours. The added minute makes up for the time since the CA's
+    // response, so that 1:59:59 counts as 2 hours.
     let hours_until_retry = |error: &AcmeError| {
         error
             .retry_after

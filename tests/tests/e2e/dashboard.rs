@@ -149,7 +149,8 @@ fn agent_dashboard_survives_leader_failure() {
         "{page}"
     );
     assert!(fetch(&[]).contains("hafleet dashboard login"));
-    // The scenario `team` creates `ready_marker` once the dashboard is open, and then expects a new leader to appear.
+    // The Python scenario named `team` creates the file `ready_marker` once the dashboard is open. This test then kills
+    // the leader, and the scenario expects the dashboard to show a new leader.
     let ready_marker = fleet.scratch().new_path("watching");
     let mut command = Command::new(python);
     command

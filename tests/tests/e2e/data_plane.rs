@@ -1,6 +1,8 @@
 //! HAProxy outlives its agent, reloads are hitless, and a rejected spec leaves the running configuration intact.
 //!
-//! A *handover* switches new connections to the new process during a reload. Its methods are `pass-fds` and `drop-syn`.
+//! A *handover* switches new connections to the new process during a reload. These tests use two handover methods:
+//! `pass-fds`, which passes the listening sockets to the new process, and `drop-syn` (see [`use_drop_syn`]).
+//!
 //! `fleet.spec(marker)` returns a spec that puts `marker` in a response header, so each new marker causes a reload.
 
 use std::fs;
@@ -151,7 +153,8 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
             .expect("node should accept the connection");
     connection.get("/").expect("node should respond");
-    // SIGHUP must not stop the agent. A closed terminal sends it, and so may an operator who expects a reload.
+    // Also check that the agent survives SIGHUP. A closing terminal sends that signal, and an operator may send it to
+    // request a reload.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
         .node_numbers()
@@ -288,8 +291,8 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    // `spec check` fails on both node 1 and node 3. The node with the older HAProxy rejects `pause` itself. The node
-    // with the newer HAProxy reports that a peer "rejects the spec".
+    // `spec check` fails on node 1 and on node 3, but with different messages. The node with the older HAProxy rejects
+    // `pause` locally. Only the node with the newer HAProxy reports that a peer "rejects the spec".
     let rejections = [1, 3].map(|number| {
         fleet
             .client_for(number)

@@ -1,5 +1,8 @@
 //! Tests `scripts/install-missing`, and the systemd units and scripts in `deploy/`. The scripts in `deploy/` run with
-//! stubs in place of `hafleet`, `curl` and `aws`. "The hook" is `aws/lifecycle-hook`, for EC2 Auto Scaling.
+//! stubs in place of `hafleet`, `curl` and `aws`:
+//!
+//! - `aws/lifecycle-hook`, "the hook", drains a node when EC2 takes its instance out of service.
+//! - `systemd/hafleet-drain` drains a node at shutdown (`stop`), and undrains it at boot (`start`).
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -81,7 +84,7 @@ fn assert_exit_code(output: &Output, code: i32) {
     assert_eq!(output.status.code(), Some(code), "{output:?}");
 }
 
-/// The environment of a node without a lifecycle hook.
+/// The environment of a node for which Auto Scaling has no lifecycle hook configured.
 const NODE_ENV: Environment<'_> = &[("HAFLEET_NODE", "lb1")];
 
 /// The environment of a node in an Auto Scaling group with a lifecycle hook.
@@ -91,8 +94,8 @@ const HOOK_ENV: Environment<'_> = &[
     ("LIFECYCLE_GROUP", "balancers"),
 ];
 
-/// Returns a `curl` stub that emulates the metadata service of an Auto Scaling instance. `states` holds shell `case`
-/// arms that map the number of each poll (1, 2, ...) to a lifecycle state.
+/// Returns a `curl` stub that emulates the metadata service of an Auto Scaling instance. The hook polls that service
+/// for the lifecycle state. `states` holds shell `case` arms: the arm `1)` responds to the first poll, and so on.
 ///
 /// In the stub, `exit 22` is curl's status for an HTTP error. `for url; do :; done` sets `url` to the last argument.
 fn metadata_stub(states: &str) -> String {
@@ -204,7 +207,8 @@ fn instance_is_drained_while_in_standby() {
     let stubs = Stubs::new();
     stubs.add("curl", &metadata_stub(STANDBY_STATES));
     stubs.add("aws", "");
-    // This stub fails only on its first call, which is the drain. The test then restarts the script, as systemd would.
+    // This stub fails only on its first call, which is the drain. The hook then exits, and the test restarts it as
+    // systemd would.
     stubs.add(
         "hafleet",
         "echo . >> \"$here/attempts\"; [ \"$(wc -l < \"$here/attempts\")\" -ge 2 ]\n",
@@ -277,7 +281,7 @@ fn scripts_report_missing_variables() {
     assert_eq!(stubs.take_calls(), Vec::<String>::new());
 }
 
-// The bodies of `hafleet` stubs that respond to `hafleet overrides`.
+// The bodies of two `hafleet` stubs. Each prints a response to `hafleet overrides`, which lists the drained nodes.
 const NO_OVERRIDES_STUB: &str = "echo '{\"nodes\": [], \"servers\": []}'\n";
 const DRAINED_NODE_STUB: &str = "echo '{\"nodes\": [{\n  \"node_id\": \"lb1\"\n}]}'\n";
 const LIST_OVERRIDES_CALL: &str = "hafleet overrides --output json";
@@ -298,7 +302,7 @@ fn boot_reverts_the_shutdown_drain() {
     assert_eq!(stubs.take_calls(), [LIST_OVERRIDES_CALL, drain_call]);
     assert!(stubs.marker_path().exists());
 
-    // Exit status 4 means that the fleet is unreachable. The script retries, and eventually gives up.
+    // `hafleet` exits with status 4 if the fleet is unreachable. The script retries the undrain, and then gives up.
     stubs.add("hafleet", "exit 4\n");
     let three_attempts = [NODE_ENV[0], ("START_ATTEMPTS", "3")];
     assert_exit_code(

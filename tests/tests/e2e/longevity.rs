@@ -32,7 +32,8 @@ struct AgingFleet {
     site: Site,
     /// The machines' clock file, which they see as [`CLOCK_FILE`].
     machine_clock: PathBuf,
-    /// The name server's clock file. One test moves the machines' clock backwards, which would stall knotd.
+    /// The name server's clock file. It is separate because one test sets the machines' clock back, and knotd would
+    /// stall if its clock were set back too.
     knot_clock: PathBuf,
     /// The offset of day 0 from the real time, in seconds.
     start_offset: i64,
@@ -83,8 +84,8 @@ impl AgingFleet {
         Some(fleet)
     }
 
-    /// Restores an archived fleet that the release at commit 596981f created. The fleet has no intermediate CA, and its
-    /// root CA is in `/srv/authority`. The certificates of `lb2` and `lb3` last only 30 days.
+    /// Restores a fleet from an archive that an earlier release (commit 596981f) created. The fleet has no intermediate
+    /// CA, and its root CA is in `/srv/authority`. The certificates of `lb2` and `lb3` last only 30 days.
     fn from_release() -> Option<Self> {
         let site = Site::new();
         let shared = site.shared_dir();
@@ -103,7 +104,7 @@ impl AgingFleet {
         for number in 1..=3 {
             let machine = fleet.boot_machine(number)?;
             let files = format!("/srv/lb{number}/.");
-            // Copy this machine's files. Also copy root's home directory from `lb1`, which holds the admin's identity.
+            // Copy this machine's files from the archive. Also copy `/root` of `lb1`, which holds the admin's identity.
             let copied = machine.run("cp", &["-a", "/srv/lb1/root", &files, "/"]);
             copied.expect_code(0);
             machine.systemd.systemctl_checked(&["start", AGENT_UNIT]);
@@ -292,14 +293,14 @@ fn unattended_fleet_keeps_working() {
     let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
         return;
     };
-    // The short run stops at day 45. That suffices because the next test covers 500 days in every run.
+    // Only `make test-long` goes beyond day 45. In ordinary runs, the next test covers a longer period, of 500 days.
     fleet.assert_works_on_days(&[0, 21, 45]);
     if is_long_run() {
         fleet.assert_works_on_days(&[67, 91, 120, 364, 366, 730, 3_650]);
     }
 }
 
-/// The machine on which the fleet was created is removed first, to show that rejoining does not depend on it.
+/// The test first removes `lb1`, on which the fleet was created. This shows that a node can rejoin without `lb1`.
 #[test]
 #[ignore = "needs root"]
 fn node_rejoins_automatically_after_a_year_offline() {
@@ -324,7 +325,7 @@ fn node_rejoins_automatically_after_a_year_offline() {
         fleet.advance_to(day);
         fleet.wait_status(": 1 warning");
     }
-    // Many machines boot with a clock in the past, until a time server responds.
+    // Start the agent with a clock that is years behind. Many machines boot that way, until a time server responds.
     clock::write_offset(&fleet.machine_clock, -2_500 * SECONDS_PER_DAY);
     offline.systemd.systemctl_checked(&["start", AGENT_UNIT]);
     wait_for(

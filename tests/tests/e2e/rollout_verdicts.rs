@@ -14,8 +14,8 @@ use crate::{CHECK_CRITICAL, EXIT_FAILED, EXIT_REFUSED, EXIT_TIMED_OUT};
 const ROLLOUT_POLICY: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
 const WAIT_ARGS: [&str; 2] = ["--wait", "120s"];
 
-/// Returns a spec with the frontend `web` and the backend `app`. A second frontend, `application`, acts as the server
-/// of `app`. The arguments add YAML fields to `web` and `app`, and may be empty.
+/// Returns a spec with the frontend `web` and the backend `app`. The arguments add YAML fields to these two, and may be
+/// empty. The server of `app` is a second frontend, `application`, which fails requests that have an `x-fail` header.
 fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
         "version: 1
@@ -99,7 +99,7 @@ fn wait_until_all_nodes_serve(fleet: &Fleet) {
 
 #[test]
 #[ignore = "needs root"]
-fn only_node_with_traffic_is_chosen_as_the_canary() {
+fn canary_is_the_one_node_that_has_traffic() {
     let fleet = start_fleet(2, &base_spec_with_rollout());
     // The leader is normally not a canary, but here only the leader has traffic.
     let active = fleet.wait_leader();
@@ -122,7 +122,8 @@ fn only_node_with_traffic_is_chosen_as_the_canary() {
 fn tcp_connections_without_a_response_fail_the_canary() {
     let fleet = Fleet::builder().nodes(2).start();
     let tcp_spec = |server_options: &str| {
-        // With `send-proxy`, the frontend `application` gets an invalid request, and closes the connection silently.
+        // `application` does not expect the PROXY header that `send-proxy` adds. It treats the request as invalid, and
+        // closes the connection without a response, because its error page is empty.
         format!(
             "version: 1\n{ROLLOUT_POLICY}raw: |
   frontend web
@@ -297,8 +298,8 @@ fn interrupted_apply_exits_with_status_1() {
         apply_now("maxconn: 702");
     });
 
-    // `rollback`, `rollback <revision>` and `rollout abort` also interrupt the apply. The spec with `maxconn: 702`
-    // stays current.
+    // `rollback`, `rollback <revision>` and `rollout abort` also interrupt the apply. After each of them, the fleet is
+    // back on the spec with `maxconn: 702`.
     interrupt_apply(&slow_spec("maxconn: 503"), InterruptAt::FirstWave, &|| {
         run(&["rollback", "--yes", "--wait", "30s"]);
     });
@@ -324,8 +325,8 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
     client
         .apply(&spec_with_rollout("maxconn: 500", ""), &[])
         .expect_code(0);
-    // The first apply has started a rollout, and the second apply waits for it. The second spec lacks `maxconn: 500`,
-    // so it would undo the first change.
+    // The first apply has started a rollout, and the second apply waits for it. The second spec lacks `maxconn: 500`
+    // and would undo the first change, so it is rejected after the wait.
     let stale_spec = spec_with_rollout("", "balance: leastconn");
     let queued = client.apply(&stale_spec, &WAIT_ARGS);
     assert!(queued.elapsed > Duration::from_secs(2), "{queued}");

@@ -1,5 +1,5 @@
-//! Writes the ACME scheduler's durable state to the secrets: new certificates, account details, and the *progress*
-//! (unfinished orders and backoffs) from which the next leader continues.
+//! Writes the ACME scheduler's durable state to the secrets document: new certificates, account details and *progress*.
+//! The progress consists of unfinished orders and backoffs. It lets the next leader continue the work.
 //!
 //! Each write replicates all certificates to all nodes, so changes are batched while other orders are running.
 
@@ -13,19 +13,20 @@ use super::Scheduler;
 use super::certificate::ManagedCertificate;
 use crate::{AcmeError, new_account};
 
-/// How long a routine renewal may wait for a write.
+/// How long a routine change, such as a renewed certificate, may remain unwritten.
 const MAX_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(60);
-/// How long an urgent change may wait for a write: a backoff, an account change, or a certificate that is needed now.
+/// How long an urgent change may remain unwritten: a backoff, an account change, or a certificate that is needed now.
 const MAX_URGENT_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(2);
-/// The minimum interval between automatic replacements of the account key. If a CA also deactivates the new account,
-/// further accounts are unlikely to help.
+/// The minimum interval between automatic replacements of the account key. The key is replaced when a CA deactivates
+/// the account. If the CA soon deactivates the new account too, another replacement is unlikely to help.
 const KEY_REPLACEMENT_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// The PEM delimiter that ends a certificate. The first certificate in a stored bundle is the leaf.
 const PEM_END: &str = "-----END CERTIFICATE-----";
 
 impl Scheduler {
-    /// Returns whether to call [`Self::write_to`] now.
+    /// Returns whether to call [`Self::write_to`] now. Changes are written immediately, unless running tasks are likely
+    /// to produce more changes. In that case the write waits for those tasks, but at most for the batch delay.
     pub fn is_write_due(&mut self, now: Timestamp) -> bool {
         let Some(max_delay) = self.max_write_delay(now) else {
             self.unsaved_since = None;
@@ -34,7 +35,7 @@ impl Scheduler {
         let since = *self.unsaved_since.get_or_insert(now);
         let mut certificates = self.certificates.values();
         let expects_more_changes = certificates.any(|certificate| {
-            // A *preflight* check runs before an order. A certificate's first check normally leads to an order.
+            // A *preflight* check runs before an order is placed. The first check normally passes, so an order follows.
             let is_first_check =
                 certificate.preflight.is_running() && certificate.preflight.outcome.is_none();
             certificate.running.is_some() || is_first_check
@@ -45,7 +46,7 @@ impl Scheduler {
 
     /// Returns how long the unwritten changes may wait, or `None` if there are none.
     fn max_write_delay(&self, now: Timestamp) -> Option<SignedDuration> {
-        // A CA's backoff matters only if it delays an order. Write it only while a certificate is due to be ordered.
+        // A CA's backoff only delays orders. It therefore triggers a write only if a certificate is due for an order.
         let is_any_due = self
             .certificates
             .values()
@@ -133,7 +134,7 @@ impl Scheduler {
     }
 
     /// Records that the result of [`Self::write_to`] is stored. The caller must pass the new secrets to [`Self::sync`]
-    /// before the next round.
+    /// before it starts further tasks.
     pub fn mark_written(&mut self) {
         self.saved = self.progress();
         self.unsaved_since = None;
@@ -160,8 +161,8 @@ impl Scheduler {
 impl ManagedCertificate {
     /// Stores the newly issued certificate, if any. If the old certificate is compromised, queues it for revocation.
     fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
-        // Issuance records from older versions lack `request`. The scheduler fills in that field only in memory
-        // (`complete_record`), so persist it with this write.
+        // Issuance records from older hafleet versions lack the `request` field. `complete_record` has filled in that
+        // field in memory. Copy it to the record in the secrets.
         if let (Some(in_secrets), Some(completed)) =
             (account.issued.get_mut(&self.name), self.record())
         {

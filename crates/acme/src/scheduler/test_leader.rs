@@ -22,17 +22,17 @@ pub(super) const MINUTE: SignedDuration = SignedDuration::from_mins(1);
 pub(super) const HOUR: SignedDuration = SignedDuration::from_hours(1);
 pub(super) const DAY: SignedDuration = SignedDuration::from_hours(24);
 
-/// The directory URLs of the two CAs that [`TestLeader::apply`] knows, and of the first CA's staging environment.
+/// The ACME directory URLs of the two simulated CAs, and of the first CA's staging environment.
 pub(super) const FIRST: &str = "https://first.example/dir";
 pub(super) const SECOND: &str = "https://second.example/dir";
 pub(super) const STAGING: &str = "https://staging.example/dir";
 
-/// The behaviour of DNS and the CAs. By default everything succeeds.
+/// The simulated behaviour of DNS and the CAs. By default, every preflight check and every order succeeds.
 #[derive(Default)]
 pub(super) struct World {
-    /// Preflight outcomes other than `Confirmed`, by certificate name.
+    /// The outcome of the preflight check that precedes an order, by certificate name. The default is `Confirmed`.
     pub(super) preflight: BTreeMap<String, PreflightOutcome>,
-    /// The errors of connections, new orders and resumed orders, by directory URL.
+    // The errors that each CA returns for connections, new orders and resumed orders. The key is the directory URL.
     pub(super) connect_errors: BTreeMap<&'static str, AcmeError>,
     pub(super) order_errors: BTreeMap<&'static str, AcmeError>,
     pub(super) resume_errors: BTreeMap<&'static str, AcmeError>,
@@ -42,7 +42,7 @@ pub(super) struct World {
     pub(super) processing_until: Option<Timestamp>,
     /// The renewal window that the CAs suggest. If `None`, renewal information queries fail with a temporary error.
     pub(super) window: Option<RenewalWindow>,
-    /// The names to put into certificates instead of the requested ones.
+    /// The DNS names that the CAs put into certificates instead of the requested names.
     pub(super) issued_names: Option<Vec<String>>,
     /// `not_before` and `not_after`, as offsets from the time of issuance. The default is 0 and 90 days.
     pub(super) validity: Option<[SignedDuration; 2]>,
@@ -110,7 +110,8 @@ impl TestLeader {
                 "SECOND",
                 &format!("{{name: second, directory: '{SECOND}'}}"),
             );
-        // The comment in `raw` counts as a use of a.example. Only a certificate in use is reported as missing.
+        // The scheduler reports a missing certificate only if the spec uses it. Any mention of a certificate's name in
+        // `raw` counts as a use, even in a comment.
         let text = format!("version: 1\nraw: '# a.example'\ncertificates: [{certificates}]");
         self.spec = spec::load(&text).unwrap().spec;
         self.scheduler.sync(&self.spec, &self.secrets, self.now);

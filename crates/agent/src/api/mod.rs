@@ -1,10 +1,10 @@
 //! The agent's APIs.
 //!
 //! The table below routes each RPC of the administration API to its handler. Each handler is defined in the module of
-//! its feature. If a call is for the leader or another node, [`hafleet_api::relay`] forwards it before this routing.
+//! its feature. A call that another node must handle does not reach the table: [`hafleet_api::relay`] forwards it.
 //!
 //! - [`query`]: queries across all load balancers.
-//! - [`lb_agent`] and [`elb`]: the agent's side of the two gateways.
+//! - [`lb_agent`] and [`elb`]: connect the agent to the gateways that emulate lb-agent and the AWS ELB API.
 
 mod audit;
 pub(crate) mod elb;
@@ -74,7 +74,8 @@ pub(crate) struct AdminApi {
 }
 
 impl AdminApi {
-    /// Returns an in-process client that calls this API as the current caller. Its calls are forwarded if necessary.
+    /// Returns an in-process client with which a handler can make further RPCs on behalf of its caller. Like external
+    /// calls, these RPCs are forwarded if another node must handle them.
     pub(crate) fn client(&self) -> InProcessClient<Self> {
         hafleet_api::relay::client(self.clone(), Arc::new(self.fleet.clone()))
     }
@@ -85,8 +86,8 @@ impl AdminApi {
 /// The row `rpc(Request) -> Response: handler(field, method());` defines the method `rpc`, which calls
 /// `handler(&self.field, &self.method(), request)`.
 ///
-/// `$none` matches the empty text between the parentheses of `method()`. It exists only because `macro_rules!` cannot
-/// expand an optional group that contains no metavariable.
+/// The `()` after a dependency is an optional group in the pattern. `macro_rules!` can expand such a group only if it
+/// contains a metavariable. `$none` is that metavariable, and it always matches nothing.
 macro_rules! rpc_table {
     ($($call:ident($request:ident) -> $response:ident: $($handler:ident)::+($($handle:ident $(($($none:tt)*))?),*);)*) => {
         #[tonic::async_trait]

@@ -32,7 +32,7 @@ pub(crate) struct HealthSnapshot<'a> {
     /// Finds the last spec change that affected a backend. The arguments are the backend's name and the time at which
     /// the backend failed, in Unix milliseconds.
     pub(crate) find_change: &'a dyn Fn(&str, i64) -> Option<BackendChange>,
-    /// Specs that were superseded in a conflict, newest first.
+    /// The spec revisions that lost when forked histories were merged, newest first.
     pub(crate) conflicts: &'a [Header],
     pub(crate) vips: &'a [IpAddr],
     /// Whether the fleet has an intermediate CA to renew node certificates.
@@ -178,8 +178,8 @@ impl<'a> HealthSnapshot<'a> {
         })
     }
 
-    /// A peer appears dead if it rejects this node's certificate. If one of the `dead` peers does so, returns this
-    /// node's ID and the reason for the rejection.
+    /// Checks whether one of the `dead` peers only appears dead, because it rejects this node's certificate. If so,
+    /// returns this node's ID and the reason for the rejection.
     fn certificate_rejection(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
         let rejection = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {
@@ -296,8 +296,8 @@ impl<'a> HealthSnapshot<'a> {
         problems
     }
 
-    /// Warns if fewer than two nodes are eligible to lead, because leadership then cannot fail over. The check applies
-    /// only if at least three nodes are live.
+    /// Warns if fewer than two live nodes are eligible to lead, because leadership then cannot fail over. A node is
+    /// ineligible if it cannot do the leader's work. The check applies only if at least three nodes are live.
     fn leader_eligibility_problem(&self) -> Option<Problem> {
         let live: Vec<_> = self.live_members().collect();
         let ineligible: Vec<_> = live

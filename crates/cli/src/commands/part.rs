@@ -110,7 +110,8 @@ pub(super) async fn plan(
         .into_inner())
 }
 
-/// Applies the part `id` from `file`. If a rollout blocks the change and `--wait` is set, retries after that rollout.
+/// Applies the part `id` from `file`. If a rollout blocks the change and `--wait` is set, waits for the rollout to
+/// finish and then retries.
 pub(super) async fn apply(
     id: PartId,
     file: &SpecFile,
@@ -185,8 +186,8 @@ async fn remove(
     finish(client, response.get_ref(), write, watcher, printer).await
 }
 
-/// Undoes the change that `failed`, a spec revision, made to the part. If that revision created the part, the part is
-/// removed. Returns an error if a later revision has changed the part again.
+/// Undoes the change that the spec revision `failed` made to the part `id`. If that revision created the part, the part
+/// is removed. Returns an error if a later revision has changed the part again.
 pub(super) async fn revert(
     client: &mut Client,
     id: &PartId,
@@ -203,10 +204,12 @@ pub(super) async fn revert(
     into_message(client.admin.rollback_part(request).await)
 }
 
-/// Returns the digest that the part had at the `--expect` revision. Also rejects `--force-without-majority`.
+/// Returns the digest that the part had at the revision given with `--expect`, or `None` without that flag.
 ///
-/// The write is conditional on that digest, and not on the revision. A condition on the revision would also fail after
-/// an unrelated change by another team.
+/// The leader writes the part only if it still has this digest. Unlike the spec's revision, the digest is unaffected
+/// when another team changes its own part.
+///
+/// Fails if `--force-without-majority` is set, because a change to a part always needs a quorum.
 pub(super) async fn expected_digest(
     client: &mut Client,
     id: &PartId,
@@ -293,8 +296,7 @@ pub(super) async fn backends_changed_after(
     revision: Revision,
 ) -> Result<BTreeSet<String>, Failure> {
     let mut parts = list(client, LATEST_REVISION).await?;
-    // A part's last change came directly after `previous_revision`. If `previous_revision` equals `revision`, the part
-    // has therefore changed after `revision`.
+    // `previous_revision` is the spec revision just before the part's last change. The comparison is therefore `>=`.
     parts.retain(|part| {
         (part.previous_revision.parse()).is_ok_and(|previous: Revision| previous >= revision)
     });

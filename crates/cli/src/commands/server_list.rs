@@ -48,8 +48,8 @@ pub(super) async fn fetch_overview(target: &Target) -> Result<Overview, Failure>
 async fn measure_overview(target: &Target) -> Result<Overview, Failure> {
     let mut querier = connect(target).await?;
     let mut tracker = PerformanceTracker::default();
-    // Timestamp each reading with the start of its query, because responsive nodes read their counters immediately. The
-    // end of the query can be much later if one node does not respond.
+    // Use the start of each query as the time of the reading. Responsive nodes read their counters immediately, but one
+    // unresponsive node can delay the end of the query by seconds.
     let first_read_at = Instant::now();
     tracker.measure(&mut query_overview(&mut querier).await?, first_read_at);
     tokio::time::sleep_until((first_read_at + MEASURING_TIME).into()).await;
@@ -177,6 +177,7 @@ fn format_servers(reports: &[ServerReport]) -> String {
         let (backend, name) = server;
         let total: Performance = group.iter().map(|report| report.performance).sum();
         let is_slow = total.response_ms > slow_thresholds.get(backend.as_str()).copied();
+        // The request rate is never highlighted.
         let is_rate_abnormal = false;
         vec![
             plain(format!("{backend}/{name}")),

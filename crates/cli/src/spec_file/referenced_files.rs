@@ -13,9 +13,9 @@ use crate::failure::Failure;
 
 /// Reads the files that `loaded` references, keyed by entry name. Paths are relative to the spec's `directory`.
 ///
-/// If an entry has a digest (`sha256`), its `from` file may be missing. The fallback is `directory/ENTRY_NAME`, which
-/// `hafleet spec get --into` writes. If the fallback is also missing or has another digest, the entry is skipped,
-/// because the fleet may already have the content.
+/// An entry is normally read from its `from` file. If the entry has a digest (`sha256`), that file may be missing.
+/// The fallback is then `directory/ENTRY_NAME`, which `hafleet spec get --into` writes. The fallback is used only if
+/// it matches the digest. Otherwise the entry is skipped, because the fleet may already have the content.
 ///
 /// # Errors
 /// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.
@@ -57,7 +57,8 @@ pub(super) fn read_all(
 fn read_source(directory: &Path, name: &str, from: &str) -> Result<String, Failure> {
     let path = directory.join(from);
     let invalid = |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
-    // The error must show an empty `directory` as ".". `parent_directory` does that, given a dummy file name ("spec").
+    // `directory` may be empty, and the error should then show ".". `parent_directory` makes that substitution, but it
+    // needs a file path, hence the dummy name "spec".
     let metadata = path.metadata().map_err(|error| {
         invalid(&format!(
             "{error} (relative to {}, the directory of the spec file)",
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn error_names_the_invalid_file() {
+    fn invalid_file_is_reported_but_missing_file_with_a_digest_is_allowed() {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("lists")).unwrap();
         fs::write(directory.path().join("latin"), b"stra\xdfe x\n").unwrap();

@@ -3,11 +3,14 @@
 //! Every revision from a peer, whether pushed or fetched, goes through [`Documents::adopt`]. Only the leader's own
 //! writes use [`Documents::append`]. Methods may block on an fsync.
 //!
-//! A document's *head* is its newest revision, and a revision's *ancestry* lists the IDs of its predecessors.
-//! An *observed* document (the endpoints) keeps no conflicts, because discovery can recreate its content.
+//! Definitions:
 //!
-//! A revision consists of a *header* (its ID, parent and author) and a *body* (its text). The history can list a
-//! revision without its body, if the body was evicted or has not been fetched yet.
+//! - A document's *history* is its chain of revisions. The *head* is the newest of them.
+//! - A revision's *ancestry* lists the IDs of its predecessors.
+//! - A revision consists of a *header* (its ID, parent and author) and a *body* (its text). The history can list a
+//!   revision without its body, if the body was evicted or has not been fetched yet.
+//! - The *attachments* of a spec revision are the files that the spec refers to. They are stored by digest.
+//! - The endpoints are an *observed* document: discovery can recreate their content, so they keep no conflicts.
 
 mod adoption;
 mod cache;
@@ -39,7 +42,8 @@ pub(crate) use origin::fleet_ids_differ;
 
 use cache::{ConflictSet, DocumentCache, read_document};
 
-/// The maximum number of revisions in the history of an observed document. Its bodies may be large and change often.
+/// The maximum number of revisions in the history of an observed document. Such a document may be large and change
+/// often, so its history is kept short.
 const OBSERVED_HISTORY_LIMIT: usize = 50;
 
 /// The result of adopting a revision from a peer.
@@ -52,8 +56,8 @@ pub enum AdoptOutcome {
     },
     /// The revision was already in the history.
     Known,
-    /// The revision is older than the head and not in the history. It is kept as a conflict unless it predates the
-    /// retained history.
+    /// The revision is older than the head and not in the history. It is kept as a conflict, unless it is older than
+    /// every revision that the history still holds.
     Superseded,
     /// The history has a different body under the same revision number. The peer's revision is kept as a conflict.
     Divergent,
@@ -140,7 +144,8 @@ impl Documents {
         })
     }
 
-    /// Returns the startup check that fetches certificate revocation lists. `adopt` accepts nothing until it finishes.
+    /// Returns the startup check that fetches certificate revocation lists. Until that check finishes,
+    /// [`Documents::adopt`] accepts no revisions.
     pub fn revocation_check(&self) -> &StartupRevocationCheck {
         &self.revocation_check
     }
@@ -161,8 +166,8 @@ impl Documents {
         DocumentKind::ALL.into_iter().filter_map(newest).collect()
     }
 
-    /// Fills in the attachments that `document` lacks, as far as this node has them. Looks first at the newest
-    /// revision, whose attachments are already in memory, and then in the store.
+    /// Adds the missing attachments to `document`, if this node has them. Searches the head's attachments first,
+    /// because they are already in memory, and then the store.
     pub fn add_attachments(&self, document: Document) -> Result<Document, StoreError> {
         if document.missing_attachments().is_empty() {
             return Ok(document);
@@ -290,11 +295,13 @@ impl Documents {
         Ok(cached.insert(revision_ids).clone())
     }
 
-    /// Promises to accept writes only from `leader` in `term`, and then runs `action`. If that conflicts with an
-    /// earlier promise, skips `action` and returns `Ok(Err(required_term))`. `leader` must then claim a higher term.
+    /// Promises to accept writes only from `leader` in `term`, and then runs `action`.
     ///
-    /// The promise and the action are atomic. Otherwise a new leader could read this node's heads between the two, and
-    /// miss the revision that `action` then stores for the old leader.
+    /// If this node has seen a later term, or has promised `term` to another leader, `action` does not run. The result
+    /// is then `Ok(Err(required_term))`, and `leader` must claim a term above `required_term`.
+    ///
+    /// The promise and the action are atomic. A new leader that obtains a promise and reads the heads therefore sees
+    /// every revision that this node has accepted from the old leader.
     ///
     /// # Errors
     /// Fails if the promise cannot be persisted.
@@ -313,7 +320,7 @@ impl Documents {
         })
     }
 
-    /// Appends the leader's own write. `build` receives the ID of the head, and returns the new revision.
+    /// Appends a revision that this node writes as the leader. `build` receives the head's ID and returns the revision.
     pub fn append<E: From<StoreError>>(
         &self,
         kind: DocumentKind,
@@ -322,7 +329,7 @@ impl Documents {
         let mut history = self.lock_for_update(kind)?;
         let document = build(history.head())?;
         let mut new_history = history.clone();
-        // An empty `Adoption` suffices, because a child of the head adds no ancestors and creates no conflicts.
+        // `Adoption` describes the ancestors and conflicts that a revision adds. A child of the head adds neither.
         new_history.adopt(document.revision_id(), &Adoption::default());
         let trimmed = new_history.trim(self.history_limit_for(kind));
         let change = StoreChange {
@@ -360,8 +367,8 @@ impl Documents {
         }
     }
 
-    /// Persists `change`, and updates the cached sizes, missing revisions and conflicts. The caller updates the
-    /// history and the newest revision.
+    /// Persists `change`, and updates the cached sizes, missing revisions and conflicts. The caller must update the
+    /// cached history and head.
     fn commit(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
         let due_at = self.clock.now() + write_allowance(change);
         self.disk_health.write_started(due_at);
@@ -379,7 +386,8 @@ impl Documents {
         cache.update_missing(Some(change));
         self.update_sizes(kind, change);
         let adds_conflicts = !change.lost.is_empty() || change.conflict.is_some();
-        // Any change can remove a conflict. Skip reloading the conflicts only if there are none, old or new.
+        // Any change can remove an existing conflict. The conflicts must therefore be reloaded from the store, unless
+        // there were none and this change adds none.
         if !adds_conflicts && cache.conflicts.borrow().conflicts.is_empty() {
             return Ok(());
         }
@@ -394,7 +402,7 @@ impl Documents {
         Ok(())
     }
 
-    /// Drops the conflicts with the lowest revisions until the size limit is met, and returns the rest.
+    /// Drops the conflicts with the lowest revisions until the rest fit in `history_bytes`, and returns the rest.
     fn prune_conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         let mut conflicts = self.store.conflicts(kind)?;
         let evicted = self.conflicts_to_evict(kind, &conflicts);
@@ -489,11 +497,11 @@ impl Documents {
     }
 }
 
-/// How long a write error is reported if no further write is attempted. This exceeds the maximum backoff of `Repairer`,
-/// so that a persistent error does not disappear between retries.
+/// How long a write error is reported if no further write is attempted. `Repairer` retries failed writes of peers'
+/// revisions. This value exceeds its maximum backoff, so that a persistent error does not disappear between retries.
 const STORAGE_ERROR_TTL: Duration = Duration::from_secs(60);
 
-/// How long a write may exceed its [`write_allowance`] before the disk is considered unresponsive.
+/// The disk counts as unresponsive if a write takes longer than this time plus the write's [`write_allowance`].
 const DISK_HANG_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// The lowest write throughput expected of a healthy disk.
@@ -513,7 +521,7 @@ fn write_allowance(change: &StoreChange) -> Duration {
 struct DiskHealth {
     /// The time and message of the last write's error, if it failed.
     last_error: Mutex<Option<(Instant, String)>>,
-    /// When each write in progress is due to finish: its start time plus its [`write_allowance`].
+    /// For each write in progress, its start time plus its [`write_allowance`].
     in_flight: Mutex<Vec<Instant>>,
 }
 

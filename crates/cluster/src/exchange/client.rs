@@ -1,7 +1,11 @@
 //! The client side of the peer protocol.
 //!
-//! In the protocol's messages, `stamp` is a revision ID and `origin` is a fleet ID. `text` is an attachment (a file
-//! that the spec refers to), and `lacking` lists the attachments that the peer is missing.
+//! The protocol's messages keep some older names:
+//!
+//! - `stamp`: a revision ID
+//! - `origin`: a fleet ID
+//! - `text`: an attachment, which is a file that the spec refers to
+//! - `lacking`: the attachments that the peer is missing
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +79,7 @@ pub(crate) struct PeerHandle {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PushOutcome {
     Stored,
-    /// The push must be repeated with a longer *ancestry*, the list of IDs of the revision's predecessors.
+    /// The push must be repeated with a longer *ancestry*. The ancestry lists the IDs of the revision's predecessors.
     NeedsAncestry,
     /// The revision did not enter the peer's history. Usually the histories have forked, and the peer keeps the
     /// revision as a conflict.
@@ -102,7 +106,8 @@ impl PeerHandle {
         }
     }
 
-    /// Requests the peer's promise for `term`, and returns the ID of each document's newest revision.
+    /// Returns the ID of each document's newest revision on the peer. The request also makes the peer promise to
+    /// accept writes in `term` only from this node.
     pub(crate) async fn heads(
         &mut self,
         term: Term,
@@ -136,8 +141,8 @@ impl PeerHandle {
         Ok(Some(leader))
     }
 
-    /// Pushes a revision as the leader of `term` in the fleet `fleet_id`. If the peer is missing attachments, pushes
-    /// the revision again together with those attachments. The timeout grows with the amount of data.
+    /// Pushes a revision as the leader of `term` in the fleet `fleet_id`. The first push carries no attachments. If the
+    /// peer lacks some, a second push includes them. The timeout grows with the amount of data.
     pub(crate) async fn store(
         &mut self,
         (term, fleet_id): (Term, Option<FleetId>),

@@ -26,21 +26,22 @@ use tonic::{Request, Response, Status};
 use super::controller::BlocklistHandle;
 use super::request::{Selection, check_size, too_many_blocks};
 
-/// How long a response waits for a node to apply a revision of the blocklist.
+/// How long a handler waits for the local HAProxy to apply a blocklist revision before it responds.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of owners that can block the same CIDR.
 const MAX_OWNERS: usize = 100;
 
 struct EditOutcome {
     has_changed: bool,
-    /// The CIDRs for the response's `remaining`:
+    /// The CIDRs whose existing blocks stay in effect despite the request. The response lists them.
     ///
-    /// - For [`block`], the requested CIDRs that already have a block that expires later.
+    /// - For [`block`], the requested CIDRs that already have a block that outlasts the new block.
     /// - For [`unblock`], the CIDRs that are still blocked and overlap a requested CIDR.
     remaining: BTreeSet<Network>,
 }
 
-/// Blocks CIDRs. Fails if a block would lock out an address such as the caller's, unless the request sets `force`.
+/// Blocks CIDRs. Unless the request sets `force`, rejects a CIDR that could cause a lockout, for example because it
+/// contains the caller's own address.
 pub async fn block(
     blocklist: &BlocklistHandle,
     request: Request<v1::BlockNetworksRequest>,
@@ -206,8 +207,8 @@ impl BlocklistHandle {
         Ok(written.await?.into_inner().committed)
     }
 
-    /// Edits the unexpired blocks with `change`, and writes the new blocklist as the leader. Then waits briefly for the
-    /// nodes to apply that blocklist. `change` receives the blocks and the current Unix time in milliseconds.
+    /// Edits the unexpired blocks with `change` and writes the new blocklist. Then waits briefly for the nodes to apply
+    /// it. `change` receives the blocks and the current Unix time in milliseconds. This node must be the leader.
     async fn change_blocks(
         &self,
         intent: &WriteIntent,
@@ -314,14 +315,16 @@ impl BlocklistHandle {
         response
     }
 
-    /// Returns this node's blocklist. First waits up to [`APPLY_TIMEOUT`] until applying `revision` succeeds or fails.
-    /// A node without HAProxy (`blocker` is `None`) does not wait, and reports no node status.
+    /// Waits until the local HAProxy has applied `revision` or an error is reported, and returns this node's blocklist.
+    /// The wait lasts at most [`APPLY_TIMEOUT`].
+    ///
+    /// A node without HAProxy has no `blocker`. Such a node does not wait, and reports no node status.
     async fn wait_for_local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
         let mut status = self.status.subscribe();
         let applied_or_failed =
             status.wait_for(|status| status.applied >= revision || status.problem.is_some());
         if let Some(blocker) = &self.blocker {
-            // After a timeout, the response shows the older revision.
+            // A timeout is not an error. The response then shows the revision that HAProxy still has.
             let _ = tokio::time::timeout(APPLY_TIMEOUT, applied_or_failed).await;
             let (rejected, since) = blocker.counts().await;
             return self.list_response(&rejected, Some(since));

@@ -93,7 +93,8 @@ fn gossip_liveness_alone_does_not_readmit_a_crashed_node() {
 #[test]
 fn returning_node_is_readmitted_but_leaving_node_is_not() {
     let readmit = Some(MembershipChange::Readmit { node: id("b") });
-    // The node's current generation is 5, so a removal at generation 4 means that the node has restarted since.
+    // `generation` is the node's generation when it was removed. It is now 5, so 4 means that the node has restarted.
+    // A node that has left and has not restarted is only live because it is still shutting down.
     for (reason, generation, is_readmitted) in [
         (RemovalReason::Left, 5, false),
         (RemovalReason::Left, 4, true),
@@ -112,7 +113,7 @@ fn returning_node_is_readmitted_but_leaving_node_is_not() {
 }
 
 #[test]
-fn dead_node_is_removed_after_retention_or_termination() {
+fn dead_node_is_removed_after_retention_period_or_instance_termination() {
     let members = || vec![live_member("a"), dead_member("b")];
     let remove = |reason| {
         Some(MembershipChange::Remove {
@@ -132,7 +133,7 @@ fn dead_node_is_removed_after_retention_or_termination() {
         plan_change(members(), &no_removals, &[], NOW_MS + 31_000),
         remove(RemovalReason::Expired)
     );
-    // Live nodes are never removed, regardless of the instance state and the clock.
+    // Live nodes are never removed, even if their EC2 instances are reported as terminated and much time has passed.
     let live = vec![live_member("a"), live_member("b")];
     assert_eq!(plan_change(live, &no_removals, &["a", "b"], i64::MAX), None);
 }

@@ -1,8 +1,11 @@
 //! The Backends page, which shows one backend's servers on every load balancer, with a form to change them. If the
 //! URL names no backend, the page shows [`backend_list`] instead.
 //!
-//! The table is a [`Matrix`]. A large table is *folded*: servers with identical states share a row. The query parameter
-//! `name` selects the backend, and `find` searches the *picker*, the list of links to other backends.
+//! The table is a [`Matrix`], with a row per server and a column per load balancer. A large table is *folded*: servers
+//! with identical states share a row.
+//!
+//! The *picker* is a list of links to other backends. The query parameter `find` filters the picker, and `name` selects
+//! the backend to show.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,10 +22,10 @@ use crate::fields::{Fields, url_encode};
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext, duration_select};
 
-/// Maximum number of rows shown. Only a folded table can reach this limit, because folding starts at fewer rows.
+/// Maximum number of rows shown. A table is folded before it reaches this size, so only folded tables are truncated.
 const MAX_ROWS: usize = 60;
-/// Maximum number of links in the picker. With more backends, the page adds a search field, and the picker lists only
-/// the selected backend and the unhealthy backends.
+/// Maximum number of links in the picker before a search. With more backends, the page adds a search field, and the
+/// picker initially lists only the selected backend and the unhealthy backends.
 const MAX_PICKER_BACKENDS: usize = 12;
 
 /// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
@@ -70,7 +73,7 @@ pub(crate) async fn page(
         ));
     }
 
-    // An empty `find` makes the picker list all backends, so it must be distinguished from a missing `find`.
+    // `Some("")` is a search that matches all backends. `None` means that the user has not searched.
     let find = context.query.all("find").next();
     let body = html! {
         div.finder {
@@ -311,9 +314,11 @@ fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: boo
 
 /// Renders a row's server names and checkbox.
 ///
-/// CSS counters use the checkbox's classes to count the servers that would remain up after a change. The class `up`
-/// marks a server that is up. The class `least` is added if the server is up in `weakest_column`, which is the load
-/// balancer with the fewest servers up.
+/// The form shows how many servers would remain up after a change. CSS counters compute that number from two classes on
+/// the checkboxes:
+///
+/// - `up`: the server is up.
+/// - `least`: the server is also up on the load balancer with the fewest servers up, which is in `weakest_column`.
 fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
     let names = formatting::names(row.servers.iter().map(String::as_str));
     let is_up = row.is_up();
@@ -344,8 +349,9 @@ fn render_cell(cell: &Cell) -> Markup {
 
 /// Renders a folded row as an SVG strip with one segment per load balancer. Both shape and colour show the state.
 fn state_strip(row: &Row) -> Markup {
-    // Returns an SVG path with a segment in each column that has `state`. A column is a unit square. A segment is 0.88
-    // wide and centred, so it starts at x = column + 0.06. `shape` is the starting y, followed by the drawing commands.
+    // Returns an SVG path that draws `shape` in each column that has `state`. Each column is a unit square. The shapes
+    // are 0.88 wide and centred, so they start at x = column + 0.06. The text of `shape` is the starting y, followed by
+    // SVG path commands.
     let segments = |state: CellState, shape: &str| {
         let mut path = String::new();
         for (column, _) in row

@@ -1,5 +1,5 @@
-//! A client for etcd's v2 HTTP API. etcd 3.5 and older serve this API with `--enable-v2` (etcd, "v2 API"). A *member*
-//! is one etcd server.
+//! A client for etcd's v2 HTTP API. etcd 3.5 and older serve this API if they are started with `--enable-v2` (etcd
+//! documentation, "v2 API"). A *member* is one server of the etcd cluster.
 //!
 //! The v2 keys, written by `etcdctl mkdir` and `etcdctl set`, are stored separately from the v3 keys.
 
@@ -132,8 +132,8 @@ impl V2Client {
             return Err(self.unreachable("the member closed the watch".to_owned()));
         };
         let status = response.status();
-        // `Ok` makes the caller reread the keys. That is also the right reaction if `index` is too old to watch from
-        // (`EVENT_INDEX_CLEARED`), or if the member timed out the watch and sent an empty body.
+        // `Ok` makes the caller reread the keys. It is returned in three cases: a key has changed, `index` is too old
+        // to watch from (`EVENT_INDEX_CLEARED`), or the member timed out the watch and sent an empty body.
         match self.read_body(response).await? {
             Some(V2Response {
                 error_code: None | Some(EVENT_INDEX_CLEARED),

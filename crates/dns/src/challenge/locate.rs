@@ -11,12 +11,13 @@ use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy}
 
 const MAX_CNAME_DEPTH: usize = 8;
 
-/// The part of a zone that has been read. *Sets* are record sets.
+/// The part of a DNS zone that has been read. In this file, a *set* is a DNS record set.
 #[derive(Debug, Default)]
 pub(super) struct ZoneView {
     sets: BTreeMap<RecordKey, RecordSet>,
     /// The names that have been read, including those without records.
     read_names: BTreeSet<String>,
+    /// Whether the whole zone has been read.
     is_complete: bool,
     /// The zone apex. Every read includes the apex, so it is the shortest name in `sets`.
     apex: String,
@@ -73,17 +74,19 @@ impl ZoneView {
         })
     }
 
-    /// Checks that a record at `name` would not stop other names from resolving. Creating a record makes all of its
-    /// ancestors exist, and a wildcard never matches a name that exists (RFC 4592, section 2.2.2). For example, a
-    /// record at `_acme-challenge.shop.example.com` stops `*.example.com` from matching `shop.example.com`.
+    /// Checks that a record at `name` would not *shadow* a wildcard, that is, stop it from matching other names.
+    ///
+    /// A wildcard never matches a name that exists, and a name exists as soon as any name below it has a record
+    /// (RFC 4592, section 2.2.2). For example, a record at `_acme-challenge.shop.example.com` makes `shop.example.com`
+    /// exist. `*.example.com` then no longer matches `shop.example.com`.
     ///
     /// Returns the names that must be read first, or an empty set if the check passed.
     ///
     /// # Errors
     /// Fails if the record would shadow a wildcard, or if `name` is in a delegated zone.
     pub(super) fn check_shadowing(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
-        // Walk up from `name` to the closest existing ancestor. A wildcard below that ancestor would stop matching the
-        // names in between. `hidden` becomes the shortest of those names.
+        // Walk up from `name` to the closest existing ancestor. The new record would make the names in between exist,
+        // so the wildcard `*.<ancestor>` would stop matching them. `hidden` becomes the shortest of those names.
         let mut ancestor = name;
         let mut hidden = None;
         loop {
@@ -181,7 +184,7 @@ mod tests {
     use super::*;
     use crate::challenge::record_name;
 
-    /// Returns a complete view of `example.com` with these `(name, type, value)` sets. NS values are never read.
+    /// Returns a complete view of `example.com`, with an NS set at the apex and these `(name, type, value)` sets.
     fn zone_view(sets: &[(&str, RecordType, &str)]) -> ZoneView {
         let ns = RecordType::Other("NS".to_owned());
         let apex = [("example.com", ns, "")];
@@ -225,7 +228,8 @@ mod tests {
             shadowed_name(&zone, "shop.example.com").as_deref(),
             Some("shop.example.com")
         );
-        // The record would also make `b.example.com` exist, so that name and all names below it would stop resolving.
+        // This challenge record would also make `b.example.com` exist. The wildcard would then match neither that name
+        // nor any name below it.
         assert_eq!(
             shadowed_name(&zone, "a.b.example.com").as_deref(),
             Some("b.example.com")

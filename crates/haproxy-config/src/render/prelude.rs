@@ -11,8 +11,8 @@ use crate::version::Version;
 
 /// The settings that hafleet needs in each HAProxy process, above all a Runtime API socket.
 ///
-/// Each process has its own socket path. With a shared path, a new process that fails to start would leave the old
-/// process without a socket. The path is in the prelude, so that it does not affect the body's digest.
+/// Each process has its own socket path, so that a new process that fails to start cannot take away the old process's
+/// socket. The path thus changes with every reload. It is kept out of the body, whose digest must stay the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prelude {
     quoted_socket: String,
@@ -30,7 +30,7 @@ pub struct Prelude {
 /// The environment variable that holds the maps directory. The prelude sets it.
 pub const MAPS_DIR_VAR: &str = "HAFLEET_MAPS";
 
-/// The environment variable that names the target of access logs. The agent reads that ring through the Runtime API.
+/// The environment variable that names a ring buffer for access logs. The agent reads the ring through the Runtime API.
 const LOG_TARGET_VAR: &str = "HAFLEET_LOGS";
 
 /// The first line of every generated file. Agents recognise their files by it, so it must never change.
@@ -88,7 +88,8 @@ impl Prelude {
         }
     }
 
-    /// Sets the user that the process runs as. `group` is the user's GID, or `None` if the body sets a group.
+    /// Sets the user that HAProxy runs as. `group` is the GID of that user's primary group. Pass `None` if the body
+    /// already sets a group.
     #[must_use]
     pub fn with_user(self, user: &str, group: Option<u32>) -> Self {
         Self {
@@ -131,7 +132,7 @@ impl fmt::Display for Prelude {
         writeln!(f, "    setenv {MAPS_DIR_VAR} {}", self.quoted_maps_dir)?;
         writeln!(f, "    setenv {LOG_TARGET_VAR} ring@buf0")?;
         writeln!(f, "    server-state-file {}", self.quoted_state_file)?;
-        // Without this, a new server could wait a full interval for its first health check.
+        // Start the first health checks within a second. By default, HAProxy spreads them over a full check interval.
         writeln!(f, "    max-spread-checks 1s")?;
         // Write a comment line in place of each unused setting, so that the body always starts on the same line.
         match &self.user {
@@ -179,8 +180,8 @@ fn loads_spec_lua(body: &str) -> bool {
     lines.any(|line| line.starts_with("lua-load") && line.contains(&path))
 }
 
-/// Returns whether `body` configures HAProxy's built-in HTTP client or may use it over TLS. OCSP updates use the client
-/// too, but need no TLS verification because OCSP responses are signed.
+/// Returns whether `body` configures HAProxy's built-in HTTP client or may use it over TLS. OCSP updates also use the
+/// client, but are ignored here: OCSP responses are signed, so they need no TLS verification.
 fn may_use_http_client(body: &str) -> bool {
     let mut first_words = body
         .lines()
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn prelude_has_fixed_length_and_can_be_parsed() {
+    fn prelude_has_fixed_line_count_and_can_be_parsed() {
         let prelude = prelude_for("/run/ha fleet/1.sock").unwrap();
         let text = prelude.to_string();
         assert_eq!(text.lines().count(), Prelude::LINES);
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn system_cas_are_loaded_only_for_the_http_client() {
+    fn system_cas_are_loaded_only_if_the_http_client_may_be_used() {
         let loads_cas = |body: &str, version: &str| {
             let prelude = prelude_for("/run/1.sock").unwrap();
             let prelude = prelude.for_body(body, version.parse().unwrap()).to_string();

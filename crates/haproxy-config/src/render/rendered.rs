@@ -33,8 +33,11 @@ const MASTER_WORKER_COMMENT: &str = "    # left to hafleet's agent:";
 
 /// The configuration of one node.
 ///
-/// The *body* is the text of `haproxy.cfg` without the [`Prelude`], which is hafleet's own `global` section. The
-/// *digest* covers the body, maps and spec files. The [`ReloadSignature`] covers only what cannot change at runtime.
+/// The *body* is the text of `haproxy.cfg` without the [`Prelude`], which is hafleet's own `global` section.
+/// *Spec files* are the entries of the spec's `files`, such as Lua scripts.
+///
+/// Two hashes detect changes. The *digest* covers the body, the maps and the spec files. The [`ReloadSignature`] covers
+/// only the content that cannot be changed without a reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedConfig {
     // Applying a change clones this struct several times, so the large fields are behind an `Arc`.
@@ -44,7 +47,6 @@ pub struct RenderedConfig {
     maps: Vec<RenderedMap>,
     /// The generated files other than maps: crt-lists and error pages.
     pub(super) aux_files: Vec<AuxFile>,
-    /// The entries of the spec's `files`.
     pub(super) spec_files: Vec<RenderedSpecFile>,
     /// For each line of `body`, the path of the spec field that produced it.
     origins: Arc<Vec<Origin>>,
@@ -87,7 +89,7 @@ impl RenderedConfig {
         checks.collect()
     }
 
-    /// Returns the generated maps. When entries are added at runtime, the maps must be updated in this order.
+    /// Returns the generated maps in dependency order. New entries must be added to the running maps in this order.
     pub fn maps(&self) -> &[RenderedMap] {
         &self.maps
     }
@@ -125,8 +127,8 @@ impl RenderedConfig {
         &self.spec_files
     }
 
-    /// Returns whether a Lua script might read files. A script that has read a map or ACL file keeps that content, and
-    /// does not see later changes that are made through the Runtime API.
+    /// Returns whether a Lua script might read files. This matters for map and ACL files: a script that has read such a
+    /// file does not see later changes that are made through the Runtime API.
     pub fn may_lua_read_files(&self) -> bool {
         // Every file that is not known to be data may be a script.
         let scripts = self.spec_files.iter().filter(|file| !file.is_data());
@@ -138,14 +140,15 @@ impl RenderedConfig {
         self.spec_files.iter().map(RenderedSpecFile::name)
     }
 
-    /// Returns the spec path of the body's 1-based `line`, such as `frontends[0].binds[1]`, `template` or `raw`. The
-    /// path is empty for a line that belongs to the spec as a whole.
+    /// Returns the path of the spec field that produced `line` of the body, such as `frontends[0].binds[1]` or `raw`.
+    /// `line` is 1-based. The path is empty if no particular field produced the line.
     pub fn origin(&self, line: usize) -> Option<String> {
         let origin = self.origins.get(line.checked_sub(1)?);
         origin.map(Origin::to_string)
     }
 
-    /// Maps each line of the body to its 1-based line number within its spec field. Generated lines map to `None`.
+    /// Returns one entry per line of the body. For a line that was copied from a spec field such as `raw`, the entry is
+    /// the 1-based line number within that field. For a generated line, the entry is `None`.
     pub fn field_lines(&self) -> Vec<Option<usize>> {
         let mut lines_seen_by_field = BTreeMap::new();
         let lines = self
@@ -181,7 +184,7 @@ impl RenderedConfig {
         &self.listeners
     }
 
-    /// Returns the spec path of the bind that creates `listener`.
+    /// Returns the path of the spec field whose `bind` line creates `listener`.
     pub fn origin_of_listener(&self, listener: &Listener) -> Option<String> {
         let line = self.body.lines().position(|line| {
             let listeners = listener::in_line(line);
@@ -204,8 +207,9 @@ impl RenderedConfig {
         &self.raw_servers
     }
 
-    /// Returns how long to wait after a reload for the stick table transfer, or zero without a `peers` section. HAProxy
-    /// allows the old process the same time to start the transfer (Configuration Manual, section 3.5).
+    /// Returns how long to wait after a reload for the old process to transfer its stick tables to the new process.
+    /// The value is based on HAProxy's own timeout for starting that transfer (Configuration Manual, section 3.5).
+    /// Without a `peers` section there is no transfer, and the result is zero.
     pub fn stick_table_sync_timeout(&self) -> Duration {
         const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
         let mut lines = self.body.lines().map(str::split_whitespace);
@@ -231,7 +235,7 @@ impl RenderedConfig {
         &self.backends
     }
 
-    /// Returns the servers that the Runtime API can change, by backend, if the spec uses `template` or `haproxy_cfg`.
+    /// Returns the backends in the spec's `template` or `haproxy_cfg` whose servers the Runtime API can change.
     pub fn text_backends(&self) -> &TextBackends {
         &self.text_backends
     }
@@ -332,13 +336,15 @@ impl RenderedConfig {
     }
 
     /// Prepends `prefix` to each line that satisfies `is_match`. Unlike deletion, this preserves line numbers.
-    /// Every matching line must contain one of `keywords`. If the body contains no keyword, its lines are not scanned.
     ///
-    /// Do not reword the prefixes, because an agent upgrade could then reload HAProxy. A new prefix changes the digest,
-    /// and the agent reloads if the [`ReloadSignature`] has changed too. The signature can differ between releases:
-    /// hafleet 0.2.0 computed it differently for templates and `haproxy_cfg`.
+    /// `keywords` is only an optimization: if the body contains none of them, no line is tested. `is_match` must
+    /// therefore accept only lines that contain a keyword.
+    ///
+    /// Do not reword the prefixes that callers pass. The agent reloads HAProxy if both the digest and the
+    /// [`ReloadSignature`] have changed. An agent upgrade can change the signature: hafleet 0.2.0 computed it
+    /// differently for templates and `haproxy_cfg`. A new prefix would change the digest too, and cause a reload.
     fn comment_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
-        // A keyword may have several words, with any whitespace between them.
+        // Search for each word of a keyword separately, because the body may have any whitespace between the words.
         let may_occur = |keyword: &&str| {
             keyword
                 .split(' ')
@@ -429,7 +435,7 @@ impl RenderedConfig {
         if !body.ends_with('\n') {
             body.push('\n');
         }
-        // Servers that can be changed at runtime are left out of the signature.
+        // Servers that can be changed at runtime are left out of the reload signature.
         let (changeable_backends, server_lines) = text_servers::find(&body);
         let signature_lines = body.lines().enumerate();
         let signature_lines = signature_lines.filter(|(index, _)| !server_lines.contains(index));

@@ -20,7 +20,7 @@ fn frontend_addr() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// A rule that responds to `/map` with the value of the request's host in `hosts.map`.
+/// A rule that handles requests for `/map`. It looks up the request's host in `hosts.map` and responds with the value.
 const HOSTS_MAP_LINE: &str = "http-request return status 200 content-type text/plain lf-string %[req.hdr(host),map(hosts.map,none)] if { path /map }";
 
 /// Frontend lines that refer to each kind of file, with and without quotes.
@@ -235,7 +235,7 @@ const RUNTIME_CHANGES: [FileChange; 5] = [
         expected_body: "none",
     },
     FileChange {
-        // `/kept` is not in the file. The test makes HAProxy add that entry before the changes.
+        // `/kept` is not in the file. The test adds that entry to the running map beforehand, by requesting `/set`.
         file: "seen.map",
         new_content: "/more yes\n/seen yes\n",
         request_path: "/kept",
@@ -305,7 +305,8 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
                 "{}",
                 change.file
             );
-            // Each case starts from the sample files, so `/map` is denied only in the case that changes `paths.lst`.
+            // Each change is made to the original sample files, which reverts the previous change. `/map` is therefore
+            // denied only directly after the change to `paths.lst`.
             let is_denied = served_by(frontend_addr(), "x", "/map").await == "403";
             assert_eq!(is_denied, change.file == "paths.lst");
             keep_alive.wait_for_responses(5).await;
@@ -472,9 +473,11 @@ fn any_map_content() -> impl Strategy<Value = String> {
     prop::collection::vec(line, 0..7).prop_map(|lines| lines.concat())
 }
 
+/// HAProxy converters that look up a key in a map, each with a different match method.
 const CONVERTERS: [&str; 5] = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
 
-/// Builds a spec with one map per converter, and one ACL list. `file_contents` has their contents in that order.
+/// Builds a spec with one map for each of the [`CONVERTERS`], and one ACL list. `file_contents` holds the contents of
+/// the maps, followed by the content of the list.
 fn lookup_spec(file_contents: &[String]) -> String {
     let return_rule = "http-request return status 200 content-type text/plain lf-string";
     let mut files = json!({});
@@ -492,7 +495,7 @@ fn lookup_spec(file_contents: &[String]) -> String {
     }
     let keys = file_contents[CONVERTERS.len()]
         .lines()
-        // Strip the one-digit value and its space, leaving the key.
+        // The generated lines are map entries, but a list has only keys. Strip the space and the one-digit value.
         .map(|line| &line[..line.len() - 2]);
     let list: String = keys.map(|key| format!("{key}\n")).collect();
     files["list.lst"] = list.into();
@@ -517,7 +520,7 @@ async fn lookup_results() -> Vec<String> {
 }
 
 #[test]
-fn map_updated_at_runtime_equals_fresh_start() {
+fn map_lookups_after_a_runtime_update_match_a_fresh_start() {
     sandboxed(async || {
         let mut runner = TestRunner::deterministic();
         let mut generate = || {

@@ -45,7 +45,7 @@ fn spec(up: SocketAddr, client_timeout_secs: u16, backend_fields: &str) -> Strin
 const CHECK: &str = ", health_check: {type: http, interval: 20ms}";
 
 #[test]
-fn health_check_toggles_at_runtime_if_loaded_at_startup() {
+fn health_check_loaded_at_startup_can_be_toggled_without_a_reload() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let up = spawn_app("up").await;
@@ -63,7 +63,7 @@ fn health_check_toggles_at_runtime_if_loaded_at_startup() {
             for server in ["up", "down"] {
                 assert_eq!(stat(&running, server, "status").await, "no check");
             }
-            // A restarted agent knows which checks the process has loaded.
+            // Simulate an agent restart. The new agent must still know which check HAProxy loaded at startup.
             drop(proxy);
             proxy = home.open().await;
             let on = apply(&mut proxy, &spec(up, 10, CHECK), sequence + 1).await;
@@ -82,7 +82,8 @@ fn health_check_toggles_at_runtime_if_loaded_at_startup() {
             ApplyMethod::Reload,
             "the check has a different type"
         );
-        // The new timeout forces a reload, which starts a process without any check.
+        // The new client timeout forces a reload, which starts a process without any check. Adding a check to that
+        // process needs another reload.
         let applied = apply(&mut proxy, &spec(up, 11, ""), 7).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let applied = apply(&mut proxy, &spec(up, 11, CHECK), 8).await;
@@ -133,7 +134,7 @@ fn slow_start_survives_reload_unless_server_port_changes() {
         })
         .await;
 
-        // The new timeout forces a reload. The same spec also changes the port of server `two`.
+        // The new client timeout forces a reload. The same spec also changes the port of server `two`.
         let applied = apply(&mut proxy, &spec(11, new_port), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let second_process = socket(&home, 2);
@@ -163,7 +164,7 @@ fn slow_start_survives_reload_unless_server_port_changes() {
             "{weight_after_second_reload} %"
         );
         wait_until("server one reaches its full weight", async || {
-            // After a reload, the agent continues the slow start itself. Each call of `observe` updates the weight.
+            // After a reload, the agent raises the weight in place of HAProxy. It does so on each call of `observe`.
             proxy.observe().await;
             effective_weight(&third_process, "one").await == 100
         })

@@ -1,7 +1,7 @@
 //! A node's persistent store of fleet keys, the symmetric keys that encrypt the fleet's secrets.
 //!
-//! The file is JSON, `{"version":1,"keys":[{…}]}`. Each key is *sealed* to this node, that is, encrypted with the
-//! node's public key. After a restart, the node can therefore decrypt the secrets without contacting other nodes.
+//! The stored keys let a restarted node decrypt the secrets without contacting other nodes. The file is JSON,
+//! `{"version":1,"keys":[{…}]}`. Each key is *sealed* to this node, that is, encrypted with the node's public key.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -115,11 +115,12 @@ impl Keyring {
         key.seal_to(recipient, &self.fleet)
     }
 
-    /// Returns the fleet key that encrypted the text `sealed`.
+    /// Returns the fleet key that decrypts `sealed`.
     ///
-    /// A [`SealedText`] is encrypted with a fleet key, and may carry a copy of that key for this node. If the keyring
-    /// lacks the key, this method decrypts the copy. It also stores the key, because later texts may carry no copy.
-    /// A failure to store the key is only logged, because the node can get it again from the text or another node.
+    /// A [`SealedText`] is ciphertext that was encrypted with a fleet key. It may include a copy of that key, sealed to
+    /// this node. If the keyring lacks the key, this method decrypts the copy. It also stores the key, because later
+    /// ciphertexts may include no copy. A failure to store the key is only logged, because the node can get the key
+    /// again from `sealed` or from another node.
     ///
     /// # Errors
     /// Returns [`SealingError::UnknownKey`] if neither the keyring nor `sealed` has the key, or another error if the

@@ -1,6 +1,6 @@
 use super::*;
 
-/// Tests detect a leaked secret by searching for the start of its base64 text. For this key, they search for `c2V`.
+/// A fake private key. To detect a leak, tests search for the start of a secret's base64 text, which here is `c2V`.
 const KEY: &str = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
 
 fn name(text: &str) -> CertificateName {
@@ -66,10 +66,11 @@ fn intermediate_ca_round_trips_and_is_not_stored_as_pem() {
     );
     assert_eq!(parsed.iter().count(), 1); // Only www.pem is a certificate.
     assert!(!format!("{parsed:?}").contains("a2V5"));
-    // The CA must not be stored as PEM, because older agents would write it to a file that HAProxy can read.
+    // The CA's key must not be stored as PEM. Older agents would mistake it for a certificate, and write it to a file
+    // that HAProxy can read.
     assert!(!intermediate.encode().expose().contains("-----"));
-    // The CA is stored under the certificate name `@issuer`. It conflicts with a certificate of that name, whichever
-    // is stored first.
+    // The CA is stored under the certificate name `@issuer`. The CA and a certificate of that name therefore exclude
+    // each other. Test both orders.
     let reserved = name("@issuer");
     let result = secrets.put(reserved.clone(), Confidential::new(KEY));
     assert_eq!(result, Err(SecretsError::NameInUse(reserved.clone())));
@@ -139,7 +140,7 @@ fn acme_account_round_trips_and_hides_keys() {
     let parsed = Secrets::parse(&secrets.body()).unwrap();
     assert_eq!((&parsed, parsed.acme()), (&secrets, Some(&account)));
     assert_eq!(parsed.iter().count(), 1); // Only www.pem is a certificate.
-    // These prefixes belong to the account key, the HMAC key, the former key and the order's key.
+    // Debug output must not contain the account key, the HMAC key, the former key or the order's key.
     let debug = format!("{parsed:?}");
     assert!(
         !["a2V5", "aG1h", "Zm9y", "b3Jk"]

@@ -120,8 +120,8 @@ impl WritableZone {
 }
 
 impl Spec {
-    /// Returns the zones for the DNS-01 challenges of `order`, best first. `order.zone` comes first, and then the zones
-    /// in `dns.records`, longest name first. The list is empty if `order` uses HTTP-01.
+    /// Returns the zones for the DNS-01 challenges of `order`, in order of preference. `order.zone` comes first. The
+    /// zones in `dns.records` follow, longest name first. The list is empty if `order` uses HTTP-01.
     pub fn challenge_zones(&self, order: &CertificateOrder) -> Vec<WritableZone> {
         if order.challenge() != Challenge::Dns {
             return Vec::new();
@@ -147,8 +147,11 @@ impl Spec {
         zones
     }
 
-    /// Lists the places in the spec that refer to the certificate `name`. An entry is a frontend's name (for its binds
-    /// and raw lines), `"template"`, or `"raw text"` (for `raw` and `haproxy_cfg`).
+    /// Lists the places in the spec that refer to the certificate `name`. Each entry is one of:
+    ///
+    /// - the name of a frontend whose binds or `raw` lines mention the certificate
+    /// - `"template"`
+    /// - `"raw text"`, which stands for the top-level `raw` and for `haproxy_cfg`
     pub fn certificate_users(&self, name: &str) -> Vec<String> {
         let mentions =
             |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains(name));

@@ -48,14 +48,14 @@ pub struct Route {
 
 impl Route {
     pub fn matches_only_host_and_path(&self) -> bool {
-        let without_other_conditions = Self {
+        let with_only_host_and_path = Self {
             host: self.host.clone(),
             path_prefix: self.path_prefix.clone(),
             backend: self.backend.clone(),
             strip_prefix: self.strip_prefix,
             ..Self::default()
         };
-        *self == without_other_conditions
+        *self == with_only_host_and_path
     }
 
     pub fn is_unconditional(&self) -> bool {
@@ -77,8 +77,8 @@ enum HostMatch {
     Any,
 }
 
-/// Returns a sort key that puts the most specific rule first. Exact hosts come first, then wildcard hosts, then rules
-/// without a host. Longer wildcards and longer path prefixes come before shorter ones.
+/// Returns a sort key that puts the most specific rule first. Exact hosts come first, then wildcard hosts from longest
+/// to shortest, and then rules without a host. Among rules for the same host, longer path prefixes come first.
 pub(crate) fn specificity(host: Option<&str>, path_prefix: Option<&str>) -> impl Ord + use<> {
     let (host, path) = rule_key(host, path_prefix);
     let (host_match, wildcard_length) = match &host {

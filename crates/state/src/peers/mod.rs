@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for [`Peer::share_counts`].
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for all other requests.
+/// The default timeout, which [`default_request`] sets.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A failed call to a peer, classified by whether it can be retried.
@@ -44,8 +44,8 @@ pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failu
     })
 }
 
-/// The reason why a node did not return its [`Part`]. Here a part is one node's partial result of a fleet-wide query,
-/// and not a team's part of the spec.
+/// The reason why a node did not return its [`Part`], which is that node's partial result of a fleet-wide query.
+/// A [`Part`] is unrelated to a team's part of the spec.
 #[derive(Debug)]
 pub struct PartError {
     pub message: String,
@@ -141,8 +141,8 @@ impl Peer {
         }
     }
 
-    /// Sends the peer, which must be the leader, a `report` of the servers found in this node's container engine.
-    /// The report's protobuf type keeps the name `Said` for compatibility.
+    /// Sends the servers that this node has discovered in its container engine. The peer must be the leader.
+    /// The protobuf type of `report` keeps its old name, `Said`, for compatibility.
     pub async fn publish(
         mut self,
         report: v1::publish_found_request::Said,
@@ -280,7 +280,8 @@ fn lacks_response(status: &Status) -> bool {
 /// Returns whether the connection failed or the call timed out, which leaves its outcome unknown.
 fn is_transport_failure(status: &Status) -> bool {
     use tonic::Code;
-    // The peer's handlers can return these codes too, but always with details. Transport errors have no details.
+    // The peer's RPC handlers can also return the codes below, but they always attach details to the status.
+    // A transport error has no details.
     let has_details = !status.details().is_empty();
     matches!(
         status.code(),

@@ -68,7 +68,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
             }
         })
     }),
-    // The node's certificate is invalid. The problem ID also covers a certificate that expires soon.
+    // Despite its name, this problem covers an invalid node certificate as well as one that expires soon.
     scenario("identity-ends", |fixture| {
         let file = fixture
             .fleet
@@ -80,7 +80,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
         fs::write(&file, "no certificate").expect("cert.pem should be writable");
         Box::new(move || fs::write(&file, &original).expect("cert.pem should be writable"))
     })
-    // The problem's severity must match its effect on clients. Measure that effect on the affected node.
+    // The fixture checks that a problem's severity matches its effect on clients. Measure that effect on node 1.
     .with_client_probe(|fixture| fixture.fails_on(&[1], 8080)),
 ];
 
@@ -157,7 +157,8 @@ fn documented_command(page: &str, needle: &str) -> String {
         .to_owned()
 }
 
-/// Creates a world-readable scrape token. The returned closure runs the manual's command to create a private token.
+/// Makes the bearer token for Prometheus scrapes world-readable. The returned closure checks that the manual's command
+/// creates a token that the agent accepts, and then restores the fixture's token.
 fn create_world_readable_token<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
     let file = token_path(fixture.fleet.node(2).settings());
     let run = move |command: &str| {

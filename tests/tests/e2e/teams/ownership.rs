@@ -106,7 +106,8 @@ fn grant_changes_are_enforced_on_parts_and_members() {
     let teams = TeamFleet::start(Fleet::builder().nodes(1));
     let (fleet, cart) = (&teams.fleet, &teams.cart);
     let spec = fleet.spec_with_teams("first", &TEAMS);
-    // Each spec takes away something that `shop/cart` needs: its host, its server network or its team.
+    // Each of these specs is rejected, because it removes something that the part `shop/cart` needs: the grant of its
+    // host, the grant of its server network, or its team.
     for narrowed in [
         spec.replace("[shop.test]", "[store.test]"),
         spec.replacen("10.77.0.1/32", "10.78.0.0/16", 1),
@@ -128,8 +129,8 @@ fn grant_changes_are_enforced_on_parts_and_members() {
     }
     teams.assert_ports(OLD_PORT, OLD_PORT);
 
-    // The next spec lists the member again, but no longer grants `shop.test`. A rollback cannot restore a part that
-    // uses this host.
+    // Remove the part. Then put the user back in the team, but withdraw the grant of `shop.test`. The user cannot
+    // restore the part with a rollback, because the part uses that host.
     run(&fleet.client(), "part remove shop/cart").expect_code(0);
     fleet.apply(1, &spec.replace("[shop.test]", "[store.test]"));
     let rejected = run(&former, "rollback --part shop/cart --yes");
@@ -218,7 +219,8 @@ fn teams_are_rejected_until_all_agents_support_them() {
     let spec = fleet.spec_with_teams("second", &TEAMS);
     [1, 2].into_iter().for_each(upgrade);
     fleet.wait_formed();
-    // Stop the old agent, so that an upgraded agent leads. The stopped agent is still in the fleet, and blocks teams.
+    // Stop the last old agent, so that an upgraded agent becomes the leader. The stopped node is still in the fleet,
+    // so the leader must reject a spec with teams.
     fleet.node(3).terminate_agent();
     let leader = fleet.client_for(fleet.wait_leader());
     let assert_rejected = || {

@@ -1,8 +1,10 @@
 //! The leader's loop that analyses canaries, advances rollouts and rolls them back.
 //!
-//! [`poll`] collects statistics, and the crate `hafleet_rollout` analyses them. An *alarm* is a suspected regression.
-//! After an alarm, the leader may *suspend* the wave by emptying the stored rollout's node list. The canaries then
-//! return to the current spec. A *retry* runs the candidate on them again, to confirm the alarm.
+//! The *stored rollout* is the record in the overrides. Its `nodes` are the canaries, which run the candidate.
+//! [`poll`] collects their statistics, and the crate `hafleet_rollout` analyses them.
+//!
+//! An *alarm* is a suspected regression. After an alarm, the leader may *suspend* the wave by emptying `nodes`. The
+//! canaries then return to the committed spec. A *retry* runs the candidate on them again, to confirm the alarm.
 //!
 //! The *last wave* has no canaries: the candidate has become the spec, and [`last_wave`] monitors it on all nodes.
 
@@ -28,12 +30,15 @@ use super::status::RolloutStatus;
 use last_wave::LastWave;
 use poll::Poller;
 
-/// The loop's schedule. Changes to the overrides wake the loop; the timer only retries failed writes.
+/// The loop's timer, which is needed only to repeat failed writes. [`LeaderTask::changed`] wakes the loop for polls and
+/// for changes to the overrides.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_000);
 
-/// How long a rollout may stay *unassigned*, which means that it lists no nodes. A rollout is unassigned during a
-/// suspension. It is also unassigned at its start, while the leader waits for the candidate's new discovery sources.
-/// The timeout must be longer than that wait.
+/// How long a rollout may stay *unassigned*, which means that its `nodes` are empty. This is normal in two cases:
+///
+/// - During a suspension.
+/// - At the start, while the leader waits for responses from discovery sources that the candidate adds. This timeout
+///   must be longer than that wait.
 const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct RolloutController {
@@ -41,7 +46,7 @@ pub struct RolloutController {
     view: watch::Receiver<Arc<View>>,
     overrides: watch::Receiver<Option<Arc<Document>>>,
 
-    /// The canary wave that this node is analysing. Never the last wave.
+    /// The canary wave that this node is analysing. The last wave is tracked in `last_wave` instead.
     wave: Option<Wave>,
     /// The rollout that was running in the loop's previous iteration. It is used to detect that the rollout has ended.
     previous_rollout: Option<Arc<Rollout>>,
@@ -60,13 +65,13 @@ struct Wave {
     poller: Poller,
     started_at: Instant,
     analysis: Canary,
-    /// A decision of the analysis that has not been stored yet. If the write fails, the next iteration repeats it.
+    /// A decision of the analysis that has not been stored yet. If the write fails, the next iteration writes it again.
     pending_action: Option<CanaryAction>,
     /// The reason why the next wave has not started, or empty if there is none to report.
     wait_reason: String,
 }
 
-/// The cause of a rollback. If the candidate was the cause, a user must pass `--again` to roll it out a second time.
+/// The cause of a rollback. A candidate that caused a rollback is rejected later, unless the user passes `--again`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RollbackCause {
     Candidate,
@@ -168,7 +173,7 @@ impl RolloutController {
         let mut baselines = rollouts.fetch_baselines(&rollout.nodes).await;
         let coverage = scope.coverage(&baselines);
         let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
-        // The poller takes only the first few canaries, so sort them by how much of the change their traffic exercises.
+        // `Poller` polls only the first few canaries. Put those first whose traffic exercises most of the change.
         canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
         let drained = rollouts.fleet.overrides.unexpired().nodes;
         let poller = Poller::new(&self.view.borrow(), &canaries, &drained);
@@ -183,10 +188,11 @@ impl RolloutController {
         }
     }
 
-    /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. A rollout is left in that state if
-    /// the previous leader failed during a suspension, or while waiting for new discovery sources.
+    /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. A rollout stays unassigned that long
+    /// if the previous leader failed before it could assign the canaries.
     ///
-    /// A rollout with a plan of waves advances. A manual rollout (`apply --canary`) has no plan, and is rolled back.
+    /// If the rollout has a plan of waves, a new wave starts. A manual rollout (`apply --canary`) has no plan, and is
+    /// rolled back.
     async fn recover_unassigned_rollout(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.unassigned_since.get_or_insert_with(Instant::now);
         if since.elapsed() < UNASSIGNED_TIMEOUT {
@@ -299,9 +305,9 @@ impl Wave {
         self.analysis.progress(self.started_at.elapsed())
     }
 
-    /// Returns whether `stored` is still the rollout of this wave. Its deadline may have changed.
+    /// Returns whether `stored` still describes this wave. A changed deadline is ignored.
     fn is_same_wave(&self, stored: &Rollout) -> bool {
-        // While an action is pending, the stored rollout may not reflect the state of the analysis yet.
+        // The analysis may have suspended the wave. That suspension is stored only once no action is pending.
         let has_stored_suspension =
             self.progress().suspension.is_some() && self.pending_action.is_none();
         // Once a suspension is stored, the node list should stay empty until this node retries the wave. A non-empty
@@ -332,8 +338,8 @@ impl LeaderTask for RolloutController {
     const CATCH_UP_DELAY: Option<Duration> = None;
 
     async fn changed(&mut self) {
-        // The analysis starts at the first poll after all canaries have switched to the candidate. Wake up for that
-        // poll immediately.
+        // Wake up as soon as all canaries have switched to the candidate. The analysis starts with the next poll, and
+        // should not have to wait for the poll interval.
         let wave = self.wave.as_ref();
         let has_started = |view: &Arc<View>| {
             wave.is_some_and(|wave| wave.poller.all_just_started_candidate(view, &wave.rollout))

@@ -1,5 +1,6 @@
 //! The nodes' existing HAProxy configurations reference files, such as maps and ACLs. `hafleet adopt --merge` copies
-//! these files into the spec. If a file differs between nodes, each node keeps its own version.
+//! these files into the spec. If a file differs between nodes, the spec gets one copy per version, and each node keeps
+//! using its own version.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ const MAX_DIFF_LINES: usize = 6;
 /// The time limit for diffing two files. If it is reached, the diff may show unchanged lines as changed.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The configuration that an adopted node runs until it follows the fleet's spec.
+/// The existing HAProxy configuration of an adopted node. The node runs it until it switches to the fleet's spec.
 pub(super) struct LocalConfig {
     pub(super) text: String,
     /// The referenced files, as reported by the node.

@@ -46,8 +46,8 @@ impl Callback {
             let remedy = "stop the program that uses the port, such as another `hafleet login`, or pass --device";
             Failure::new(Exit::Failed, format_args!("cannot listen on {url}: {error}; {remedy}"))
         })?;
-        // Providers compare the redirect URI as text, but parsing may have added a trailing slash. Therefore use the
-        // original text, unless the bound port must be inserted.
+        // Providers compare the redirect URI as text, and parsing it into `url` may have added a trailing slash.
+        // Therefore keep the original text if it has a port. Otherwise the URI must be rebuilt with the bound port.
         let url = match url.port() {
             Some(_) => RedirectUrl::new(redirect_uri.to_owned()).map_err(Failure::invalid)?,
             None => {
@@ -135,8 +135,8 @@ fn parse_loopback_url(text: &str) -> Option<(Url, IpAddr)> {
     ip.is_loopback().then_some((url, ip))
 }
 
-/// Returns a router that sends a request's query parameters to `redirects` if they include the expected `state`. All
-/// other requests are rejected, and the sign-in keeps waiting. They may be for a favicon, or from an old browser tab.
+/// Returns a router that recognises the provider's redirect by its `state` parameter, and sends that request's query
+/// parameters to `redirects`. Any other request, such as one for a favicon, is rejected without ending the sign-in.
 fn router(state: String, redirects: mpsc::Sender<Parameters>) -> Router {
     Router::new().fallback(async move |uri: Uri| {
         let query = uri.query().unwrap_or_default();

@@ -29,8 +29,9 @@ use crate::progress::Progress;
 
 const BROWSER_TIMEOUT: Duration = Duration::from_mins(5);
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest polling interval that a provider may request in the device flow. A longer interval is an error.
 const MAX_POLL_INTERVAL: Duration = Duration::from_mins(5);
-/// The polling interval grows to this limit while the provider is unavailable.
+/// While the provider is unavailable, the device flow polls less and less often, up to this interval.
 const MAX_POLL_BACKOFF: Duration = Duration::from_secs(20);
 const WAITING_MESSAGE: &str = "waiting for you to sign in";
 
@@ -138,8 +139,8 @@ impl<'a> OAuthProvider<'a> {
         let client = self
             .client()?
             .set_device_authorization_url(DeviceAuthorizationUrl::from_url(endpoint));
-        // If a Keycloak client is configured to enforce PKCE, Keycloak requires it in the device flow too. Other
-        // providers must ignore unknown parameters, so it is safe to always send the PKCE parameters.
+        // PKCE is not part of the standard device flow, but Keycloak can be configured to require it there. Always
+        // sending the PKCE parameters is safe, because OAuth providers must ignore unknown parameters.
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
         let send = |request| self.send(request);
         let authorization = client
@@ -178,8 +179,8 @@ impl<'a> OAuthProvider<'a> {
         })
     }
 
-    /// Parses `url`, the value of the metadata field `name`. Accepts only HTTPS, because the URL may be opened with a
-    /// program such as `xdg-open`, which launches other applications for other schemes.
+    /// Parses `url`, the value of the metadata field `name`. Accepts only HTTPS, because the URL may be passed to
+    /// `xdg-open`. With another scheme, the provider could make `xdg-open` launch an arbitrary application.
     fn endpoint(&self, name: &str, url: &Option<String>) -> Result<Url, Failure> {
         let url = url.as_deref().and_then(|url| Url::parse(url).ok());
         url.filter(|url| url.scheme() == "https")

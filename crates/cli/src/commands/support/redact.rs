@@ -1,8 +1,11 @@
 //! Redacts secrets from specs, HAProxy configuration and the agent configuration for the support bundle.
 //!
-//! [`Redactor`] uses an allowlist: an unknown HAProxy directive keeps only its first token. The redactor also records
-//! likely secrets, such as the token after `password`. [`Scrubber`] then removes those secrets from all other files.
-//! This is needed because HAProxy's error messages quote the configuration.
+//! Redaction has two stages:
+//!
+//! 1. [`Redactor`] redacts the configuration files. For HAProxy directives it uses an allowlist: an unknown directive
+//!    keeps only its first token. The redactor also records likely secrets, such as the token after `password`.
+//! 2. [`Scrubber`] removes the recorded secrets from the bundle's other files. Those files can contain HAProxy's error
+//!    messages, which quote the configuration.
 
 use std::collections::BTreeSet;
 
@@ -117,7 +120,7 @@ const SECRET_KEYWORDS: [&str; 14] = [
 ];
 
 /// The phrases after which HAProxy's error messages quote rejected input. The [`Scrubber`] redacts the rest of such a
-/// line. A rejected spec is never stored, so the [`Redactor`] has not recorded the secrets in that spec.
+/// line. The recorded secrets do not cover that input, because a rejected spec is never stored or redacted.
 const QUOTED_INPUT_MARKERS: [&str; 9] = [
     "unmatched quote",
     "(in the line `",
@@ -235,8 +238,10 @@ impl Redactor {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Redacts one line of HAProxy configuration. In a template, a line that starts with an unknown token is redacted
-    /// entirely. Such a line may continue a multi-line template expression, so even its first token may be a secret.
+    /// Redacts one line of HAProxy configuration. The directive determines how many leading tokens are kept.
+    ///
+    /// An unknown directive keeps one token, except in a template, where it keeps none. There, the line may continue a
+    /// multi-line template expression, so even its first token may be a secret.
     fn redact_line(&mut self, line: &str, is_template: bool) -> String {
         let tokens = split(line);
         let Some(first) = tokens.first().map(String::as_str) else {
@@ -283,7 +288,7 @@ impl Redactor {
 
     /// Returns the redacted agent configuration without comments.
     ///
-    /// A valid configuration keeps its secrets in separate files, so most values can stay. If `is_valid` is false, an
+    /// A valid configuration refers to its secrets by file name, so most values are kept. If `is_valid` is false, an
     /// unknown key could hold a secret, so all values are redacted.
     ///
     /// # Errors

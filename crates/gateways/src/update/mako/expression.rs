@@ -16,7 +16,7 @@ pub(super) struct Expr {
 /// The inferred type of a value, which determines the attributes and methods that it supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueType {
-    /// The map from security group names to their instances.
+    /// The map from the name of each EC2 security group to the instances in that group.
     Groups,
     GroupName,
     Instances,
@@ -114,7 +114,7 @@ fn display_token(token: &Token) -> String {
     }
 }
 
-/// Quotes a string literal for the engine, which accepts JSON escapes.
+/// Quotes `text` as a Jinja string literal. The template engine accepts JSON escapes.
 pub(super) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -200,7 +200,7 @@ impl Parser<'_> {
             negations += 1;
         }
         let expr = self.comparison()?;
-        // `not not x` converts `x` to a boolean, so it cannot be simplified to `x`.
+        // Reduce a chain of `not`s to one or two. They do not cancel out, because `not not x` makes `x` a boolean.
         Ok(match negations {
             0 => expr,
             count if count % 2 == 1 => Expr::new(format!("(not {})", expr.text), ValueType::Other),
@@ -354,8 +354,8 @@ impl Parser<'_> {
         Ok(Expr::new(format!("{}[{}]", base.text, index.text), kind))
     }
 
-    /// Checks that the security group in `instances['GROUP']` was given on the command line. The check applies only if
-    /// `index` is a string literal. Translated string literals are in JSON syntax (see [`quoted`]).
+    /// Checks that the security group in `instances['GROUP']` was given on the command line. `index` is the translated
+    /// text between the brackets. Only a string literal can be checked, and only a literal parses as a JSON string.
     fn check_group(&self, index: &str) -> Result<(), String> {
         let Ok(name) = serde_json::from_str::<String>(index) else {
             return Ok(());
@@ -427,7 +427,7 @@ impl Parser<'_> {
             return Ok(Expr::new(format!("{VARIABLE_PREFIX}{name}"), *kind));
         }
         match name {
-            // Mako's `instances` is keyed by security group. The engine calls that map `groups`.
+            // The Mako variable `instances` maps security groups to instances. In Jinja, that map is named `groups`.
             "instances" => Ok(Expr::new("groups".to_owned(), ValueType::Groups)),
             "loop" if self.scope.is_in_loop => Ok(Expr::new("loop".to_owned(), ValueType::Loop)),
             _ => {
@@ -458,7 +458,7 @@ impl Parser<'_> {
             "int" => as_jinja_filter("int", ValueType::Other),
             "reversed" => as_jinja_filter("reverse", kind),
             "list" => as_jinja_filter("list", kind),
-            // Instances are already sorted by ID, and groups by name.
+            // Instances and groups need no sorting, because they are already ordered by ID and by name.
             "sorted" if kind == ValueType::Instances => as_jinja_filter("list", kind),
             "sorted" if kind == ValueType::Groups => as_jinja_filter("list", ValueType::Groups),
             "sorted" => as_jinja_filter("sort", kind),
