@@ -3,9 +3,9 @@
 //!
 //! The first byte of an input selects the kind of corruption:
 //!
-//! - `d`: each following group of four bytes is a three-byte offset and an XOR mask for the byte there.
-//! - `x`: the next three bytes are the length to which the file is truncated.
-//! - Anything else: the first line names a table, and the rest is a record that is inserted with a valid checksum.
+//! - `d`: flips bits. The rest consists of four-byte edits: a three-byte file offset, and an XOR mask for that byte.
+//! - `x`: truncates the file. The next three bytes are the new length.
+//! - Anything else: inserts a record with a valid checksum. The first line names the table, and the rest is the record.
 
 #![no_main]
 #![allow(
@@ -50,8 +50,9 @@ fuzz_target!(init: install_panic_hook(), |input: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// Installs a panic hook that ignores redb's panics inside `Store::open`. redb panics on some invalid lengths, and
-/// `Store::open` catches such a panic and reports corruption. All other panics reach the fuzzer's hook.
+/// Installs a panic hook that ignores redb's panics inside `Store::open`. redb, the store's database, panics on some
+/// invalid lengths in the file. `Store::open` catches such a panic and reports corruption. All other panics reach the
+/// fuzzer's hook.
 fn install_panic_hook() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -62,6 +63,7 @@ fn install_panic_hook() {
     }));
 }
 
+/// Searches the backtrace for `open_database`, the function in which `Store::open` calls redb.
 fn is_outside_store_open() -> bool {
     let backtrace = std::backtrace::Backtrace::force_capture().to_string();
     !backtrace.contains("open_database")
@@ -152,16 +154,16 @@ impl SampleStore {
         let Ok(text) = std::str::from_utf8(input) else {
             return Corpus::Reject;
         };
-        let Some((table, record)) = text.split_once('\n') else {
+        let Some((target, record)) = text.split_once('\n') else {
             return Corpus::Reject;
         };
         std::fs::write(path, &self.bytes).expect("failed to write the store");
-        if insert_record(path, table, record).is_none() {
+        if insert_record(path, target, record).is_none() {
             return Corpus::Reject;
         }
         match Store::open(path) {
             Ok(store) => exercise_store(&store),
-            Err(error) => assert_names_file(&error),
+            Err(error) => assert_error_mentions_file(&error),
         }
         Corpus::Keep
     }
@@ -217,9 +219,10 @@ fn document(sequence: u64, body: &str) -> Document {
     Document::new(header, body).expect("digest mismatch")
 }
 
-/// Inserts `record` directly into the redb file, under a key that the agent reads. `table` names either a table or a
-/// metadata key. Returns `None` if the name is unknown, or if the key needs a number and `record` is not one.
-fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
+/// Inserts `record` directly into the redb file, under a key that the agent reads. `target` is the name of a table, or
+/// a key in one of the two metadata tables. Returns `None` if `target` is unknown, or if `target` holds a number and
+/// `record` is not a number.
+fn insert_record(path: &Path, target: &str, record: &str) -> Option<()> {
     // Document keys are (kind, term, sequence[, digest]), and kind 1 is the spec. The sample has revisions 3.1 to 3.5.
     const HISTORY: TableDefinition<'_, (u8, u64, u64), &str> = TableDefinition::new("line");
     const CONFLICTS: TableDefinition<'_, (u8, u64, u64, &str), &str> =
@@ -234,7 +237,7 @@ fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
         .begin_write()
         .expect("failed to begin a transaction");
     let open_failed = "failed to open the table";
-    match table {
+    match target {
         "line" => {
             let mut table = transaction.open_table(HISTORY).expect(open_failed);
             table.insert((1, 3, 6), record).expect("insert failed");
@@ -263,12 +266,12 @@ fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
         "format" | "term" | "generation" | "promised_term" => {
             let mut numbers = transaction.open_table(NUMBERS).expect(open_failed);
             numbers
-                .insert(table, record.trim().parse::<u64>().ok()?)
+                .insert(target, record.trim().parse::<u64>().ok()?)
                 .expect("insert failed");
         }
         "promised_to" | "node" => {
             let mut texts = transaction.open_table(TEXTS).expect(open_failed);
-            texts.insert(table, record).expect("insert failed");
+            texts.insert(target, record).expect("insert failed");
         }
         _ => return None,
     }
@@ -283,7 +286,7 @@ fn exercise_store(store: &Arc<Store>) {
     let node = NodeId::new("lb1").expect("invalid node ID");
     let generation = storage.begin_generation(&node, SAMPLE_TIME_MS + 1);
     if let Err(error) = &generation {
-        assert_names_file(error);
+        assert_error_mentions_file(error);
     }
     let _ = (storage.members(), storage.is_established());
     let term = storage.highest_term();
@@ -296,7 +299,7 @@ fn exercise_store(store: &Arc<Store>) {
     let clock = Clock::new(std::time::Instant::now, || SAMPLE_TIME_MS + 2);
     let documents = match Documents::load(storage, clock, HISTORY_LIMIT, Arc::new(Notify::new())) {
         Ok(documents) => documents,
-        Err(error) => return assert_names_file(&error),
+        Err(error) => return assert_error_mentions_file(&error),
     };
     for kind in DocumentKind::ALL {
         let conflicts = documents.conflicts(kind);
@@ -311,7 +314,7 @@ fn exercise_store(store: &Arc<Store>) {
                     assert_eq!(Digest::of(document.body().as_bytes()), revision_id.digest);
                 }
                 Ok(None) => {}
-                Err(error) => assert_names_file(&error),
+                Err(error) => assert_error_mentions_file(&error),
             }
         }
         let newest = documents.newest(kind);
@@ -328,7 +331,7 @@ fn exercise_store(store: &Arc<Store>) {
     }
 }
 
-fn assert_names_file(error: &StoreError) {
+fn assert_error_mentions_file(error: &StoreError) {
     let message = error.to_string();
     assert!(
         message.contains("state.redb"),

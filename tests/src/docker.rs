@@ -16,7 +16,7 @@ use crate::scratch::ScratchDir;
 pub const CONTAINER_SUBNET: &str = "172.31.251.0/24";
 const BRIDGE_ADDRESS: &str = "172.31.251.1/24";
 
-/// A C program that responds to every request on port 80 with its first argument.
+/// A C program that serves HTTP on port 80. Every response body is the program's first command-line argument.
 const SERVER_SOURCE: &str = r#"
 #include <netinet/in.h>
 #include <stdio.h>
@@ -150,7 +150,7 @@ impl Docker {
             .stderr(log);
         let mut daemon = namespace.spawn(&mut command);
         let timeout = Duration::from_secs(40);
-        // `Err` makes `wait_for` poll again. `Ok` stops polling, and contains the result of the launch.
+        // The closure returns `Err` to keep polling, `Ok(Ok(()))` if dockerd is up, and `Ok(Err(_))` if it has exited.
         let launch_result: Result<(), String> =
             wait_for("dockerd responds or exits", timeout, || {
                 if self.run_cli(&["version"]).status.success() {
@@ -208,12 +208,13 @@ impl Docker {
 }
 
 impl Drop for Docker {
-    /// Kills PID 1, which makes the kernel kill the rest of the PID namespace. `unshare` exits once all are gone.
+    /// Kills PID 1 of the daemon's PID namespace. The kernel then kills all other processes in that namespace, and
+    /// `unshare` exits.
     fn drop(&mut self) {
         let init_pid = self.init_pid.to_string();
         let _ = Command::new("kill").args(["-9", &init_pid]).status();
         let _ = self.unshare.wait();
-        // cgroup v1 has one hierarchy per controller, and v2 has a single one at the root.
+        // Remove the containers' cgroup. With cgroup v1 it exists once per controller, and with v2 once at the root.
         let root = Path::new("/sys/fs/cgroup");
         for controller in fs::read_dir(root).into_iter().flatten().flatten() {
             remove_cgroup(&controller.path().join(&self.cgroup));
@@ -222,7 +223,8 @@ impl Drop for Docker {
     }
 }
 
-/// Creates mount and PID namespaces with an init process that reaps orphans. Returns `unshare` and init's host PID.
+/// Creates mount and PID namespaces with an init process that reaps orphans. Returns the `unshare` process, and the PID
+/// of the init process as seen from the host.
 fn create_namespaces(namespace: &Namespace) -> Result<(Child, u32), String> {
     for program in ["dockerd", "docker", "nsenter", "unshare", "cc"] {
         let mut which = Command::new("which");

@@ -1,6 +1,6 @@
 //! Validation of requests that change the overrides document, such as draining a node or setting a server's weight.
 //!
-//! `lasting` is the wire name of an override's duration.
+//! In the protobuf requests, the field `lasting` holds the override's duration.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::call::{WriteIntent, optional, required};
 use crate::convert::timestamp;
 use crate::{Failure, v1};
 
-/// The maximum duration of an override that expires. An override without a duration lasts indefinitely.
+/// The longest duration that a request may specify. A request may also omit the duration, for an indefinite override.
 const MAX_DURATION: Duration = Duration::from_secs(366 * 86_400);
 /// HAProxy's maximum server weight (Configuration Manual, section 5.2, `weight`).
 const MAX_WEIGHT: u32 = 256;
@@ -56,7 +56,7 @@ pub enum OverrideChange {
         /// The generation of the agent process that is leaving.
         generation: u64,
     },
-    /// Marks a conflicting revision as resolved.
+    /// Marks a conflict as resolved. `revision` is the revision that lost when the histories of the document forked.
     Dismiss {
         kind: DocumentKind,
         revision: Revision,
@@ -147,9 +147,10 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // `is_observed` is true only for the endpoints. They record what discovery has found, and never have conflicts.
+        // `is_observed` is true only for the endpoints, which discovery writes. That document never has conflicts.
         let can_have_conflicts = !kind.is_observed();
-        // A dismissal is stored in the overrides. Older agents cannot parse overrides that name a newer document kind.
+        // A dismissal is stored in the overrides, with its document kind. Older agents know only the `LEGACY` kinds,
+        // and could not parse overrides that contain any other kind.
         let is_known_to_all_agents = DocumentKind::LEGACY.contains(&kind);
         if !can_have_conflicts || !is_known_to_all_agents {
             return Err(Failure::invalid(
@@ -257,7 +258,7 @@ mod tests {
         assert_eq!(write.change, expected);
         // The test helper `seconds` agrees with the real conversion.
         assert_eq!(duration(Duration::from_secs(90)), seconds(90).unwrap());
-        // Two weights that are too high, three durations out of range, and a duration without a weight.
+        // Rejected: two weights that are too high, three durations out of range, and a duration without a weight.
         for result in [
             validate_weight_request(Some(257), None),
             validate_weight_request(Some(70_000), None),

@@ -1,8 +1,8 @@
 //! Handlers for the dashboard's forms that change the fleet (`POST /do/{action}`). Each handler returns a [`Notice`]:
 //! the message that the next page shows, optionally with a form that undoes the change.
 //!
-//! Undo and undrain forms have a hidden field `since` with the [`override_version`] that the user saw. If the override
-//! has changed in the meantime, the form is rejected.
+//! A form that clears an override (an undo or an undrain) has a hidden field `since`. It holds the
+//! [`override_version`] that the user saw. If the override has changed in the meantime, the form is rejected.
 
 mod blocks;
 mod rollout;
@@ -25,7 +25,7 @@ use crate::formatting;
 use crate::notice::Notice;
 use crate::pages;
 
-/// How many times to poll the connected agent while waiting for a write to be replicated to it.
+/// How many times to poll the agent that the dashboard is connected to, while waiting for a write to reach that agent.
 const MAX_POLLS: usize = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -142,7 +142,8 @@ impl Session {
         let message = format!(
             "{node} is drained: it is removed from DNS, and its health endpoint reports the drain."
         );
-        // The drain has succeeded even if its version cannot be read. `since` is then empty, and an undo is rejected.
+        // The undo form needs the version of the new override. Failing to read the version is not an error, because the
+        // drain has already succeeded. `since` is then empty, so submitting the undo form will fail.
         let since = self
             .drain_version(node, min_revision)
             .await
@@ -151,6 +152,7 @@ impl Session {
         Ok(Notice::success(message).with_undo("undrain-node", undo_fields))
     }
 
+    /// Returns the [`override_version`] of the override that drains `node`.
     async fn drain_version(
         &self,
         node: &str,
@@ -294,7 +296,8 @@ impl Session {
         }
 
         let message = change.success_message(&servers);
-        // An undo only sets the servers to ready. It is not offered if it would have to restore earlier overrides.
+        // The undo form can only set the servers to ready. It is therefore offered only after a drain or maint, and
+        // only if none of the servers had an earlier override.
         let had_overrides = previous_versions.iter().any(|version| !version.is_empty());
         if !change.takes_servers_out_of_service() || had_overrides {
             return Ok(Notice::success(message));
@@ -304,7 +307,7 @@ impl Session {
         let new_versions = self
             .server_override_versions(backend, &servers, last_revision)
             .await;
-        // Offer no undo if the versions cannot be read. An unchecked undo could clear another user's later override.
+        // Offer no undo if the versions cannot be read. Without them, an undo could clear another user's override.
         let Ok(new_versions) = new_versions else {
             return Ok(Notice::success(message));
         };
@@ -374,6 +377,7 @@ impl Session {
         Ok(spec_notice(response, &message))
     }
 
+    /// Approves a removal of servers that service discovery has deferred until a user confirms it.
     async fn confirm_removals(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
         // The form field `going` lists the servers that the page showed as awaiting removal by discovery.
@@ -393,7 +397,8 @@ impl Session {
     }
 }
 
-/// Builds the notice for a spec write. `message` is not used if the write started a rollout or changed nothing.
+/// Builds the notice for a spec write. The notice normally shows `message`. If the write started a rollout or changed
+/// nothing, the notice reports that instead.
 pub(crate) fn spec_notice(response: v1::WriteSpecResponse, message: &str) -> Notice {
     let warnings = format_warnings(&response.warnings);
     if let Some(rollout) = &response.rollout {

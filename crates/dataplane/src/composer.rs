@@ -1,7 +1,8 @@
 //! Computes the desired HAProxy configuration from the spec, discovered endpoints, certificates and overrides.
 //!
-//! The spec is written by users and is applied as is. Endpoints come from discovery and must never block a node: if
-//! HAProxy cannot use a revision of the endpoints, the composer *rejects* that revision and uses an earlier one.
+//! The spec is written by users and is applied as is. The endpoints come from discovery, and must never stop a node
+//! from applying the spec. If HAProxy cannot use a revision of the endpoints, the composer *rejects* that revision and
+//! uses an earlier one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use crate::renderer::Renderer;
 use crate::resolver::HostAddresses;
 use crate::server_overrides::{ActiveOverrides, ServerOverrides};
 
-/// If more revisions of the endpoints than this are rejected, the node keeps its running configuration.
+/// The limit for falling back to earlier endpoints. If more revisions are rejected, composing fails and the node keeps
+/// its running configuration.
 const MAX_REJECTED_REVISIONS: usize = 4;
 
 /// A rendered configuration and all of its inputs. The composer compares the inputs to avoid rendering again.
@@ -31,7 +33,7 @@ pub(crate) struct ComposedConfig {
     spec_id: RevisionId,
     secrets: Option<RevisionId>,
     endpoints: EndpointsRevision,
-    /// The agent ports and resolved host names.
+    /// The resolved host names and the agents' ports, which are needed to check the addresses of servers.
     addresses: AddressContext,
     /// The number of load balancers that share fleet-wide limits, or `None` if the spec has no such limits.
     share_count: Option<u32>,
@@ -46,7 +48,7 @@ pub(crate) struct ComposedConfig {
 }
 
 pub(crate) enum ComposeError {
-    /// The inputs cannot be read or rendered.
+    /// No configuration can be composed, because an input cannot be read or rendered.
     Rejected(String),
     /// The key that decrypts the secrets is still being requested from other nodes.
     KeyMissing(String),
@@ -62,7 +64,7 @@ impl From<CertificateSyncError> for ComposeError {
     }
 }
 
-/// The latest revision of each document from which a configuration is composed.
+/// The revisions of the documents that are the inputs of a configuration.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct InputRevisions {
     spec: RevisionId,
@@ -76,12 +78,12 @@ pub(crate) struct Composer {
     desired: Option<ComposedConfig>,
     /// The endpoints that were last applied successfully.
     applied_endpoints: Option<EndpointsRevision>,
-    /// The revisions at the last call of [`Composer::compose`].
+    /// The newest input revisions at the last call of [`Composer::compose`].
     last_inputs: Option<InputRevisions>,
     /// The revisions of the endpoints that HAProxy cannot use, with the reasons. Cleared when `last_inputs` changes.
     rejected: BTreeMap<RevisionId, String>,
     endpoints_parse_error: Option<String>,
-    /// The agent ports and resolved host names at the last call of [`Composer::compose`].
+    /// The resolved host names and the agents' ports at the last call of [`Composer::compose`].
     addresses: AddressContext,
     active_overrides: ActiveOverrides,
     /// The revision of the overrides that was last applied successfully.
@@ -139,12 +141,14 @@ impl Composer {
         self.rejected.clear();
     }
 
-    /// Renders the configuration for the spec in `document`, unless no input has changed.
+    /// Renders the configuration for the spec in `document`, and stores it as [`Composer::desired`]. Skips rendering if
+    /// no input has changed.
     pub(crate) fn compose(&mut self, document: &Document) -> Result<(), ComposeError> {
         // Refresh the overrides before any step that can fail. Otherwise `next_expiry` could stay in the past, and
         // would wake the control loop constantly.
         self.active_overrides = ActiveOverrides::from(self.renderer.fleet.overrides.newest());
-        // If a server has both a state override and a manual state, the override wins, so discard the manual state.
+        // A manual state is a server state that an operator set directly in HAProxy. An override of the same server's
+        // state takes precedence, so discard the manual state.
         self.active_overrides
             .servers
             .release_manual_states(self.renderer.inspector.manual_states());
@@ -215,8 +219,9 @@ impl Composer {
         }
     }
 
-    /// Handles a render failure by rendering the spec without endpoints. If that succeeds, `endpoints` caused the
-    /// failure and are rejected. Otherwise the spec is at fault, and `reason` is returned as the error.
+    /// Finds the cause of a render failure by rendering the spec again, without endpoints. If that succeeds, the
+    /// endpoints are at fault, and their revision is rejected. Otherwise the spec is at fault, and `reason` is returned
+    /// as the error.
     fn reject_unrenderable_endpoints(
         &mut self,
         endpoints: &EndpointsRevision,
@@ -231,7 +236,8 @@ impl Composer {
         Err(ComposeError::Rejected(reason))
     }
 
-    /// Records that HAProxy runs the [`Composer::desired`] configuration. Its endpoints become the fallback.
+    /// Records that HAProxy runs the [`Composer::desired`] configuration. If later endpoints are rejected, the composer
+    /// falls back to this configuration's endpoints.
     pub(crate) fn mark_applied(&mut self) {
         self.applied_endpoints = self
             .desired
@@ -247,8 +253,8 @@ impl Composer {
         self.applied_overrides
     }
 
-    /// Rejects the endpoints of the desired configuration if they caused `error`. Returns `true` in that case, so that
-    /// the caller composes again with earlier endpoints.
+    /// Handles a failure to apply the desired configuration. If the endpoints caused `error`, rejects their revision
+    /// and returns `true`. The caller should then compose again, which selects earlier endpoints.
     pub(crate) async fn reject_endpoints(&mut self, error: &ApplyError, reason: &str) -> bool {
         let Some(desired) = &self.desired else {
             return false;
@@ -269,7 +275,8 @@ impl Composer {
                         .await
                         .is_ok()
             }
-            // Blame the endpoints if they add listeners: a discovered service may use an address that is already taken.
+            // The new HAProxy process did not come up. Blame the endpoints if they add listeners, because a discovered
+            // service may listen on an address that is already in use.
             ApplyError::Start(_) | ApplyError::Verify(_) => {
                 without_endpoints.listeners() != desired.rendered.listeners()
             }

@@ -1,4 +1,7 @@
 //! Tests of `select_nodes(nodes, previously_published, min_published)`, which chooses the nodes to publish in DNS.
+//!
+//! `is_live` means that the node's agent is reachable, and `is_serving` that the agent reports a working HAProxy. A
+//! *probe* is the leader's own, direct check of that HAProxy.
 use proptest::prelude::*;
 
 use super::*;
@@ -98,7 +101,7 @@ fn published_nodes_are_kept_when_all_nodes_are_down() {
 }
 
 #[test]
-fn removals_respect_min_published() {
+fn no_node_is_removed_if_fewer_than_min_published_would_remain() {
     let nodes = fleet(&[("a", healthy()), ("b", dead()), ("c", dead())]);
     assert_eq!(
         select_nodes(&nodes, &ids("a b c"), 2).published,
@@ -166,7 +169,7 @@ fn any_node() -> impl Strategy<Value = NodeObservation> {
 
 proptest! {
     #[test]
-    fn removals_never_leave_zero_nodes_or_fewer_than_min_published(nodes in prop::collection::vec(any_node(), 1..6), previous_mask in any::<u8>(), min_published in 0u32..4) {
+    fn removals_never_go_below_min_published_or_to_zero(nodes in prop::collection::vec(any_node(), 1..6), previous_mask in any::<u8>(), min_published in 0u32..4) {
         let name = |index: usize| NodeId::new(format!("n{index}")).unwrap();
         let previous: BTreeSet<_> = (0..nodes.len()).filter(|index| previous_mask >> index & 1 == 1).map(name).collect();
         let nodes = nodes.into_iter().enumerate().map(|(index, node)| (name(index), node)).collect();

@@ -38,7 +38,7 @@ pub(crate) struct SdkClients {
 }
 
 impl RegionClient {
-    /// Creates a client that loads its configuration at the first call.
+    /// Creates a client. The AWS configuration and credentials are loaded lazily, at the first API call.
     pub(crate) fn new(target: RoleAndRegion, home_region: String, settings: Ec2Settings) -> Self {
         Self {
             target,
@@ -86,7 +86,7 @@ impl RegionClient {
         }
     }
 
-    /// Converts the error of `operation`. If AWS denied access, also arranges for the credentials to be reloaded.
+    /// Converts an SDK error from `operation`. If AWS denied access, also marks the credentials for reloading.
     pub(crate) fn convert_error<E>(&self, operation: &str, error: &SdkError<E>) -> SourceError
     where
         E: ProvideErrorMetadata + Error + 'static,
@@ -135,7 +135,7 @@ impl RegionClient {
     }
 }
 
-/// The maximum interval between calls, which also applies if the configured rate is invalid.
+/// The longest interval that the rate limiter enforces between calls. It also replaces an invalid configured rate.
 const MAX_CALL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A rate limiter that delays calls instead of rejecting them.
@@ -158,7 +158,8 @@ impl RateLimiter {
 
     /// Waits until a call is allowed. Cancelling the wait consumes no token.
     pub(crate) async fn acquire(&self) {
-        // Hold the lock while sleeping, so that callers queue up. Update `full_at` only afterwards, for cancel safety.
+        // Hold the lock while sleeping, so that callers queue up. Update `full_at` only after the sleep, so that a
+        // cancelled caller leaves it unchanged.
         let mut full_at = self.full_at.lock().await;
         let (next_full_at, wait) = self.rate.reserve(*full_at, Instant::now());
         tokio::time::sleep(wait).await;

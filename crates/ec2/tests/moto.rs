@@ -1,4 +1,4 @@
-//! Tests of the client against moto, an AWS mock, through a proxy that injects faults.
+//! Tests of the EC2 client against moto, an AWS mock. Requests pass through a proxy that injects faults.
 
 #![cfg(test)]
 
@@ -56,7 +56,7 @@ fn sorted(mut ids: Vec<String>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn instances_match_every_kind_of_filter() {
+async fn instances_are_filtered_by_security_group_tag_and_vpc() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let (web, api) = (
@@ -154,7 +154,7 @@ async fn reads_all_pages_and_fails_if_any_page_fails() {
 }
 
 #[tokio::test]
-async fn five_thousand_instances_take_five_calls() {
+async fn listing_five_thousand_instances_takes_five_api_calls() {
     let cloud = MockAws::start();
     cloud.launch_instance(&cloud.add_security_group("web"), &[("port", "81")]);
     // Instead of launching 5,000 instances in moto, use a server that makes 5,000 copies of moto's single instance.
@@ -251,7 +251,8 @@ async fn queries_span_regions_and_accounts() {
         .collect();
     assert_eq!(regions, query.regions);
 
-    // Query another account through a role. First `AssumeRole` fails, then it is denied, and finally it succeeds.
+    // Query another account through an IAM role. `AssumeRole` first fails with a temporary error, then is denied, and
+    // finally succeeds.
     let (role, other_account_instance) = cloud.add_account("222222222222");
     let as_role = InstanceQuery {
         roles: [role.clone()].into(),
@@ -361,7 +362,7 @@ async fn lifecycle_state_is_read_from_auto_scaling() {
     }
     assert_eq!(cloud.proxy().call_count("DescribeAutoScalingGroups"), 1);
 
-    // Without access to Auto Scaling, the query fails unless `lifecycle` is disabled.
+    // If access to Auto Scaling is denied, the query fails. A client with `lifecycle: false` does not need that access.
     cloud.proxy().set_fault(AwsFault::AutoScalingDenied);
     let error = ec2.instances(&query).await.unwrap_err();
     assert!(matches!(error, SourceError::Denied { .. }), "{error:?}");

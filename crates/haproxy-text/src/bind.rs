@@ -5,7 +5,8 @@ use std::ops::RangeInclusive;
 
 use crate::{plain_words, sections};
 
-/// Options that restrict a socket to one interface or network namespace. Two such sockets can have the same address.
+/// Options that restrict a socket to one interface or network namespace. Such a socket may share its address with
+/// another socket without a conflict.
 const SCOPING_OPTIONS: [&str; 2] = ["interface", "namespace"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,21 +33,24 @@ impl<'t> Bind<'t> {
     }
 }
 
-/// One address from a `bind` line, with a numeric port or port range.
+/// One address from a `bind` line in raw HAProxy text. Addresses without a numeric port or port range are left out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawBind<'t> {
     /// The name of the enclosing `frontend` or `listen` section. `None` if the text is a fragment without a header.
     pub section: Option<&'t str>,
     pub line: &'t str,
     pub ports: RangeInclusive<u16>,
-    /// The IP address, if the line certainly binds a TCP socket to it on every node. For example, this is `None` for a
-    /// host name, inside `.if`, and in a disabled proxy.
+    /// The IP address to which the line binds a TCP socket on every node. `None` if the text alone does not establish
+    /// this: for example, if the line has a host name, is inside an `.if` block, or belongs to a disabled proxy.
     address: Option<IpAddr>,
 }
 
 impl RawBind<'_> {
-    /// Returns whether this bind certainly conflicts with a bind on `address` and `port`. Pass `None` for the wildcard
-    /// address. A specific address does not conflict with the wildcard, because the kernel prefers the specific socket.
+    /// Returns whether this bind definitely conflicts with a bind on `address` and `port`. Pass `None` for the wildcard
+    /// address.
+    ///
+    /// A bind on a specific address does not conflict with a wildcard bind. Both can exist, and the kernel gives each
+    /// connection to the more specific socket.
     pub fn overlaps(&self, address: Option<IpAddr>, port: u16) -> bool {
         let is_same_address = match address {
             None => self.address.is_some_and(|bound| bound.is_unspecified()),
@@ -109,7 +113,7 @@ pub fn parse_ip_address(host: &str) -> Option<IpAddr> {
     let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
     let stripped = prefixes.iter().find_map(|prefix| host.strip_prefix(prefix));
     match stripped.unwrap_or(host) {
-        // The address is empty or `*`, so a `6` in `host` must come from the prefix `ipv6@` or `tcp6@`.
+        // A wildcard is IPv6 if it has the prefix `ipv6@` or `tcp6@`. Here, only those prefixes can contain a `6`.
         "" | "*" if host.contains('6') => Some(Ipv6Addr::UNSPECIFIED.into()),
         "" | "*" => Some(Ipv4Addr::UNSPECIFIED.into()),
         host => host.trim_matches(['[', ']']).parse().ok(),
@@ -127,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn only_certain_overlaps_are_reported() {
+    fn only_definite_overlaps_are_reported() {
         for line in [
             "bind :80",
             "  bind *:80 name http",
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn disabled_applies_to_later_binds_of_its_section() {
+    fn disabled_keyword_also_covers_later_binds_in_its_section() {
         for (text, is_listening) in [
             ("frontend old\ndisabled\nbind :80", false),
             ("frontend old\ndisabled\nbind :80\nenabled", true),

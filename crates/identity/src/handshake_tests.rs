@@ -20,7 +20,7 @@ use crate::principal::{Principal, Role, UserName};
 use crate::root_ca::{IssueRequest, RootCa};
 use crate::verify::{ExpectedPeer, TlsRejection};
 
-/// A little more than the default lifetime of a certificate.
+/// A leap year, which is slightly longer than the default lifetime of a certificate.
 const YEAR: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Creates a root CA with a new key, so two calls with the same fleet name return unrelated CAs.
@@ -97,7 +97,8 @@ pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Intercept
     }
 }
 
-/// Rejects requests from users. The error message is the user's name, so tests can check whom the server identified.
+/// Accepts requests from nodes and rejects requests from users. The error message is the user's name and role, so that
+/// a test can check which user the server identified.
 fn echo_user_name(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
     let caller = request.extensions().get::<Caller>().unwrap();
     match caller.identity.principal {
@@ -222,7 +223,7 @@ fn other_fleet_credentials(shop: &RootCa, principal: Principal) -> Credentials {
 }
 
 #[tokio::test]
-async fn other_fleet_is_rejected_even_if_it_has_the_same_ca() {
+async fn peer_from_another_fleet_is_rejected_even_with_the_same_ca() {
     let shop = root_ca("shop");
     let (local, foreign) = (
         issue(&shop, node("lb1")),
@@ -442,7 +443,8 @@ async fn slow_http2_preface_times_out() {
     let stream = connector.connect(name, stream).await.unwrap();
     let (mut reader, mut writer) = tokio::io::split(stream);
     let start = std::time::Instant::now();
-    // At one byte per 500 ms, the preface and SETTINGS header would take 16 s.
+    // Send the HTTP/2 preface and a SETTINGS frame header at one byte per 500 ms, which takes 16 s. The server must
+    // close the connection before the last byte is sent.
     let slow_writer = tokio::spawn(async move {
         let mut interval = tokio::time::interval(Duration::from_millis(500));
         for byte in b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0" {

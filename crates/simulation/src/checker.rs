@@ -5,7 +5,8 @@
 //!   by then.
 //! - A node's *lineage* is its newest revision and the ancestors of that revision.
 //! - An *implausible* term is so high that nodes must treat it as forged.
-//! - The *foreign node* ran its own fleet before it joined this fleet. It wrote the *foreign revisions* there.
+//! - The *foreign node* belonged to another fleet before it joined this one. The *foreign revisions* are the revisions
+//!   that it wrote in that fleet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,8 @@ pub struct Violation {
     pub message: String,
 }
 
-/// The maximum duration of an election: two rounds of requests, plus a process pause that is too short to be detected.
+/// The maximum duration of an election. It allows for two rounds of requests, and for a pause of the process that is
+/// too short for its peers to notice.
 const MAX_ELECTION_DURATION: Millis = 4_000;
 
 #[derive(Debug, Clone)]
@@ -37,7 +39,8 @@ struct AcknowledgedWrite {
     is_committed: bool,
 }
 
-/// Remembers earlier states of a simulation, and checks each new state against them. A `usize` key is a node index.
+/// Remembers earlier states of a simulation, and checks each new state against them. In the maps and sets, a `usize` is
+/// a node's index.
 #[derive(Debug, Default)]
 pub(crate) struct InvariantChecker {
     /// Whether the plan has forced writes. A forced write may turn committed revisions into conflicts.
@@ -46,7 +49,7 @@ pub(crate) struct InvariantChecker {
     terms: BTreeMap<usize, Term>,
     /// The highest plausible term that any node has stored.
     highest_term: Term,
-    /// The nodes on which the plan has stored an implausible term.
+    /// The nodes on which the simulation has deliberately stored an implausible term.
     implausible_term_nodes: BTreeSet<usize>,
     /// The last term in which each node claimed leadership.
     claims: BTreeMap<usize, Term>,
@@ -86,7 +89,7 @@ impl InvariantChecker {
         }
     }
 
-    /// Exempts `node` from I12, because the plan stores an implausible term on it.
+    /// Exempts `node` from I12 (a forged term is never stored), because the plan deliberately stores such a term on it.
     pub(crate) fn allow_implausible_term(&mut self, node: usize) {
         self.implausible_term_nodes.insert(node);
     }
@@ -125,7 +128,7 @@ impl InvariantChecker {
         }
 
         let Ok(term) = process.documents.highest_term() else {
-            // The disk has lost power, so the process is about to stop.
+            // The read fails only if the simulated disk has lost power. The process is then about to stop.
             return Ok(());
         };
         let previous = self.terms.insert(node, term).unwrap_or_default();
@@ -153,7 +156,8 @@ impl InvariantChecker {
         }
     }
 
-    /// Checks that a leadership claim is neither above the node's durable `term` nor below its previous claim (I1).
+    /// Checks the term in which a node claims leadership (I1). The claim must not exceed `term`, which is the node's
+    /// term on disk. The claim must also not be lower than the node's previous claim.
     fn check_claim(&mut self, node: usize, claim: Term, term: Term) -> CheckResult {
         if claim > term {
             let message = format!("n{node} claims term {claim}, but only term {term} is durable");
@@ -191,11 +195,12 @@ impl InvariantChecker {
         }
     }
 
-    /// Checks that a node has not lost a revision (I4) or adopted one from a revoked node (I11) or another fleet (I14).
+    /// Checks that a node has not lost a revision (I4). Also checks that the node has not accepted a revision from a
+    /// revoked node (I11) or from another fleet (I14).
     pub(crate) fn check_documents(&mut self, node: usize, process: &NodeProcess) -> CheckResult {
         // Only the spec is checked. Endpoints are not written by clients and may be dropped.
         let kind = DocumentKind::Spec;
-        // An unreadable disk does not mean that revisions are lost.
+        // Skip the check while the disk is unreadable, because the revisions may still be there.
         if process.documents.history(kind).is_err() {
             return Ok(());
         }
@@ -230,12 +235,13 @@ impl InvariantChecker {
             .insert(node, lineage.clone())
             .unwrap_or_default();
 
-        // A violation needs both: a committed revision has left the lineage, and a foreign revision has entered it.
+        // It is a violation if a committed revision has left the lineage and a foreign revision has entered it.
         let committed = self.acknowledged.iter().filter(|write| write.is_committed);
         let mut committed_ids = committed.map(|write| write.revision_id);
         let lost = committed_ids
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
-        // Ignore foreign revisions that were already in the lineage. A fleet without a `FleetId` may adopt them.
+        // Ignore foreign revisions that were already in the lineage at the last check. The fleet may have adopted them
+        // legitimately, before it had a `FleetId`.
         let mut foreign_in_lineage = lineage.intersection(foreign_revisions);
         let newly_adopted = foreign_in_lineage.find(|foreign| !previous.contains(foreign));
         // The foreign node itself is exempt, because these revisions are its own.
@@ -312,8 +318,8 @@ impl InvariantChecker {
         self.check_durability(processes)
     }
 
-    /// Checks that no node still depends on its configured seeds (I13): the leader must have a quorum, and must have
-    /// admitted every node as a member.
+    /// Checks that the fleet still works after its configured seed nodes may have been replaced (I13). The leader must
+    /// have a quorum, and must have admitted every node as a member.
     fn check_quorum(&self, processes: &[&NodeProcess]) -> CheckResult {
         let mut leaders = processes.iter().filter(|process| process.is_leader());
         if let Some(leader) = leaders.find(|process| !process.view.has_quorum()) {

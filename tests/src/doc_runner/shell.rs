@@ -14,7 +14,7 @@ use crate::site::SiteMachine;
 /// The shell's initial working directory, which starts out empty.
 pub(super) const WORKING_DIR: &str = "/tmp/here";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
-/// The shell's prompt is the last exit status, with this character before and after it.
+/// The character that encloses the shell's prompt. The prompt itself is the exit status of the last command.
 const PROMPT_DELIMITER: char = '\u{1e}';
 /// The prompt that the shell prints when a command continues on the next line.
 const CONTINUATION_PROMPT: char = '\u{1d}';
@@ -24,7 +24,7 @@ const CONTINUATION_PROMPT: char = '\u{1d}';
 pub(super) struct Shell {
     process: Child,
     output: Arc<Mutex<Vec<u8>>>,
-    /// The number of bytes in `output` that belong to earlier input lines.
+    /// The offset in `output` at which the output of the current input line starts.
     consumed: usize,
 }
 
@@ -125,7 +125,7 @@ impl Shell {
             if output.len() > responded_up_to
                 && let Some(response) = respond(&text)
             {
-                // Echo is off, so record the input as a terminal would show it.
+                // Terminal echo is off, so append the response to the output, where a user would see it.
                 let echo = format!("{response}\n");
                 self.output().extend(echo.bytes());
                 responded_up_to = output.len() + echo.len();
@@ -162,8 +162,8 @@ fn parse_if_at_prompt(text: &str) -> Option<LineResult> {
 
 /// Returns the text that remains visible on a terminal, without colour codes and erased lines.
 fn visible_text(text: &str) -> String {
-    // An escape sequence starts with `ESC [` and ends with a letter. After the split, every part except the first
-    // therefore starts with the remainder of an escape sequence.
+    // An escape sequence starts with `ESC [` and ends with a letter. The text is split at `ESC [`, so every part except
+    // the first starts with the rest of an escape sequence.
     let mut parts = text.split("\u{1b}[");
     let mut visible = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -1,4 +1,5 @@
-//! Service discovery: servers are added and removed without a reload, and a failed source or leader removes none.
+//! Service discovery. Servers are added and removed without a reload. If a source or the leader fails, no server is
+//! removed.
 //!
 //! If a source drops more servers than `max_shrink` allows, the removal is *held*. The servers then stay in service
 //! until further polls confirm the removal, or an operator approves it.
@@ -37,7 +38,8 @@ fn haproxy_processes(fleet: &Fleet) -> Vec<Process> {
         .collect()
 }
 
-/// Waits until every node's endpoints have the expected revision. Each poll calls `expected_revision` again.
+/// Waits until every node's endpoints have the expected revision. `expected_revision` is a function because the
+/// expected value may change while waiting.
 #[track_caller]
 fn wait_for_endpoints_revision(fleet: &Fleet, expected_revision: impl Fn() -> String) {
     wait_for("all nodes have the same revision", FLEET_TIMEOUT, || {
@@ -92,7 +94,7 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
         "HAProxy must not reload"
     );
 
-    // All nodes report that they have applied the endpoints. `render` and `plan` use the same endpoints.
+    // All nodes report that they have applied the newest endpoints.
     wait_for(
         "all nodes report the latest endpoints",
         FLEET_TIMEOUT,
@@ -107,6 +109,7 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
                 .ok_or_else(|| format!("{status:#?}"))
         },
     );
+    // `hafleet render` and `hafleet plan` also use the newest endpoints.
     let spec_file = fleet.scratch().file("spec.yaml", &list.spec(&[]));
     let spec_path = spec_file.to_str().expect("a UTF-8 path");
     let rendered = fleet.client().run(&["render", spec_path, "--node", "n3"]);
@@ -119,7 +122,7 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
 
 #[test]
 #[ignore = "needs root"]
-fn loopback_server_needs_opt_in_unless_already_present() {
+fn new_loopback_server_needs_opt_in_but_existing_one_stays() {
     let fleet = Fleet::builder().nodes(1).start();
     let mut servers = fleet.start_servers([8101]);
     let loopback = "127.0.0.1:8102".parse().expect("an address");
@@ -139,8 +142,8 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     fleet.apply(1, &opt_in_spec);
     servers.push(local_server);
     fleet.wait_routes_to(&[1], &servers);
-    // Remove `loopback: true` again, as if the server had been added before hafleet required that opt-in. The server
-    // stays in service, with a warning.
+    // Remove `loopback: true` again. This simulates a server that was discovered before hafleet required the opt-in.
+    // Such a server stays in service, with a warning.
     fleet.apply(1, &default_spec);
     for command in [&["status"][..], &["check", "security"]] {
         wait_for("the retained server is reported", FLEET_TIMEOUT, || {
@@ -162,7 +165,7 @@ fn loopback_server_needs_opt_in_unless_already_present() {
 
 #[test]
 #[ignore = "needs root"]
-fn new_leader_resumes_discovery() {
+fn new_leader_takes_over_discovery() {
     let (fleet, list, mut servers) = start_fleet(&[]);
     let leader = fleet.wait_leader();
     let revision_before = fleet.endpoints_revision(fleet.wait_follower());
@@ -233,7 +236,8 @@ fn failing_source_removes_no_servers() {
 #[test]
 #[ignore = "needs root"]
 fn mass_removal_is_held_until_approved() {
-    // Require 100,000 polls to confirm a removal, so that only an operator's approval can release it during the test.
+    // Require 100,000 polls to confirm a held removal. During this test, only an operator's approval can then end the
+    // hold.
     let (fleet, list, servers) = start_fleet(&["shrink_confirm: 100000"]);
     let follower = fleet.wait_follower();
     let revision_before = fleet.endpoints_revision(follower);
@@ -275,7 +279,8 @@ fn mass_removal_is_held_until_approved() {
         Terminal::run_with_confirmation(&operator, &confirm_args, prompt, ANSWER_NO),
         Some(EXIT_REFUSED)
     );
-    // The source drops the fourth server while the prompt still lists three. Answering yes must then fail.
+    // Open the prompt, which lists three servers. Then let the source drop the fourth server too. Answering yes must
+    // fail, because the user has not seen the fourth removal.
     let wait_for_held = |count: usize| {
         fleet.wait_sources(follower, "the expected removals are held", move |sources| {
             app_backend(sources)
@@ -426,7 +431,7 @@ fn endpoints_converge_after_a_partition() {
     fleet.wait_leader_among(&others);
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
-    // Each side has a leader, and both leaders read the same file.
+    // Each side of the partition has a leader that reads the server list, so all nodes get the new server.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.heal(isolated);
     fleet.wait_formed();
@@ -440,7 +445,7 @@ fn endpoints_converge_after_a_partition() {
 
 #[test]
 #[ignore = "needs root"]
-fn resumed_leader_does_not_revert_newer_endpoints() {
+fn leader_that_was_suspended_does_not_revert_newer_endpoints() {
     let (fleet, list, mut servers) = start_fleet(&[]);
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
@@ -519,8 +524,9 @@ fn traffic_fails_over_to_other_zones_before_backup_servers() {
     // The servers with `backup: true` are used only when all zones have failed, one at a time and in order.
     drop(remote);
     fleet.wait_routes_to(&[1], &first_backup);
-    // In "2 of 4 up", the 2 are the backup servers `sorry` and `last`. The total of 4 excludes backups, and counts the
-    // discovered servers, which are all down. A backend without `prefer_own_zone` reports the same numbers.
+    // The two numbers in "2 of 4 up" count different things. The 4 is the number of regular (discovered) servers, which
+    // are all down. The 2 servers that are up are the backups `sorry` and `last`. A backend without `prefer_own_zone`
+    // reports the same numbers.
     wait_reported("DOWN on all load balancers (2 of 4 up)");
     let run = |arguments: &[&str]| fleet.client().run(arguments).expect_code(0);
     run(&["server", "drain", "app/sorry", "--yes"]);

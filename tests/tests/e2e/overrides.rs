@@ -29,7 +29,7 @@ fn start_fleet_with(adjust: impl Fn(&mut AgentSettings) + 'static) -> (Fleet, Ve
     (fleet, servers)
 }
 
-/// Returns a spec with `servers`. Changing `marker` forces a reload.
+/// Returns a spec with `servers`. HAProxy sends `marker` in a response header, so changing `marker` forces a reload.
 fn spec(marker: &str, servers: &[BackendServer]) -> String {
     let server_line = |server: &BackendServer| {
         let (address, port) = (server.address().ip(), server.address().port());
@@ -67,8 +67,9 @@ fn list_overrides(fleet: &Fleet, number: usize) -> v1::ListOverridesResponse {
     fleet.client_for(number).run(&args).expect_code(0).json()
 }
 
-/// Asserts that every node already routes only to `servers`. Then waits until each of these servers has responded. A
-/// fixed number of requests might miss a server, because background load also advances the round robin.
+/// Asserts that every node routes to exactly `servers`. First checks, without waiting, that no other server responds.
+/// Then polls until each of `servers` has responded. The second step polls because background load also advances the
+/// round robin, so a fixed number of requests could miss a server.
 fn assert_served_from(fleet: &Fleet, servers: &[BackendServer]) {
     let name = |server: &BackendServer| format!("s{}", server.address().port());
     let expected: BTreeSet<_> = servers.iter().map(name).collect();
@@ -192,7 +193,7 @@ fn overrides_survive_reloads_and_restarts() {
     fleet.node(follower).wait_single_haproxy().kill();
     fleet.wait_routes_to(&[follower], &servers[3..]);
     assert_no_drift(&fleet);
-    // If HAProxy died while the agent was down, the agent starts it with all overrides.
+    // Kill both the agent and HAProxy. The restarted agent must start HAProxy with all overrides.
     fleet.kill_agent(follower);
     fleet.node(follower).wait_single_haproxy().kill();
     fleet.restart_agent(follower);
@@ -301,6 +302,7 @@ fn timed_override_expires_even_without_a_quorum() {
         },
     );
 
+    // A timed override also expires on a node that has lost the leader and the quorum.
     apply_server_command(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
     let survivor = fleet.wait_follower();
     for number in fleet.node_numbers() {
@@ -330,7 +332,7 @@ fn override_duration_ignores_a_skewed_follower_clock() {
     let (leader, skewed) = (fleet.wait_leader(), fleet.wait_follower());
     clock::set_offset(fleet.node(skewed).settings(), TWO_HOURS_IN_SECONDS);
     apply_server_command(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
-    // By the follower's clock the override has long expired, but the follower must still apply it.
+    // The follower's clock is 2 h ahead, so the one-hour override looks expired. The follower must still apply it.
     assert_served_from(&fleet, &servers[1..]);
     fleet.restart_agent(skewed);
     fleet.wait_formed();
@@ -427,7 +429,7 @@ fn drained_node_is_reported_and_keeps_serving() {
 
 #[test]
 #[ignore = "needs root"]
-fn override_needs_a_known_target_but_survives_target_removal() {
+fn override_requires_an_existing_server_but_outlives_its_removal() {
     let (fleet, servers) = start_fleet();
     let run = |args: &[&str]| fleet.client().run(args);
     run(&["node", "drain", "n9"]).expect_failure(EXIT_INVALID, &["no node n9", "n1, n2, n3"]);
@@ -439,7 +441,8 @@ fn override_needs_a_known_target_but_survives_target_removal() {
     run(&["node", "undrain", "n1", "--wait"]).expect_code(EXIT_INVALID);
     assert!(list_overrides(&fleet, 1).servers.is_empty());
 
-    // All overrides of a server share one expiry time, so a timed weight conflicts with the permanent `maint`.
+    // All overrides of a server share one expiry time. After a permanent `maint`, a weight with `--for` is therefore
+    // rejected.
     apply_server_command(&fleet, 1, &["maint", "app/s8101"]);
     let conflicting_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
     run(&conflicting_expiry).expect_failure(EXIT_INVALID, &["share one expiry time"]);

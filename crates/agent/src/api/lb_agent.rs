@@ -1,5 +1,6 @@
 //! Connects [`hafleet_gateways::lb_agent`], an emulation of the lb-agent tool, to this agent. A client posts a whole
-//! haproxy.cfg. Depending on the [`Scope`], that file becomes the fleet's spec or only this node's configuration.
+//! haproxy.cfg. Depending on the [`Scope`], that file becomes either the fleet's spec or a *node-local configuration*,
+//! which this node alone runs in place of the spec.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +25,9 @@ use super::AdminApi;
 use crate::config::LimitsConfig;
 use crate::ports::Port;
 
-/// The maximum number of attempts to write a configuration when the spec changes concurrently.
+/// The maximum number of attempts to write the spec. An attempt is repeated only if another write conflicts with it.
 const MAX_ATTEMPTS: u32 = 3;
-/// The time allowed for this node's HAProxy to apply a spec: two reloads and the delay between them.
+/// How long to wait for this node to apply a spec. It is long enough for two HAProxy reloads with a delay between them.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 
 struct LbAgentAdapter {
@@ -34,8 +35,8 @@ struct LbAgentAdapter {
     scope: Scope,
 }
 
-/// Serves the lb-agent listener until `stop` is cancelled. If no listener is configured, just waits for `stop`, because
-/// the agent exits when a task returns early.
+/// Serves the lb-agent listener until `stop` is cancelled. If no listener is configured, this task still waits for
+/// `stop`, because the agent exits when any task returns early.
 pub(crate) async fn serve(
     configured_listener: Option<(Settings, Port)>,
     api: AdminApi,
@@ -149,8 +150,8 @@ impl LbAgentAdapter {
         })
     }
 
-    /// Writes `configuration` as the fleet's spec, and waits until this node has applied it. Retries after a concurrent
-    /// write. Fails if this node runs a node-local configuration, or if no quorum stores the spec.
+    /// Writes `configuration` as the fleet's spec, and waits until this node has applied it. The write is retried if it
+    /// conflicts with another write. Fails if this node has a node-local configuration, or no quorum stores the spec.
     async fn configure_fleet(
         &self,
         configuration: &str,
@@ -185,8 +186,8 @@ impl LbAgentAdapter {
         self.wait_until_applied(revision).await.map(|()| revision)
     }
 
-    /// Writes `configuration` as the fleet's spec, but keeps the current [`Spec::preserved_sections`], such as DNS
-    /// records. The request sets `now` to skip the rollout, because lb-agent clients wait for the change to apply.
+    /// Makes one attempt to write `configuration` as the fleet's spec. Keeps the [`Spec::preserved_sections`] of the
+    /// current spec, such as the DNS settings.
     async fn write_spec(
         &self,
         configuration: &str,
@@ -216,8 +217,9 @@ impl LbAgentAdapter {
             spec: spec::wrap_haproxy_cfg(configuration, &current_spec),
             expected_revision: expected.unwrap_or_default(),
             comment: comment.to_owned(),
+            // Skip the rollout, because lb-agent clients wait until the change is applied.
             now: true,
-            // lb-agent clients are unaware of routing tests and cannot fix them.
+            // Skip the spec's routing tests, because an lb-agent client has no way to update a test that fails.
             without_tests: true,
             ..v1::ApplySpecRequest::default()
         };

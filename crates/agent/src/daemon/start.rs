@@ -1,8 +1,9 @@
 //! Wires the agent's components together and starts them in order.
 //!
-//! The documents are set up first, because every other component reads them. The API is next; it holds a handle to each
-//! component. Then the control loops start, HAProxy's first. The listeners start last, so that requests only reach
-//! running components.
+//! 1. The documents, because every other component reads them.
+//! 2. The API, which holds a handle to each component.
+//! 3. The control loops, starting with the loop that manages HAProxy.
+//! 4. The listeners. They come last, so that requests only reach running components.
 
 use std::sync::Arc;
 
@@ -77,8 +78,9 @@ use crate::trust::security::SecurityChecker;
 pub(super) const DATA_PLANE: &str = "HAProxy";
 const MAX_CONCURRENT_QUERIES: usize = 2;
 
-/// Starts all components of the agent, which run until `stop` is cancelled. Returns what shutdown needs: the cluster,
-/// the signal that the node has left the fleet, the handle that removes the node from DNS, and the running tasks.
+/// Starts all components of the agent, which run until `stop` is cancelled. Returns the handles that are needed at
+/// shutdown. The [`LeaveSignal`] reports that the node has left the fleet, and the [`Withdrawal`] removes the node from
+/// DNS.
 pub(super) fn start(
     config: &Config,
     features: Features,
@@ -87,7 +89,7 @@ pub(super) fn start(
     sighups: Signal,
     stop: &CancellationToken,
 ) -> Result<(Cluster, LeaveSignal, Withdrawal, Tasks), AgentError> {
-    // The agent managed HAProxy through `standalone` until it joined the fleet. The data plane now takes over.
+    // So far, `standalone` has managed HAProxy without the fleet. The data plane now takes over.
     let Standalone {
         proxy, inspector, ..
     } = standalone;
@@ -217,7 +219,7 @@ pub(super) fn start(
     tasks.spawn_loop(resources.addresses_loop, metadata::ADDRESSES_SCHEDULE);
     tasks.spawn_loop(resources.instance_loop, metadata::INSTANCE_SCHEDULE);
     spawn_trust_loops(&mut tasks, &api.trust);
-    // The task "issuer" serves the join listener, which issues certificates to new nodes and signed-in users.
+    // The join listener issues certificates to new nodes and to users who sign in. Its task is named "issuer".
     let limits = config.limits.connections();
     let join_server = join_listener::serve(enrollment, fleet.specs.clone(), limits, stop.clone());
     tasks.spawn_fallible("issuer", join_server);
@@ -237,7 +239,7 @@ pub(super) fn start(
     let rollout_loop = LeaderLoop::new(&fleet, RolloutController::new(api.rollouts.clone()));
     tasks.spawn_loop(rollout_loop, rollout::controller::SCHEDULE);
 
-    // Start the listeners: lb-agent, ELB with its access logs, HTTP and finally gRPC.
+    // Start the listeners in this order: the lb-agent emulation, the ELB API emulation, HTTP and gRPC.
     let request_limits = config.limits.requests();
     let gate = Gate::new(Arc::clone(&credentials), Arc::new(api.audit.clone()));
     let lb_agent_server = lb_agent::serve(

@@ -23,7 +23,8 @@ use crate::health::{condition_problems, outdated_haproxy_problem};
 const ROOT_CA_KEY_NAME: &str = "ca-key.pem";
 /// The path at which `hafleet init` leaves the root CA's key.
 const INIT_ROOT_CA_KEY_PATH: &str = "/etc/hafleet/authority/ca-key.pem";
-/// The IDs of the `hafleet status` problems that are also security problems.
+/// The IDs of the `hafleet status` problems that are also security problems: an ELB API listener without TLS, and a
+/// registered server with a loopback address.
 const STATUS_PROBLEM_IDS: [&str; 2] = ["elb-in-clear", "server-on-loopback"];
 /// The clock skew, in seconds, at which AWS and name servers start to reject signed requests.
 const CRITICAL_CLOCK_SKEW_S: u64 = 300;
@@ -39,7 +40,7 @@ pub(crate) struct SecurityChecker {
     node_key_path: PathBuf,
     /// The paths at which the root CA's key may have been copied to this node or left behind.
     root_ca_key_paths: [PathBuf; 2],
-    /// The local users, other than root, who may change HAProxy's configuration without a token.
+    /// The non-root Unix users in `lb_agent.users`. They may post any HAProxy configuration without a token.
     local_users: Vec<String>,
     elb_access_log_dir: Option<PathBuf>,
     agent_binary: Option<PathBuf>,
@@ -145,8 +146,8 @@ impl SecurityChecker {
     }
 
     fn check_root_ca_key(&self) -> Option<Problem> {
-        // `try_exists` fails if the key's directory exists but the agent's user may not search it. In that case, assume
-        // that root has left the key there.
+        // `try_exists` fails if the key's directory exists but the agent's user has no access to it. The key is then
+        // assumed to exist, because root has probably left it there.
         let mut keys = self.root_ca_key_paths.iter();
         let key = keys.find(|key| key.try_exists().unwrap_or(true))?;
         let texts = ProblemText {
@@ -192,8 +193,8 @@ impl SecurityChecker {
         Some(self.problem("access-logs-readable", Level::Warning, texts))
     }
 
-    /// Detects a spec that routes clients to an agent. The route may be unintended, because agents up to version 0.2.0
-    /// accepted such a spec without a warning.
+    /// Detects a spec in which a backend server points at an agent's port. The user may not know about this, because
+    /// agents up to version 0.2.0 accepted such a spec without a warning.
     fn check_agent_exposure(&self, renderer: &Renderer) -> Option<Problem> {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
@@ -305,7 +306,8 @@ impl SecurityChecker {
         Some(self.problem("revocation-missing", Level::Warning, texts))
     }
 
-    /// Detects a node that stores a spec but has no fleet ID. Before the first spec, a missing ID is normal.
+    /// Detects that this node stores a spec but has no fleet ID. The ID keeps another fleet's documents from replacing
+    /// this fleet's (I14). Before the first spec, a missing ID is normal.
     fn check_fleet_identity(&self, view: &View) -> Option<Problem> {
         let report = &view.local_member()?.report;
         if report.fleet_id.is_some() || !report.stored_revisions.contains_key(&DocumentKind::Spec) {
@@ -352,8 +354,8 @@ impl SecurityChecker {
         })
     }
 
-    /// Detects secrets that a revoked node can decrypt. Leaders up to version 0.2.0 kept encrypting for revoked nodes,
-    /// so this can include secrets that were written after the revocation.
+    /// Detects secrets that a revoked node can decrypt. The secrets are encrypted for a list of nodes, the recipients.
+    /// Leaders up to version 0.2.0 left revoked nodes on that list, even when writing new secrets.
     fn check_secrets_recipients(
         &self,
         cluster: &Cluster,
@@ -378,8 +380,8 @@ impl SecurityChecker {
 }
 
 fn is_node_revoked(node: &NodeId, view: &View, revocations: &Revocations) -> bool {
-    // A connected node is not revoked, because it needs a valid certificate to connect. Its ID can still be on a
-    // revocation list if a revoked machine had the same ID.
+    // A connected node is not revoked, because it needs a valid certificate to connect. Check this first, because the
+    // node may have reused the ID of a revoked machine, and that ID is still on the revocation list.
     let is_connected = view.members.iter().any(|member| {
         member.report.id == *node && (member.is_self || member.link == Some(LinkState::Connected))
     });

@@ -19,7 +19,7 @@ const LINE_BREAKS: [char; 2] = ['\n', '\r'];
 const BLANKS: [char; 2] = [' ', '\t'];
 
 pub(super) struct Node<'t> {
-    /// The node's text, including its properties.
+    /// The byte range of the node's text, including its properties.
     pub(super) range: Range<usize>,
     /// The end of the properties. If the node has no properties, this is the end of the preceding token.
     pub(super) properties_end: usize,
@@ -110,7 +110,7 @@ impl<'t> Node<'t> {
 }
 
 impl Entry<'_> {
-    /// Returns whether the key is `<<`, which includes the entries of other mappings.
+    /// Returns whether the key is `<<`, the YAML merge key, which copies in the entries of other mappings.
     pub(super) fn is_merge(&self) -> bool {
         let kind = self.key.as_ref().map(|key| &key.kind);
         matches!(kind, Some(Kind::Scalar(key, ScalarStyle::Plain)) if key == "<<")
@@ -236,7 +236,8 @@ impl<'t> TreeBuilder<'t> {
         let properties_end = anchor_end.max(tag_end).unwrap_or(self.cursor);
         self.cursor = properties_end;
         let kind = self.content(event, byte_range(span))?;
-        // An omitted value, as in `key:`, has no token. `start` is then past the cursor, so make the range empty.
+        // An omitted value, as in `key:`, has no token. `start` then points at a later token, beyond the cursor.
+        // Clamping `start` to the cursor gives such a value an empty range.
         Ok(Node {
             range: start.min(self.cursor)..self.cursor,
             properties_end,
@@ -289,8 +290,8 @@ impl<'t> TreeBuilder<'t> {
 
     /// Returns the end of the last line of the block scalar (`|` or `>`) at the cursor.
     ///
-    /// `reported_end` is the end according to the parser. It is usually on the line after the scalar, so this method
-    /// moves back from there. Trailing empty lines belong to the scalar only if its header has a `+`, as in `|+`.
+    /// `reported_end` is the end according to the parser. That offset is usually on the line after the scalar, so this
+    /// method moves back from there. Trailing empty lines belong to the scalar only if its header has a `+` (`|+`).
     fn block_scalar_end(&self, reported_end: usize) -> usize {
         let source = self.source;
         if !source.starts_line(reported_end) {
@@ -345,7 +346,7 @@ impl<'t> TreeBuilder<'t> {
     }
 }
 
-/// Returns the range of `span`. The parser reports byte offsets whenever its input is a string.
+/// Returns the byte range of `span`. The range always exists, because the parser's input is a string.
 fn byte_range(span: Span) -> Range<usize> {
     span.byte_range().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Starts a canary: validates the candidate, waits for its discovery sources, and assigns it to nodes.
+//! Starts a rollout: validates the candidate, waits for its discovery sources, and assigns it to the canary nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use super::Rollouts;
 use crate::commit::endpoints::retain_static_servers;
 use crate::rollout_store::{canary_ended_message, expect_spec};
 
-/// How long the start of a canary waits for the candidate's new discovery sources to respond.
+/// How long the start of a rollout waits for the candidate's new discovery sources to respond.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The parameters of a rollout that is about to start. `plan` is `None` if a user runs the canary manually.
+/// The parameters of a rollout that is about to start. `plan` is `None` for a manual rollout, which a user controls.
 pub(crate) struct NewRollout {
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) plan: Option<RolloutPlan>,
@@ -30,7 +30,7 @@ pub(crate) struct NewRollout {
 }
 
 impl Rollouts {
-    /// Starts a canary that runs the candidate `spec` on the nodes of `new_rollout`. If `expected` is given, the
+    /// Starts a rollout that runs the candidate `spec` on the nodes of `new_rollout`. If `expected` is given, the
     /// committed spec must have that revision.
     ///
     /// Returns the rollout, the receipt of the overrides write, and warnings for the caller.
@@ -73,20 +73,21 @@ impl Rollouts {
             provenance,
         } = new_rollout;
         let mut rollout = Rollout {
-            // The digest of the candidate, which identifies the rollout.
+            // `patch.result` is the digest of the candidate's text. That digest identifies the rollout.
             submitted_digest: patch.result,
             patches: vec![patch],
             nodes,
             plan,
             provenance,
         };
-        // Set the deadline from the plan. A manual canary keeps the deadline in its `provenance`.
+        // Set the deadline from the plan. A manual rollout has no plan, and keeps the deadline that the caller has set.
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
 
         let undiscovered = self.undiscovered_backends(&base, spec);
         if !undiscovered.is_empty() {
-            // First store the candidate with no canary nodes, so that its sources are polled before any node runs it.
+            // First store the candidate without any canary nodes. Discovery then polls the candidate's sources before
+            // any node runs the candidate.
             let unassigned = Arc::new(Rollout {
                 nodes: BTreeSet::new(),
                 ..Rollout::clone(&rollout)
@@ -202,8 +203,8 @@ fn candidate_patch(base: &Document, spec: &str) -> Result<SpecPatch, Failure> {
 
 /// Returns the reason why `member` cannot be a canary, if any.
 ///
-/// A node that reports a `local_config` normally ignores the fleet's spec, and is ineligible. The exception is a node
-/// that is already a canary, because it reports its candidate as a `local_config`.
+/// A node is ineligible if it runs its own configuration instead of the fleet's spec. Such a node reports a
+/// `local_config`. A node that is already a canary also reports one, for its candidate, but stays eligible.
 pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;

@@ -1,7 +1,8 @@
 //! Detects when a spec would undo the changes of other users, typically because it was edited from an outdated copy.
 //!
-//! Suppose that a past change set an item from A to B. A proposed spec *undoes* that change if it sets the item to A,
-//! unless the item is already A in the current spec.
+//! Specs are compared as *items*: settings, list entries and lines of configuration text. Suppose that a past change
+//! set an item from A to B. A proposed spec *undoes* that change if it sets the item back to A. If the current spec
+//! already has A again, nothing is undone.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -21,11 +22,13 @@ const MAX_REVISIONS: usize = 10;
 const MAX_PART_CHANGES: usize = 50;
 const MAX_LISTED_PATHS: usize = 3;
 
-/// Returns a warning for each revision that `spec` undoes. Searches from the newest revision back to the last revision
-/// that `author` wrote.
+/// Checks whether `spec` undoes recent revisions.
 ///
-/// `base_revision` is the revision that `author` started editing from. Later revisions are *unseen*, and are searched
-/// even if `author` wrote them. Fails if `spec` undoes an unseen revision, or if parsing times out.
+/// `base_revision` is the revision that `author` started editing from. Later revisions are *unseen*. Undoing an unseen
+/// revision is an error. Undoing any other revision only adds a warning to the result.
+///
+/// The search starts at the newest revision and goes back. It stops at the first revision that `author` has both
+/// written and seen. The check also fails if parsing times out.
 pub(crate) async fn check_undo(
     fleet: &Fleet,
     spec: &str,
@@ -41,8 +44,8 @@ pub(crate) async fn check_undo(
     if newest_text == proposed_text {
         return Ok(Vec::new());
     }
-    // There is nothing to search if `author` wrote and has seen the newest revision. The exception is a revision that
-    // only changed a part, because the search skips such revisions.
+    // Fast path: the search would stop immediately if `author` has written and seen the newest revision. This does not
+    // apply if that revision only changed a part, because the search skips such revisions.
     let is_part_change = newest.header().part().is_some();
     if !is_part_change && !is_unseen_or_by_other_author(&newest, author, base_revision) {
         return Ok(Vec::new());
@@ -65,7 +68,8 @@ fn is_unseen(document: &Document, base_revision: Option<Revision>) -> bool {
     base_revision.is_some_and(|base_revision| document.revision() > base_revision)
 }
 
-/// Returns a function that walks back from a given revision, skipping every revision that only changed a part.
+/// Returns a function that finds the last change to the spec itself, at or before a given revision. The function skips
+/// revisions that only changed a part.
 fn spec_change_finder(fleet: &Fleet) -> impl Fn(Arc<Document>) -> Option<Arc<Document>> {
     let history = LazyCell::new(|| {
         fleet
@@ -102,18 +106,20 @@ fn search_history(
     else {
         return Ok(Vec::new());
     };
-    // Bypass the spec cache, which would load the content of each attached file. Comparing their digests is enough.
+    // Parse the text directly. The spec cache would also load every attached file, but the comparison needs only the
+    // digests of those files.
     let parse_items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
     let (Some(proposed), Some(current)) = (parse_items(spec), parse_items(child.body())) else {
         return Ok(Vec::new());
     };
 
-    // Each step examines the revision `child`. `before` has its parent's items, and `after` has the items of `child`.
+    // Each step examines one revision, `child`. `before` and `after` are the items before and after that revision.
     let mut after = current.clone();
     let mut warnings = Vec::new();
     for step in 1..=MAX_REVISIONS {
         let direct_parent = child.header().parent.map(|parent| parent.revision);
-        // If unseen revisions remain at the last step, compare `child` with `base_revision` to cover them all at once.
+        // The last step may find that there are still older unseen revisions. It then compares `child` with
+        // `base_revision` instead of its parent, which treats all those revisions as one change.
         let skips_to_base = step == MAX_REVISIONS
             && is_unseen(&child, base_revision)
             && direct_parent != base_revision;
@@ -229,8 +235,8 @@ fn undone_removals(
     let warnings = added.filter_map(|id| {
         let mut headers = history.iter();
         let last_change = headers.find(|header| header.part() == Some(id.as_str()))?;
-        // Check that `last_change` is what removed the part. If that revision still has the part, a later change of the
-        // whole spec removed it, and this function gives no warning.
+        // `last_change` is the last revision that changed only this part. Warn only if that revision removed the part.
+        // Otherwise the part was removed later, by a change to the whole spec.
         let document = fleet.revision(Some(last_change.id.revision)).ok()?;
         let is_removal = !parts::read(&fleet.specs, document.body())
             .ok()?
@@ -261,8 +267,8 @@ fn part_changes(
     })
 }
 
-/// Formats the message that the spec undoes `document`. `includes_earlier` means that either `document` or an earlier
-/// revision changed `paths`.
+/// Formats the message that the spec undoes the revision `document`. Set `includes_earlier` if several revisions were
+/// examined as one change, so that an earlier revision may have changed `paths`.
 fn describe_undo(document: &Document, includes_earlier: bool, paths: &[String]) -> String {
     let listed_paths = abridged(paths, MAX_LISTED_PATHS);
     let earlier = if includes_earlier {

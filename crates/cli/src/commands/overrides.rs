@@ -18,7 +18,8 @@ pub(crate) async fn run(target: &Target, printer: Printer) -> Result<(), Failure
     printer.print(&list, |list| format_overrides(list, Timestamp::now()))
 }
 
-/// Prints `summary`, such as `lb1 is drained`, with the result of an override write. Fails if no quorum stored it.
+/// Prints the result of an override write. The line starts with `summary`, such as `lb1 is drained`. Fails if no quorum
+/// has stored the write.
 pub(crate) fn report_override_write(
     response: &v1::WriteOverrideResponse,
     summary: &str,
@@ -93,6 +94,7 @@ fn format_overrides(list: &v1::ListOverridesResponse, now: Timestamp) -> String 
 /// Returns a line for each override that currently has no effect, with the reason.
 fn describe_ineffective(list: &v1::ListOverridesResponse) -> Vec<String> {
     let nodes = list.nodes.iter().map(|node| {
+        // `without_effect` holds the reason, and is empty if the override is in effect.
         let reason = node.without_effect.as_str();
         (node.node_id.clone(), reason)
     });

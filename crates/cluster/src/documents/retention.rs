@@ -3,9 +3,11 @@
 //! A revision's *body* (its text) may be several megabytes, and the agent reads the whole store at startup. The history
 //! therefore has a limit in bytes. Revisions beyond that limit are *evicted*: they lose the body but keep the header.
 //!
-//! A *feed update* is a revision that periodically replaces a file. A *part change* changes a team's part. All other
-//! revisions are *ordinary*. `hafleet rollback` undoes the newest ordinary revision, so it needs that revision and its
-//! parent. Both are evicted last, so that frequent feed updates and part changes do not push them out of the history.
+//! A *feed* is a file in the spec that is refreshed periodically, and a *feed update* is a revision that only replaces
+//! such a file. A *part change* is a revision that only changes a team's part. All other revisions are *ordinary*.
+//!
+//! `hafleet rollback` undoes the newest ordinary revision, so it needs that revision and its parent. These two are
+//! evicted last. Otherwise frequent feed updates and part changes would push them out of the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,8 +82,10 @@ impl RevisionSize {
     }
 }
 
-/// Returns the revisions to evict so that the rest fit in `limit` bytes. Earlier entries of `revision_ids` are evicted
-/// first, and the last entry must be the newest revision. `size_of` returns `None` if a revision has no stored body.
+/// Returns the revisions to evict so that the rest fit in `limit` bytes.
+///
+/// `revision_ids` must be in eviction order, and must end with the newest revision. `size_of` returns `None` if a
+/// revision has no stored body.
 ///
 /// The newest revision is never evicted, and its attachments do not count towards the limit. An attachment that
 /// several other revisions share counts only once.
@@ -112,8 +116,10 @@ fn over_limit<'s>(
     evicted
 }
 
-/// Returns the order in which to evict `revision_ids`, which is normally oldest first. A rollback needs the newest
-/// ordinary revision and its parent, so these two move to the end, just before the newest revision.
+/// Returns the order in which to evict `revision_ids`. The order is oldest first, with one exception. A rollback needs
+/// the last ordinary revision and its parent, so these two move to just before the newest revision.
+///
+/// For example, if 2 is ordinary and 3 to 5 are feed updates, `1 2 3 4 5` becomes `3 4 1 2 5`.
 fn eviction_order<'s>(
     revision_ids: &[RevisionId],
     size_of: impl Fn(RevisionId) -> Option<&'s RevisionSize>,
@@ -141,7 +147,8 @@ impl Documents {
         self
     }
 
-    /// Evicts revisions over the size limits and compacts the store. Older agent versions did not enforce these limits.
+    /// Evicts revisions over the size limits and compacts the store. The store can be over the limits if it was written
+    /// by an older agent version, which did not enforce them.
     pub(crate) fn enforce_size_limits(&self) -> Result<(), StoreError> {
         let mut has_evicted = false;
         for kind in DocumentKind::ALL {

@@ -8,7 +8,8 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
-/// A clock reading of zero. With this clock, generations count up from 1.
+/// A clock reading of zero. A new generation is the clock reading or the previous generation plus one, whichever is
+/// higher. With this clock, generations therefore count up from 1.
 const EPOCH_MS: i64 = 0;
 
 fn node(name: &str) -> NodeId {
@@ -111,8 +112,8 @@ fn acknowledged_writes_survive_a_crash() {
         let mut copies = Vec::new();
         for sequence in acknowledged {
             let copy = directory.path().join(format!("{sequence}.redb"));
-            // A read during a write can mix old and new pages, which a real crash never does. The test therefore reads
-            // the file twice, and uses the copy only if both reads agree.
+            // Reading the file during a write can give a mix of old and new pages that no real crash could leave. The
+            // test therefore reads the file twice, and uses the copy only if both reads agree.
             let before = fs::read(&path).unwrap();
             let after = fs::read(&path).unwrap();
             if before == after {
@@ -164,7 +165,7 @@ fn newer_format_is_rejected_and_left_unchanged() {
             .write(|transaction, _| format::set_format(transaction, 99))
             .unwrap();
     }
-    // The second attempt shows that the first left the stored format unchanged.
+    // Open the store twice. If the first attempt had changed the stored format, the second would not find 99.
     for _ in 0..2 {
         let error = Store::open(&path).unwrap_err();
         assert!(
@@ -182,7 +183,7 @@ fn newer_format_is_rejected_and_left_unchanged() {
 }
 
 #[test]
-fn invalid_file_is_rejected_with_a_remedy() {
+fn error_for_an_invalid_file_suggests_moving_it_aside() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     for content in [&b"not a store at all"[..], &[0; 4096], &[0xff; 100_000]] {
@@ -323,7 +324,7 @@ fn erased_bodies_leave_no_trace_in_the_file() {
 
     let is_unencrypted = |body: &str| body != "sealed";
     let erased = store.erase_bodies(DocumentKind::Spec, encrypted.revision_id(), is_unencrypted);
-    // The bodies of the unencrypted revision and of the conflict are erased.
+    // Two bodies are erased: the unencrypted revision's and the conflict's.
     assert_eq!(erased.unwrap(), 2);
     store.rewrite().unwrap();
     assert!(!contains_secret(&path));
@@ -353,7 +354,7 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
-/// Returns the revision `sequence` with one attachment for each of `contents`.
+/// Returns a spec revision with the given sequence number, and one attached file for each of `contents`.
 fn with_attachments(sequence: u64, contents: &[&str]) -> Document {
     let mut attached = Attachments::default();
     let digests = contents.iter().map(|text| attached.add(*text)).collect();
@@ -441,7 +442,7 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
     store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     store.promise(Term(4), &node("b")).unwrap();
     simulate_disk_error(&store);
-    // Simulate an unmounted disk.
+    // Simulate an unmounted disk. The store must keep failing, and must not create a new file.
     fs::rename(&path, &moved_path).unwrap();
     for _ in 0..2 {
         let error = store.promise(Term(4), &node("c")).unwrap_err().to_string();
@@ -453,8 +454,8 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         Term(4),
         "the cached term remains available"
     );
-    // A different store file at the same path is rejected. The first file has no owner, as if it had been created while
-    // the disk was unmounted. The second belongs to node `c`.
+    // A different store file at the same path is rejected. Try two such files: one that belongs to no node, as if it
+    // had been created while the disk was unmounted, and one that belongs to node `c`.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
         if let Some(owner) = owner {
@@ -475,7 +476,7 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
 }
 
 #[test]
-fn outdated_copy_is_rejected_on_reopening() {
+fn outdated_copy_of_the_file_is_rejected_after_a_disk_error() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let copy = |name: &str| {
@@ -486,7 +487,8 @@ fn outdated_copy_is_rejected_on_reopening() {
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     drop(store);
-    // Take three copies: one from an earlier run, one from this run before the term is raised, and a current one.
+    // Take three copies of the file: one from the agent's previous run, one from the current run before the term is
+    // raised, and an up-to-date one. After a disk error, the store must accept only the up-to-date copy.
     let earlier_run = copy("earlier run");
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), EPOCH_MS).unwrap();

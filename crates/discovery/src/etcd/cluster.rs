@@ -1,6 +1,7 @@
 //! The connection to an etcd cluster. All discovery sources that read from the same cluster share one connection.
 //!
-//! A *member* is one etcd server. If the connected member fails, the connection moves to the next member.
+//! In this file, a *member* is one etcd server, and an *endpoint* is a member's address. If the connected member fails,
+//! the connection moves to the next member.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -26,7 +27,7 @@ pub(super) struct Cluster {
 
 #[derive(Debug)]
 struct ConnectionState {
-    /// The index in `endpoints`, modulo their number, of the member that is connected or will be tried next.
+    /// Selects the member that is connected or will be tried next: `endpoints[index % endpoints.len()]`.
     index: usize,
     /// The open connection, if any. The sources that use it hold the strong references.
     member: Weak<Member>,
@@ -59,8 +60,8 @@ impl Cluster {
         self.endpoints.len()
     }
 
-    /// Returns the existing connection, or tries to connect to the next member. `query_timeout` is divided equally
-    /// among the members, so that the caller has time to try them all.
+    /// Returns the existing connection, or tries to connect to the next member. Each member gets only a fraction of
+    /// `query_timeout` as its request timeout, so that the caller has time to try the other members.
     pub(super) async fn connected_member(
         &self,
         query_timeout: Duration,
@@ -93,8 +94,8 @@ impl Cluster {
         }
     }
 
-    /// Marks `member` as failed, so that the next connection goes to another member. Does nothing if another source has
-    /// already failed over.
+    /// Abandons the connection to `member`, so that the next connection goes to another member. Does nothing if another
+    /// discovery source has already abandoned this connection.
     pub(super) async fn fail_over(&self, member: &Arc<Member>) {
         let mut connection = self.connection.lock().await;
         if connection.member.as_ptr() == Arc::as_ptr(member) {
@@ -150,9 +151,9 @@ mod code {
     pub(super) const INVALID_ARGUMENT: i32 = 3;
     pub(super) const PERMISSION_DENIED: i32 = 7;
     pub(super) const RESOURCE_EXHAUSTED: i32 = 8;
-    /// A user is configured, but authentication is disabled.
+    /// The client sent a user name, but authentication is disabled in etcd.
     pub(super) const FAILED_PRECONDITION: i32 = 9;
-    /// The revision was compacted. The client also uses this code for an oversized message.
+    /// The requested etcd revision was compacted. The gRPC client also uses this code for an oversized response.
     pub(super) const OUT_OF_RANGE: i32 = 11;
     pub(super) const UNAUTHENTICATED: i32 = 16;
 }
@@ -198,7 +199,7 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
     }
 }
 
-/// Returns whether the requested revision was compacted or the page exceeded the message size limit.
+/// Returns whether the requested etcd revision was compacted, or the response exceeded the message size limit.
 pub(super) fn is_out_of_range(error: &Error) -> bool {
     matches!(error, Error::GRpcStatus(status) if i32::from(status.code()) == code::OUT_OF_RANGE)
 }

@@ -134,8 +134,8 @@ impl<'a> ServiceParser<'a> {
 
     /// Returns the valid upstreams, and records a warning for each invalid upstream.
     ///
-    /// Records an error if all upstreams are invalid. An empty list would have another meaning: a service without
-    /// upstreams gets its servers by resolving its name in DNS.
+    /// If all upstreams are invalid, also records an error. The service must not simply get an empty list, because a
+    /// service without upstreams finds its servers by resolving its name in DNS.
     fn parse_upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
         let mut upstreams = Vec::new();
         for (key, value) in &self.raw.upstreams {
@@ -172,13 +172,14 @@ struct ServiceCertificate {
     name: CertificateName,
     /// The PEM bundle, if the `cert` value is a valid bundle.
     pem: Option<Confidential>,
-    /// A message that the bundle in etcd is invalid, and that the previous certificate stays in use.
+    /// Set if the bundle in etcd is invalid and the previous certificate stays in use.
     warning: Option<String>,
 }
 
 /// Resolves the `cert` value of `service`, which is a PEM bundle or the name of a fleet certificate.
 ///
-/// An invalid bundle never replaces a certificate that the fleet already has.
+/// If the bundle is invalid but the fleet still has the service's previous certificate, that certificate stays in use
+/// and the result has a warning.
 fn resolve_certificate(
     service: &str,
     cert: &str,
@@ -189,7 +190,7 @@ fn resolve_certificate(
     if !is_pem {
         return existing_certificate(parse_name(cert)?, certificates);
     }
-    // Service names may contain a colon, but certificate names may not.
+    // The bundle is stored as `etcd-<service>.pem`. Colons are replaced, because certificate names do not allow them.
     let name = parse_name(&format!("etcd-{}.pem", service.replace(':', "@")))?;
     match certificates.validate(&Confidential::new(cert)) {
         Ok(pem) => Ok(ServiceCertificate {

@@ -1,5 +1,7 @@
-//! Tests of the `Provider` methods against moto, a mock Route 53. A name's *ownership record* is a TXT record that
-//! identifies the name's last writer. A *set* is a record set: all records with the same name and type.
+//! Tests of the `Provider` methods against moto, a mock Route 53.
+//!
+//! A *set* is a record set: all records with the same name and type. A DNS name's *ownership record* is a TXT record
+//! that identifies the name's last writer. It has a sequence number, which every write increments.
 
 use hafleet_aws::StaticKey;
 use hafleet_dns::provider::{Change, ChangeStatus};
@@ -26,7 +28,8 @@ fn ownership(sequence: u64) -> RecordSet {
     .record("www.example.com")
 }
 
-/// Returns a batch that points `www` at `address`. It succeeds only if the ownership record is at sequence `from`.
+/// Returns a batch that points `www` at `address`. The batch also replaces the ownership record, so it succeeds only if
+/// that record still has the sequence number `from`.
 fn fenced_write(from: u64, address: &str) -> Vec<Change> {
     vec![
         Change::Delete(ownership(from)),
@@ -41,7 +44,8 @@ async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
     let route53 = harness.route53();
     let public = harness.create_zone("example.com", PUBLIC).await;
     harness.create_zone("sub.example.com", PUBLIC).await;
-    // hafleet recognises a zone ID by its leading `Z`. moto's IDs lack the `Z`, so they need the `/hostedzone/` prefix.
+    // A zone can be given by name or by ID. hafleet recognises an ID by a leading `Z` or `/hostedzone/`. moto's IDs do
+    // not start with `Z`, so this test uses the `/hostedzone/` prefix.
     for name in [
         "example.com",
         "Example.com.",
@@ -99,7 +103,8 @@ async fn created_sets_are_listed_across_pages_and_can_be_deleted() {
     for set in &sets {
         assert!(records.contains(set), "{set:?} is not in {records:?}");
     }
-    // Route 53 deletes a set only on an exact match. Deleting therefore checks that each set is encoded as on creation.
+    // Route 53 deletes a set only if the request matches the stored set exactly. A successful delete therefore shows
+    // that each set is encoded in the same way for creation and deletion.
     let batch: Vec<_> = sets.into_iter().map(Change::Delete).collect();
     zone.change(&batch).await.unwrap();
 }
@@ -124,7 +129,7 @@ async fn stale_ownership_rejects_the_whole_batch() {
         error.to_string().contains("_hafleet.www.example.com"),
         "{error}"
     );
-    // The initial batch is rejected too, because it creates sets that already exist.
+    // Repeating the initial batch also fails, because it creates sets that already exist.
     let error = zone.change(&initial_batch).await.unwrap_err();
     assert!(matches!(error, ProviderError::Rejected { .. }), "{error:?}");
     let records = zone.records().await.unwrap();
@@ -195,7 +200,7 @@ async fn outage_is_reported_as_unreachable_until_recovery() {
     }
     harness.proxy.set_fault(AwsFault::None);
     zone.change(&batch).await.unwrap();
-    // An unrelated HTML page with status 200 also counts as unreachable, and not as an empty zone.
+    // The proxy now returns an HTML page with status 200. This must count as unreachable, and not as an empty zone.
     harness.proxy.set_fault(AwsFault::CaptivePortal);
     let error = zone.records().await.unwrap_err();
     assert!(

@@ -1,6 +1,9 @@
 //! An in-memory zone that behaves like Route 53: batches are atomic, and a delete must match the existing record set
 //! exactly. `Zone` checks every applied batch for invariant violations. Each leader accesses the zone through its own
-//! `FaultyClient`. A name's *ownership record* is a TXT record with the leader and term that last wrote the name.
+//! `FaultyClient`.
+//!
+//! A *set* is a record set. A DNS name's *ownership record* is a TXT record with the leader and term that last wrote
+//! the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,8 +25,9 @@ use tokio::time::{Instant, sleep};
 /// An address that makes the zone reject any batch that contains it.
 pub(crate) const REJECTED_ADDRESS: &str = "203.0.113.66";
 
-/// The maximum number of sets per name and type, and of addresses per set (Amazon Route 53 Developer Guide, "Quotas").
+/// The maximum number of sets per name and type (Amazon Route 53 Developer Guide, "Quotas").
 const MAX_SETS: usize = 100;
+/// The maximum number of values per set, from the same source.
 const MAX_VALUES: usize = 400;
 
 #[derive(Default)]
@@ -42,7 +46,8 @@ struct State {
     highest_terms: BTreeMap<String, Term>,
     ownership_writes: Vec<String>,
     violations: Vec<String>,
-    /// Disables [`validate_set`]. Also accepts deletes that do not match, and creates of sets that already exist.
+    /// Whether the zone skips [`validate_set`]. If so, it also accepts a delete that does not match the existing set,
+    /// and a create of a set that already exists.
     skips_validation: bool,
     denied_names: BTreeSet<String>,
 }
@@ -163,8 +168,13 @@ impl State {
         Ok(())
     }
 
-    /// Records a violation if `batch` reuses the value of an ownership record, lowers a name's term, or deletes all of
-    /// a name's records. `before` is the content of the zone before the batch.
+    /// Records a violation if `batch` does any of the following:
+    ///
+    /// - Writes an ownership record whose value has been used before.
+    /// - Writes a name in a lower term than an earlier writer did.
+    /// - Deletes all records of a name.
+    ///
+    /// `before` is the content of the zone before the batch.
     fn check_invariants(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {
         for change in batch {
             let set = change.record();
@@ -247,7 +257,7 @@ pub(crate) struct Faults {
     pub(crate) is_down: bool,
     /// Whether reads fail while changes succeed.
     pub(crate) are_reads_down: bool,
-    /// The probability that the response to an applied change is lost.
+    /// The probability that a change is applied, but its response is lost.
     pub(crate) lost_percent: u8,
     /// The probability that a change gets no response, but is still applied up to 40 s later.
     pub(crate) late_percent: u8,
@@ -373,7 +383,7 @@ impl Provider for FaultyClient {
             let apply_delay = self.random_duration(Duration::from_secs(40));
             tokio::spawn(async move {
                 sleep(apply_delay).await;
-                // No caller is waiting, so a rejection of the late batch goes unreported.
+                // The caller has already received an error, so there is nobody to tell if the zone rejects the batch.
                 let _ = zone.state().apply(&batch);
             });
             return Err(unreachable_error(

@@ -70,7 +70,7 @@ const ACTIONS: [&str; 29] = [
     "SetLoadBalancerPoliciesOfListener",
 ];
 
-/// Runs `action` with the parameters in `query`, and returns `false` only if the action is unknown. Panics if a
+/// Runs `action` with the parameters in `query`. Returns `true` if the action is known, even if it fails. Panics if a
 /// successful response is not well-formed XML.
 fn is_implemented(action: &str, query: &str) -> bool {
     let fleet = snapshot(
@@ -191,7 +191,7 @@ fn invalid_requests_return_aws_error_codes() {
     );
     assert_eq!(error_code(&[&secure]), "CertificateNotFound");
     apply_requests(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
-    // The instance, the policy and the listener must exist.
+    // A request that names an unknown instance, policy or listener fails.
     let register_unknown =
         shop_request("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
     assert_eq!(error_code(&[CREATE, &register_unknown]), "InvalidInstance");
@@ -283,7 +283,8 @@ fn instances_cannot_target_agent_ports_or_local_addresses() {
             None
         );
     }
-    // The instance is registered first, with an allowed port. A later listener for the agent port is still rejected.
+    // The order of the requests does not matter. Register an instance while the only listener uses an allowed port.
+    // Adding a listener that forwards to the agent port is then rejected.
     let add_listener = create_with_instance_port("6666")
         .replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
     let add_listener = add_listener.replace("LoadBalancerPort=80", "LoadBalancerPort=81");
@@ -298,7 +299,7 @@ fn instances_cannot_target_agent_ports_or_local_addresses() {
 }
 
 #[test]
-fn excluded_instances_and_zones_can_be_restored() {
+fn deregistering_an_instance_or_disabling_a_zone_is_reversible() {
     let mut fleet = snapshot(
         "version: 1\nload_balancers: [{name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, availability_zones: [a, b]}]",
     );
@@ -343,7 +344,8 @@ fn excluded_instances_and_zones_can_be_restored() {
     let (disable, enable) = (zone_request("Disable", "a"), zone_request("Enable", "a"));
     let (balancers, _) = apply_requests(&fleet, &[&disable]).unwrap();
     assert!(balancers[0].excludes(&endpoint("i-000000a1")));
-    // Disabling a zone sets `except_zones`, so the change is rejected while an agent is too old to know that field.
+    // Disabling a zone sets `except_zones`, which old agents do not know. The change is therefore rejected while the
+    // fleet has such an agent.
     fleet.outdated_nodes = vec!["lb2".to_owned()];
     let error = check_agent_support(&fleet, &balancers).unwrap_err();
     assert!(error.message.contains("upgrade lb2"), "{error:?}");
@@ -364,6 +366,8 @@ fn auto_scaling_group_name_must_match_exactly() {
     let mut fleet = snapshot(
         "version: 1\nload_balancers: [{name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web}]",
     );
+    // Each case has the source label of a discovered server, and the number of instances that then belong to `shop`.
+    // In the last case, the group's name is `web old`.
     for (source, expected) in [
         ("ec2 asg=web", 1),
         ("ec2 asg=web subnet-id=subnet-1", 1),

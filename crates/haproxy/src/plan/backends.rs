@@ -1,12 +1,13 @@
 //! Plans the addition and removal of backends at runtime, and explains why other changes require a reload.
 //!
-//! A backend can be added at runtime if its template ([`RenderedBackend::template`]) is among those that the process
-//! has loaded. A *reload signature* is the part of a configuration that only a reload can change. A backend
-//! receives traffic only while it is *published*.
+//! A backend can be added at runtime if the HAProxy process has loaded its template ([`RenderedBackend::template`]).
+//!
+//! - A backend receives traffic only while it is *published*.
+//! - A *leaving* backend was removed from the configuration, but HAProxy keeps it until its requests complete.
+//! - A *reload signature* is the part of a configuration that only a reload can change.
 //!
 //! `running` is the state that HAProxy reports, `applied` is the agent's record of the last configuration, and `desired`
-//! is the configuration to apply now. A *leaving* backend was removed from the configuration, but HAProxy keeps it
-//! until its requests complete.
+//! is the configuration to apply now.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +46,7 @@ pub(crate) fn static_difference(
         })
         .map(|backend| &*backend.name)
         .collect();
-    // Only backends with a template can be removed at runtime, and `applied.backends` lists exactly those.
+    // Only backends with a template can be removed at runtime. `applied.backends` lists only such backends.
     let removable = applied.backends.keys().map(String::as_str);
     let removed_at_runtime: BTreeSet<&str> = removable
         .filter(|name| applied.has_dynamic_backends() && !new_names.contains(name))
@@ -100,8 +101,8 @@ fn reload_hint(
     })
 }
 
-/// Returns whether the backend additions and removals are known to be valid, so that they need no `haproxy -c`.
-/// HAProxy must have accepted every template before, and nothing in `desired` may refer to a removed backend.
+/// Returns whether the backend additions and removals can skip validation with `haproxy -c`. This requires that HAProxy
+/// has already accepted every template in `desired`, and that nothing in `desired` refers to a removed backend.
 pub(crate) fn backend_changes_are_valid(applied: &AppliedConfig, desired: &RenderedConfig) -> bool {
     let mut templates = desired
         .backends()
@@ -138,13 +139,16 @@ fn contains_name(text: &str, name: &str) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Missing,
-    /// The backend is leaving, but already has the desired settings. It only has to be published again.
+    /// The backend was removed earlier and is still leaving, but is now desired again with the same template. It only
+    /// has to be published again.
     Unpublished,
     Published,
 }
 
-/// Returns the state of `backend` in the process, or the reason why a reload is required. If the backend is in
-/// `applied` but not in the process, something other than hafleet has removed it. That is recorded in `builder.drift`.
+/// Returns the state of `backend` in the process, or the reason why a reload is required.
+///
+/// If the backend is in `applied` but not in the process, something other than hafleet has removed it. This function
+/// then records the removal in `builder.drift`.
 pub(super) fn presence(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -190,7 +194,7 @@ pub(super) fn add(builder: &mut PlanBuilder, backend: &RenderedBackend) -> Resul
             .ok_or_else(reload_reason)?
             .to_owned(),
     });
-    // HAProxy uses the first healthy backup, so backups must be added in order.
+    // HAProxy uses the first healthy backup server, so the backup servers must be added in their configured order.
     let is_backup = |name| backend.backups.contains(name);
     let primaries = backend
         .servers

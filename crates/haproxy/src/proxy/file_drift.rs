@@ -1,8 +1,13 @@
 //! Detects and reverts *drift* in the spec's maps and ACL lists: entries that were changed through the Runtime API.
 //!
-//! Detecting a changed value takes a *read*, which dumps all loaded entries of a file. Reads are expensive, so large
-//! files are read less often. Added and deleted entries are cheaper to detect, because they change the *counters*
-//! (the file's version and entry count in HAProxy). Files that rules or Lua scripts modify are never checked.
+//! There are two ways to detect drift:
+//!
+//! - HAProxy reports a version and an entry count for each file, here called its *counters*. They are cheap to query,
+//!   and reveal added and deleted entries.
+//! - A *read* dumps all entries that HAProxy holds for a file. Only a read reveals a changed value. Reads are
+//!   expensive, so large files are read less often.
+//!
+//! Files that HAProxy rules or Lua scripts modify at runtime are never checked.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,16 +26,17 @@ use crate::runtime::{LoadedPatterns, PatternRef, RuntimeError, RuntimeSocket};
 
 /// Files up to this size are read in every drift check.
 const SMALL_FILE_BYTES: usize = 256 * 1024;
-/// Sets the interval between reads of a larger file: the interval is the file's size divided by this rate. If the
-/// file's counters change, the next drift check reads it anyway.
+/// The average rate at which larger files are read. For example, a 2 MiB file is read every 64 s. If the file's
+/// counters change, the next drift check reads the file without waiting for that interval.
 const READ_BYTES_PER_SECOND: u64 = 32 * 1024;
 /// Files with longer lines are not compared. HAProxy splits lines that exceed its buffer (`tune.bufsize`), so the
 /// loaded entries would never match the file.
 const MAX_COMPARABLE_LINE_BYTES: usize = 8 * 1024;
-/// The size limit for a dump. It fits the largest file that a spec may have, plus the ID before each entry.
+/// The size limit for a dump. It leaves room for the largest file that a spec may have, plus the ID that HAProxy prints
+/// before each entry.
 const MAX_DUMP_BYTES: usize = 2 * RuntimeSocket::MAX_REPLY;
 
-/// The last read of each file, by file name. A file has no entry if its last read found drift.
+/// The last read of each file, by file name. A read that found drift is not recorded, so the file is read again.
 #[derive(Debug, Default)]
 pub(super) struct FileReads(BTreeMap<String, FileRead>);
 
@@ -100,7 +106,8 @@ impl Proxy {
         })
     }
 
-    /// Applies `edit` to a loaded file. `name` is the name of a spec file, or the absolute path of a node-local list.
+    /// Applies `edit` to a file that HAProxy has loaded. `name` is either the name of a file in the spec, or the
+    /// absolute path of an allow or deny list on this node.
     pub(super) async fn edit_file(
         &mut self,
         socket: &RuntimeSocket,
@@ -120,9 +127,9 @@ impl Proxy {
             .0
             .remove(name)
             .filter(|read| read.process == process && read.counters == counters);
-        // Traffic or an operator may already have added the keys that `edit` adds, so delete those keys first. Skip the
-        // deletion if the counters have not changed since the last read, because no keys were added in that case.
-        // Deleting is slow for large maps before HAProxy 2.9.
+        // An HAProxy rule or an operator may already have added the keys that `edit` adds. Delete those keys first, to
+        // avoid duplicates. Deleting is slow for large maps before HAProxy 2.9, so skip it if possible: if the counters
+        // are the same as at the last read, no keys have been added.
         if matching_read.is_none() {
             socket.delete_added_keys(&patterns, edit).await?;
         }
@@ -143,7 +150,7 @@ impl Proxy {
         loaded: &'l LoadedPatterns,
         name: &str,
     ) -> Option<(PatternRef, &'l str)> {
-        // `join` leaves the absolute path of a node-local list unchanged.
+        // If `name` is an absolute path, `join` returns it unchanged.
         let path = Path::new(SPEC_FILES_DIR).join(name);
         loaded.find(&self.inspector.files().maps_root(), &path)
     }
@@ -175,13 +182,13 @@ impl Proxy {
             Ok(dump) => {
                 block_in_place(|| !has_same_entries(&dump, text, usage) && is_comparable(text))
             }
-            // A file that is too large to read in time must not prevent other changes.
+            // Only log the failure. A file that is too large to read in time must not block the rest of the plan.
             Err(error) => {
                 tracing::warn!(file = name, error = %with_causes(&error), "failed to check a file for drift");
                 false
             }
         };
-        // A failed read is recorded like a drift-free one, so that a large file is not retried in every check.
+        // A failed read is recorded as if it had found no drift. Otherwise every drift check would retry a large file.
         if has_drifted {
             self.file_reads.0.remove(name);
         } else {

@@ -1,4 +1,5 @@
-//! Renders, validates and plans configurations without changing HAProxy. All of this can run during an apply.
+//! Renders, validates and plans configurations without changing HAProxy. All of this can run while another task
+//! applies a configuration.
 
 mod rate_limits;
 mod stats;
@@ -46,8 +47,8 @@ pub use stats::RawStats;
 /// How long a successful validation is cached.
 const VALIDATION_TTL: Duration = Duration::from_secs(5);
 
-/// A shared handle for inspecting one HAProxy. It is cheap to clone and never changes the configuration. While it
-/// exists, it holds the lock on the directory of HAProxy's files.
+/// A shared handle for inspecting one HAProxy. It is cheap to clone and never changes the configuration. The directory
+/// of HAProxy's files stays locked until the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Inspector {
     pub(super) shared: Arc<Shared>,
@@ -77,7 +78,7 @@ pub(super) struct Shared {
     old_stats: OldStats,
     pub(super) capture: SharedCapture,
     rejected_files: RejectedFiles,
-    /// The counts of rejections by the blocklist, accumulated across reloads.
+    /// How often the blocklist has blocked a client, accumulated across reloads.
     pub(super) blocked: Mutex<BlockTally>,
     last_validation: Mutex<Option<Validation>>,
     last_render: Mutex<Option<Arc<CachedRender>>>,
@@ -85,7 +86,8 @@ pub(super) struct Shared {
     pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
 }
 
-/// The last rendered configuration and its inputs. A leader needs each result twice: to validate it and to apply it.
+/// The last rendered configuration and its inputs. The cache exists because a leader renders each spec twice: first to
+/// validate it, and then to apply it.
 #[derive(Debug)]
 struct CachedRender {
     spec: Spec,
@@ -138,7 +140,7 @@ impl Inspector {
         &self.shared.certificates
     }
 
-    /// Creates an inspector for a node without HAProxy. It renders for the newest version and cannot validate.
+    /// Creates an inspector for a node without HAProxy. It renders for the newest HAProxy version and cannot validate.
     ///
     /// # Errors
     /// Fails if the directory cannot be used.
@@ -185,7 +187,7 @@ impl Inspector {
     /// Returns diagnostics for the fields of the spec that cannot be rendered.
     pub fn render(&self, spec: Spec) -> Result<RenderedConfig, RenderError> {
         let mut rendered = self.render_cached(spec)?;
-        // The following adjustments are not cached, because `manual_states` can change while the spec stays the same.
+        // Make these adjustments outside the cache, because the manual states can change while the spec stays the same.
         if !self.settings().process.is_service() {
             rendered.disable_master_worker();
         }
@@ -213,7 +215,7 @@ impl Inspector {
             if Arc::ptr_eq(&last.certificates, &installed) {
                 return Ok(last.rendered.clone());
             }
-            // The certificates have changed, but not in a way that affects the text.
+            // The certificates have changed, but the text of the configuration is the same. Reuse that text.
             return Ok(last.rendered.with_certificates(&installed));
         }
         let rendered = render::render_with(
@@ -239,8 +241,10 @@ impl Inspector {
         &self.shared.manual_states
     }
 
-    /// Returns the complete `haproxy.cfg` for `rendered`, with its maps included as comments. The text uses the active
-    /// process's runtime socket path. A reload would write the same file with a new socket path.
+    /// Returns the complete `haproxy.cfg` for `rendered`, with its maps included as comments.
+    ///
+    /// Each HAProxy process has its own, numbered runtime socket. The preview shows the active process's socket, so it
+    /// differs in that path from the file that a reload would write.
     pub fn preview(&self, rendered: &RenderedConfig) -> String {
         let active_socket = self
             .current
@@ -248,8 +252,8 @@ impl Inspector {
             .as_ref()
             .map(|current| current.socket.clone());
         // Without an active process, use the socket of the first process that will start.
-        let first_generation = 1;
-        let socket = active_socket.unwrap_or_else(|| self.shared.files.socket(first_generation));
+        let first_number = 1;
+        let socket = active_socket.unwrap_or_else(|| self.shared.files.socket(first_number));
         match self.prelude(rendered, &socket) {
             Ok(prelude) => rendered.preview(&prelude),
             // One of this node's paths cannot be quoted in HAProxy syntax. Omit the node-specific lines at the top.
@@ -282,7 +286,8 @@ impl Inspector {
             .await?;
         warnings.extend(rendered.master_worker_warnings());
         warnings.extend(rendered.acme_listener_warning());
-        // A cached result lets the next apply skip validation. Therefore cache it only if the caller may apply specs.
+        // Cache the result only if the caller may apply specs, because a cached result lets HAProxy's next
+        // configuration change skip validation.
         if permission == SpecPermission::Apply {
             *self.shared.last_validation.lock() = Some(Validation {
                 digest: rendered.digest(),
@@ -361,7 +366,8 @@ impl Inspector {
         }
     }
 
-    /// Validates `rendered` unless the result is cached. A leader usually cached the result when it accepted the spec.
+    /// Validates `rendered` unless it has just passed validation. That is usual on the leader, which validates a new
+    /// spec shortly before it applies the spec.
     pub(super) async fn check_cached(&self, rendered: &RenderedConfig) -> Result<(), CheckError> {
         let is_fresh = |validation: &Validation| {
             validation.digest == rendered.digest()
@@ -381,8 +387,8 @@ impl Inspector {
 
     /// Returns the warnings of the last validation, or `None` if `rendered` needs a new validation.
     ///
-    /// No validation is needed if HAProxy is certain to accept every difference from the running configuration. A
-    /// server with a host name always needs validation, because only HAProxy can show whether the name resolves.
+    /// `rendered` needs no validation if it differs from the running configuration only in ways that HAProxy always
+    /// accepts. However, it always needs validation if a server has a host name, because the name may not resolve.
     pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
         let current = self.live_process()?;
         if !is_known_valid(&current, rendered)
@@ -498,8 +504,8 @@ impl Inspector {
         let Some(binary) = &self.shared.binary else {
             return Ok(plan::plan(None, rendered));
         };
-        // HAProxy may have started without some of its binds, for example because a port was in use. Reload as soon as
-        // any omitted bind is available.
+        // The agent may have started HAProxy with some binds omitted, for example because a port was in use. Reload as
+        // soon as one of those binds becomes possible.
         if !current.omitted.is_empty() && !self.omissions_persist(&current) {
             let reason = format!("HAProxy was started without {}", current.omitted.join("; "));
             return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
@@ -531,7 +537,8 @@ impl Inspector {
         if plan.change >= ApplyMethod::Reload {
             return Ok(plan);
         }
-        // The configuration itself needs no reload. A change to a node-local file that it refers to may still need one.
+        // The configuration itself needs no reload. But it may refer to *external files*, which are on this node and
+        // not in the spec. A change to such a file can still require a reload.
         let applied = running
             .applied
             .unwrap_or_else(|| Arc::new(AppliedConfig::new(rendered)));
@@ -584,15 +591,16 @@ impl Inspector {
 
 fn is_passed_to_validation(variable: &OsStr) -> bool {
     let name = variable.to_string_lossy();
-    // The dynamic linker's variables (ld.so(8)) would also affect the program that launches the validation,
-    // which runs with the agent's privileges.
+    // Omit the dynamic linker's variables (ld.so(8)). They would also affect the helper that launches HAProxy for
+    // validation, and that helper runs with the agent's privileges.
     let is_linker_variable = name.starts_with("LD_") || name == "GLIBC_TUNABLES";
-    // The service manager sets the two `reserved` variables, and HAProxy sets `HAPROXY_*` itself.
+    // Also omit the variables that do not come from the user. The service manager sets the two `reserved` variables,
+    // and HAProxy itself sets `HAPROXY_*`.
     let reserved = ["NOTIFY_SOCKET", "PATH"];
     !is_linker_variable && !name.starts_with("HAPROXY_") && !reserved.contains(&&*name)
 }
 
-/// Detects whether the kernel supports IPv6 by attempting the same bind as a wildcard listener.
+/// Detects whether the kernel supports IPv6 by binding to `[::]`, as a wildcard listener would.
 fn detect_address_families() -> AddressFamilies {
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)) {
         Ok(_) => AddressFamilies::Both,

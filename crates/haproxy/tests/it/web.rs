@@ -60,7 +60,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Reads a request without a body. The result is empty at EOF.
+/// Reads one request, which must have no body. Returns an empty vector at EOF.
 pub(crate) async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while !bytes.ends_with(b"\r\n\r\n") {
@@ -120,7 +120,8 @@ pub(crate) fn curl(arguments: &[&str]) -> Response {
     parse_response(&text).unwrap_or_else(|| panic!("curl {arguments:?}: {output:?}"))
 }
 
-/// Sends a GET request and returns the responding server's name. On failure, returns the HTTP status or the I/O error.
+/// Sends a GET request and returns the responding server's name. On failure, returns the HTTP status code or the I/O
+/// error as text.
 pub(crate) async fn served_by(address: SocketAddr, host: &str, path: &str) -> String {
     match http_get(address, host, path, "").await {
         Ok(response) if response.status == 200 => response.body,
@@ -169,8 +170,8 @@ impl Traffic {
 
     /// Starts keep-alive clients, which reuse a connection until the server closes it.
     ///
-    /// A response with `Connection: close` makes the client reconnect. Any other close counts as a failure. The clients
-    /// expect a one-byte body, so the test server must have a one-character name.
+    /// A response with `Connection: close` makes the client reconnect. A connection that closes without that header
+    /// counts as a failure. The clients expect a one-byte body, so the test server must have a one-character name.
     pub(crate) fn start_keep_alive(address: SocketAddr, client_count: usize) -> Self {
         Self::spawn_clients(client_count, move |state: Arc<TrafficState>| async move {
             let mut failures = Vec::new();

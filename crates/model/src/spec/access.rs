@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Network, TimeSpan};
 
-/// An access control rule for a host or path prefix. Clients must meet all its requirements. Requests that do not match `host`
-/// and `path_prefix` are unaffected.
+/// An access control rule. It applies to the requests that match `host` and `path_prefix`. Such a request must meet
+/// all of the rule's requirements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Access {
@@ -62,7 +62,7 @@ pub struct PasswordHash(String);
 pub struct PasswordHashError;
 
 impl PasswordHash {
-    /// The prefixes of the schemes that crypt(3) supports on Linux: SHA-512, SHA-256, bcrypt and yescrypt.
+    /// The prefixes of the accepted crypt(3) schemes: SHA-512, SHA-256, three variants of bcrypt, and yescrypt.
     const SCHEME_PREFIXES: [&'static str; 6] = ["$6$", "$5$", "$2b$", "$2a$", "$2y$", "$y$"];
     const MAX_BYTES: usize = 256;
 

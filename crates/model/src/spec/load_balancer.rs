@@ -34,8 +34,8 @@ pub struct LoadBalancer {
     /// The ports and protocols on which clients connect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<Listener>,
-    /// Registered instances: EC2 instance IDs (`i-…`), IP addresses, hostnames, or names of servers in a backend or discovery
-    /// source.
+    /// Registered instances. Each is an EC2 instance ID (`i-…`), an IP address, a hostname, or the name of a static or
+    /// discovered server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub instances: Vec<String>,
     /// An Auto Scaling group whose instances are also registered.
@@ -69,16 +69,16 @@ pub struct LoadBalancer {
     /// User-defined tags.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
-    /// `internet-facing` or `internal`. Only stored for API clients; HAProxy listens on all addresses in both cases.
+    /// `internet-facing` or `internal`. It is reported to API clients, but HAProxy always listens on all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheme: Option<String>,
-    /// Availability Zones. Only stored for API clients.
+    /// Availability Zones. They are reported to API clients, but do not affect HAProxy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub availability_zones: Vec<String>,
-    /// Subnet IDs. Only stored for API clients.
+    /// Subnet IDs. They are reported to API clients, but do not affect HAProxy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subnets: Vec<String>,
-    /// Security groups. Only stored for API clients.
+    /// Security groups. They are reported to API clients, but do not affect HAProxy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub security_groups: Vec<String>,
     /// The time at which an API client created the load balancer (RFC 3339).
@@ -169,7 +169,8 @@ impl Listener {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceCheck {
-    /// The check target: `TCP:PORT`, `SSL:PORT`, `HTTP:PORT/PATH` or `HTTPS:PORT/PATH`. HTTP and HTTPS checks require status 200.
+    /// The check target: `TCP:PORT`, `SSL:PORT`, `HTTP:PORT/PATH` or `HTTPS:PORT/PATH`. HTTP and HTTPS checks require
+    /// status 200.
     pub target: String,
     /// The interval between checks, in seconds.
     pub interval: u16,
@@ -277,7 +278,7 @@ pub struct InstancePolicies {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Attributes {
-    /// Cross-zone load balancing. Only stored for API clients; HAProxy always balances across all zones.
+    /// Cross-zone load balancing. It is reported to API clients, but HAProxy always balances across all zones.
     pub cross_zone: bool,
     /// The number of seconds after which an idle connection is closed.
     pub idle_timeout: u16,
@@ -337,7 +338,7 @@ impl LoadBalancer {
     /// Returns whether a discovered instance is excluded, individually or through its zone or subnet.
     pub fn excludes(&self, instance: &Endpoint) -> bool {
         let zone = instance.zone.as_ref();
-        // An `Endpoint` has no subnet field. Discovery marks an instance in an excluded subnet with weight 0 instead.
+        // An `Endpoint` has no subnet field. Instead, discovery gives weight 0 to an instance in an excluded subnet.
         let is_subnet_excluded = !self.except_subnets.is_empty() && instance.weight == 0;
         is_subnet_excluded
             || self.except_instances.contains(&instance.name)
@@ -349,13 +350,14 @@ impl LoadBalancer {
         format!("elb-{}-{port}", self.name)
     }
 
-    /// Returns `NAME.DOMAIN` if the spec publishes a wildcard record `*.DOMAIN`.
+    /// Returns the load balancer's DNS name, `NAME.DOMAIN`, if the spec publishes a wildcard record `*.DOMAIN`.
     pub fn dns_name(&self, spec: &super::Spec) -> Option<String> {
         let (_, domain) = wildcard_record(spec)?;
         Some(format!("{}.{domain}", self.name).to_ascii_lowercase())
     }
 
-    /// Returns the Route 53 zone ID of the wildcard record, if the spec identifies the zone by ID.
+    /// Returns the Route 53 zone ID of the spec's first wildcard record. Returns `None` if that record specifies its
+    /// zone by name.
     pub fn zone_id<'s>(&self, spec: &'s super::Spec) -> Option<&'s str> {
         let (record, _) = wildcard_record(spec)?;
         record.provider.zone_id(&record.zone)

@@ -1,4 +1,5 @@
-//! Tests of the checks on proposed specs. Viewers have `SpecPermission::Preview`; `current` is the stored spec.
+//! Tests of the checks on a spec that a user submits. An admin has `SpecPermission::Apply`, and a viewer has
+//! `SpecPermission::Preview`. `current` is the spec that the fleet has already stored.
 
 use super::*;
 use crate::spec::load;
@@ -119,7 +120,7 @@ fn viewer_cannot_introduce_raw_config() {
         proposal_errors(&changed, SpecPermission::Preview, Some(&current)),
         []
     );
-    // A raw line counts as new if it is copied from a frontend to a backend.
+    // A stored raw line counts as new in another kind of section. Here a frontend's line is copied to a backend.
     let moved = SPEC_WITH_RAW.replace("option redispatch", "option httplog");
     let errors = proposal_errors(&moved, SpecPermission::Preview, Some(&current));
     assert_eq!(errors[0].path, "backends[0].raw[0]");
@@ -163,7 +164,7 @@ fn viewer_cannot_change_files_if_spec_loads_lua() {
         proposal_errors(&without_lua, SpecPermission::Preview, None),
         []
     );
-    // A Lua script could execute any file as code, so a viewer may not even change the deny list.
+    // Once the spec loads Lua, a script could execute any file as code. A viewer may then not even change a deny list.
     let current = spec(&text("lua-load b.lua", "192.0.2.1"));
     let same = text("lua-load b.lua", "192.0.2.1");
     assert_eq!(
@@ -188,7 +189,7 @@ fn health_check_errors(fields: &str, current: Option<&Spec>) -> Vec<String> {
 }
 
 #[test]
-fn health_check_of_private_addresses_is_rejected() {
+fn dns_health_check_is_rejected_if_all_addresses_are_private() {
     let check = "health_check: {port: 80}";
     let private_only = format!(", routing: multivalue, addresses: [private], {check}");
     let errors = health_check_errors(&private_only, None);

@@ -22,7 +22,7 @@ pub struct Publication {
     /// How long a leader without a quorum waits before it takes over a DNS name or moves an Elastic IP. The wait
     /// restarts whenever another leader makes a change.
     pub lease_ttl: TimeSpan,
-    /// The maximum number of Route 53 API requests for records, per second. AWS allows 10 per account.
+    /// The maximum number of Route 53 API requests per second for managing records. AWS allows 10 per account.
     pub requests_per_second: u16,
 }
 
@@ -111,10 +111,10 @@ pub enum DnsProvider {
 }
 
 impl DnsProvider {
-    /// Returns `zone` without its `/hostedzone/` prefix if it is a Route 53 zone ID, or `None` if it is a zone name.
+    /// Returns the Route 53 zone ID in `zone`, or `None` if `zone` is a zone name. Other providers have no zone IDs.
     ///
-    /// An ID consists of uppercase letters and digits. Without the prefix, it must start with `Z`. Only Route 53 has
-    /// zone IDs.
+    /// An ID consists of uppercase letters and digits. It is recognised by a leading `Z`, or by the prefix
+    /// `/hostedzone/`. That prefix is not part of the result.
     pub fn zone_id<'a>(&self, zone: &'a str) -> Option<&'a str> {
         let after_prefix = zone.strip_prefix("/hostedzone/");
         let id = after_prefix.unwrap_or(zone);

@@ -47,13 +47,15 @@ pub(crate) const KINDS: [DocumentKind; 4] = [
     DocumentKind::Overrides,
     DocumentKind::Blocks,
 ];
-/// The number of *seeds*: the configured peers through which a node finds the fleet. The first nodes are the seeds.
+/// The number of *seeds*: the configured peers through which a node finds the fleet. Nodes 0 to 2 are the seeds.
 pub(crate) const SEED_NODES: usize = 3;
-/// Added to the node index of a decommissioned seed, to give that seed an address at which no node listens.
+/// A decommissioned seed is simulated as an address at which no node listens. That address is computed from the seed's
+/// node index plus this offset.
 const DECOMMISSIONED_OFFSET: usize = 100;
 /// A term that no fleet can reach legitimately.
 const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
-/// Shorter than the production timeout, because it also models the keep-alives that close a dead connection early.
+/// The timeout for fetching a revision from a peer. It is shorter than in production, because the simulation has no
+/// keep-alives to detect a dead connection early.
 const FETCH_TIMEOUT: Millis = 5_000;
 
 /// An action or notification that a process passes to the event loop.
@@ -63,7 +65,7 @@ pub(crate) enum Effect {
         to: usize,
         packet: Packet,
     },
-    /// Fails the call if it has no reply after the given time.
+    /// Starts a timer that fails the call if no reply has arrived when `after` has elapsed.
     StartTimeout {
         call: u64,
         after: Millis,
@@ -124,7 +126,8 @@ pub(crate) struct ProcessConfig {
     pub(crate) index: usize,
     /// The fleet size.
     pub(crate) nodes: usize,
-    /// Whether the node replaces an older machine. Two of its three seeds are then decommissioned.
+    /// Whether the node replaces an older machine. Such a node is configured with three seeds of which two no longer
+    /// exist (they are *decommissioned*).
     pub(crate) is_replacement: bool,
     pub(crate) fleet: FleetName,
     pub(crate) clock: Clock,
@@ -168,7 +171,8 @@ pub(crate) struct NodeProcess {
     succession_attempts: u64,
     /// The term won in the last succession, until the next refresh consumes it.
     elected_term: Option<Term>,
-    /// Whether the node has the revocation list. If so, it rejects connections from the simulation's revoked node.
+    /// Whether the node has the certificate revocation list. The list names one revoked node, and a node that has the
+    /// list rejects connections from that node.
     pub(crate) has_revocation_list: bool,
     /// The calls that await a reply, by call ID.
     calls: BTreeMap<u64, PendingCall>,
@@ -241,6 +245,7 @@ impl NodeProcess {
         let view = Arc::new(membership.initial_view()?);
 
         let interval = timing.gossip_interval;
+        // How long a repair waits for the leader's push, before it fetches the revision itself.
         let push_grace_period = interval / 4;
         let poll_interval = interval * 2;
         let repairs = KINDS.map(|kind| RepairState::new(kind, push_grace_period, poll_interval));
@@ -253,7 +258,7 @@ impl NodeProcess {
 
         let revocation_check_may_time_out = false;
         Ok(Some(Self {
-            // The epoch keeps call IDs unique across restarts.
+            // The upper 32 bits of a call ID hold the epoch, which keeps call IDs unique across restarts.
             next_call: process_config.epoch << 32,
             config: process_config,
             id,
@@ -377,7 +382,8 @@ impl NodeProcess {
         }
     }
 
-    /// Reports the hung disk in gossip. While its disk hangs, the node follows any leader that it sees in gossip.
+    /// Simulates an agent whose disk has stopped responding. The node reports the hung disk in gossip, withdraws its
+    /// leadership claim, and follows any leader that it sees in gossip.
     pub(crate) fn handle_hung_disk(&mut self, now: Millis) {
         let facts = hanging::degraded_facts(&self.gossip.local_facts());
         if self.gossip.publish(facts) {
@@ -389,7 +395,7 @@ impl NodeProcess {
         self.view = Arc::new(view);
     }
 
-    /// Returns whether the leader has yet to confirm this node as a member of the fleet.
+    /// Returns `true` until the leader has confirmed this node as a member of the fleet.
     pub(crate) fn is_unadmitted(&self) -> bool {
         self.view
             .local_member()
@@ -413,7 +419,7 @@ impl NodeProcess {
     }
 
     pub(crate) fn store_implausible_term(&mut self) {
-        // A disk error is reported by the next operation that needs the disk.
+        // A disk error can be ignored here, because the next operation that needs the disk reports it.
         let _ = self.documents.raise_term(IMPLAUSIBLE_TERM);
         self.effects.push(Effect::Refresh);
     }
@@ -477,7 +483,7 @@ impl NodeProcess {
                 self.on_conflict_sync_reply(reply);
             }
             PendingCall::Revocations(peer) => self.on_revocations_reply(peer, &reply),
-            // Only timeouts arrive here; responses go to `on_cloud_reply`.
+            // An AWS call gets here only when it times out. `on_cloud_reply` handles the responses.
             PendingCall::Cloud => {}
             PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
             PendingCall::Succession { attempt, peer } => {

@@ -1,7 +1,8 @@
 //! Tests of *sessions*, the short-lived certificates that `hafleet login` obtains. A session expires, can be revoked,
 //! and is never renewed.
 //!
-//! The client `job` signs in with a CI job's ID token, which the provider `ci` maps to the user `deployer`.
+//! The client `job` signs in with a CI job's ID token. The spec configures an OIDC provider named `ci`, which maps that
+//! token to the user `deployer`.
 
 use std::fs;
 use std::process::Command;
@@ -81,7 +82,7 @@ fn dashboard_reports_an_expired_session_and_resumes_after_login() {
         login.expect_code(0);
     };
     let cookies = fleet.scratch().new_path("cookies");
-    // Returns the response body, followed by the expansion of `suffix`, which is a curl `-w` format.
+    // Returns the response body followed by `suffix`, in which curl expands variables such as `%{http_code}`.
     let get = |url: &str, suffix: &str| {
         let mut curl = Command::new("curl");
         curl.args(["-s", "-m60", "-w", suffix, url]);
@@ -89,8 +90,8 @@ fn dashboard_reports_an_expired_session_and_resumes_after_login() {
         fleet.outside().output(&mut curl)
     };
 
-    // Start the dashboard with a long session, so that the session cannot expire during startup. The dashboard connects
-    // to the fleet only when the first page is requested. By then, the short session has replaced the long one.
+    // Start the dashboard with a long session, so that the session cannot expire during startup. Then replace it with a
+    // short session. The dashboard uses the short one, because it connects to the fleet only at the first page request.
     login("ci");
     let dashboard = Watcher::start(&job, "dashboard --no-browser");
     dashboard.wait_line("http://");
@@ -145,7 +146,8 @@ fn revoking_a_user_invalidates_sessions_and_earlier_tokens_on_every_node() {
     let replayed = fleet.login_with_token(&job, "ci", &token, &[]);
     replayed.expect_failure(EXIT_REFUSED, &["was revoked"]);
 
-    // A token issued after the revocation is accepted, because the provider decides who can sign in again.
+    // A token issued after the revocation is accepted. To lock a user out permanently, the OIDC provider must stop
+    // issuing tokens.
     wait_until("a newer token is accepted", FLEET_TIMEOUT, || {
         let login = fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[]);
         login.code == Some(0)
@@ -155,7 +157,7 @@ fn revoking_a_user_invalidates_sessions_and_earlier_tokens_on_every_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn revoking_a_session_by_serial_spares_another_user_with_the_same_name() {
+fn revocation_by_serial_does_not_affect_another_user_with_the_same_name() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     let job = fleet.client_as("job", &[1]);
     let token = issuer.token(job_claims());
@@ -168,8 +170,8 @@ fn revoking_a_session_by_serial_spares_another_user_with_the_same_name() {
             .client()
             .run(&[&command[..], &[option, value]].concat())
     };
-    // So far only the session uses the name `deployer`. The root CA keeps no record of sessions, so it treats the name
-    // as unknown and requires `--force`.
+    // First try to revoke by name, while only the session has the name `deployer`. The root CA keeps no record of
+    // sessions, so the command treats the name as unknown and requires `--force`.
     revoke("--person", "deployer").expect_failure(EXIT_INVALID, &["hafleet login", "--force"]);
 
     // Create a second user called `deployer`, with a certificate from the root CA.
@@ -211,8 +213,8 @@ fn old_agent_blocks_sign_in_and_renews_no_session() {
     });
     fleet.wait_sign_in_port(1);
 
-    // Downgrade node 3. Its old store has the intermediate CA, so the old agent can issue certificates. It must still
-    // refuse to renew a session.
+    // Downgrade node 3. Its old store has the intermediate CA, so the old agent is able to issue certificates. Even so,
+    // the old agent must not renew a session.
     fleet.node(3).terminate_agent();
     fs::remove_dir_all(upgraded_settings.data_dir()).unwrap();
     fs::rename(&old_store, upgraded_settings.data_dir()).unwrap();

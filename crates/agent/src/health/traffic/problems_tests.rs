@@ -1,4 +1,5 @@
-//! Tests of traffic problems.
+//! Tests of the problems that `hafleet status` derives from the nodes' traffic reports. An *incident* is a period in
+//! which requests to a frontend or backend fail.
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
@@ -100,7 +101,7 @@ fn unanswered(name: &str, kind: ProxyKind, sequence: u64) -> Option<TrafficFailu
 }
 
 /// Returns statistics for backend `site`, in which `failed` of 300 connection attempts fail. If more than 5 fail, the
-/// backend is marked as failing. The latency ranges from `min_ms` to 1.2 times `min_ms`.
+/// backend is marked as failing, since an arbitrary time. The latency ranges from `min_ms` to 1.2 times `min_ms`.
 fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
     vec![BackendPerformance {
         backend: "site".into(),
@@ -114,7 +115,7 @@ fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
 }
 
 #[test]
-fn unrouted_requests_are_blamed_on_the_change_and_rollback_is_suggested() {
+fn unrouted_requests_after_a_spec_change_suggest_a_rollback() {
     let view = fleet(3, |_, report| {
         report.traffic_failures = unanswered("web", ProxyKind::Frontend, 33);
     });
@@ -131,7 +132,8 @@ fn unrouted_requests_are_blamed_on_the_change_and_rollback_is_suggested() {
     );
     assert_eq!(problem.cause, "Started with spec 4.33");
     assert_eq!(problem.remedy, "hafleet rollback 4.31 --wait 30s");
-    // If the incident started with 4.32, a rollback would also undo the newer 4.33. The remedy is then a diff.
+    // If the incident started with 4.32, a rollback would also undo the newer 4.33. The remedy then only shows what
+    // 4.32 changed.
     let view = fleet(3, |_, report| {
         report.traffic_failures = unanswered("web", ProxyKind::Frontend, 32);
     });
@@ -142,7 +144,7 @@ fn unrouted_requests_are_blamed_on_the_change_and_rollback_is_suggested() {
 fn server_errors_become_critical_at_50_percent() {
     for (failed, level) in [(40, Level::Warning), (100, Level::Critical)] {
         let view = fleet(2, move |_, report| {
-            // Convert the incident, so that `failed` of its 200 requests get a 5xx response.
+            // Turn the unanswered requests into server errors: `failed` of the 200 requests get a 5xx response.
             let mut failures = unanswered("site", ProxyKind::Backend, 33).unwrap();
             failures.server_errors = std::mem::take(&mut failures.no_response);
             failures.server_errors[0].failed_requests = failed;
@@ -158,7 +160,7 @@ fn server_errors_become_critical_at_50_percent() {
 }
 
 #[test]
-fn down_backend_is_not_reported_twice() {
+fn unanswered_requests_are_not_reported_if_the_backend_is_down() {
     let view = |is_down| {
         fleet(2, move |number, report| {
             report.traffic_failures = unanswered("site", ProxyKind::Backend, 33);
@@ -178,7 +180,7 @@ fn down_backend_is_not_reported_twice() {
     };
     let (some_servers_down, all_servers_down) = (view(false), view(true));
     assert_eq!(detect(&some_servers_down).len(), 1);
-    // The problem `backend-down`, which is detected elsewhere, covers this case.
+    // If all servers are down, another module reports the problem `backend-down`, so no traffic problem is added.
     assert_eq!(detect(&all_servers_down), []);
 }
 

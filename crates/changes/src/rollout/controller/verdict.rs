@@ -1,7 +1,8 @@
 //! Acts on the verdict of a wave: advances or pauses the rollout.
 //!
-//! A wave is analysed for at least the rollout's `settle` time. If there is too little traffic for a verdict, the
-//! analysis continues until the `patience` timeout.
+//! The spec's `rollout` section has two time settings. A wave is analysed for at least the `settle` time. If there is
+//! too little traffic for a verdict, the analysis continues until the `patience` timeout. The wave is then
+//! *inconclusive*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use super::last_wave::LastWave;
 use super::{RollbackCause, RolloutController, Wave, has_same_candidate_and_nodes};
 use crate::rollout::waves::Advance;
 
-/// The minimum analysis time of a manual rollout, which has no plan to specify one.
+/// The `settle` time of a manual rollout. An automatic rollout takes this time from its [`RolloutPlan`], but a manual
+/// rollout has no plan.
 const MANUAL_SETTLE: Duration = Duration::from_secs(60);
 
 pub(super) fn analysis_rules(rollout: &Rollout) -> AnalysisRules {
@@ -30,8 +32,8 @@ pub(super) fn analysis_rules(rollout: &Rollout) -> AnalysisRules {
     };
     AnalysisRules {
         min_duration: settle,
-        // If critical problems predate the rollout, the change may be an urgent fix, so the analysis does not wait
-        // for more traffic.
+        // The timeout is normally `patience`. But if `hafleet status` showed critical problems before the rollout, the
+        // candidate may be an urgent fix. The analysis then ends after `settle`, without waiting for more traffic.
         timeout: match plan.preexisting_problems.is_empty() {
             true => plan.rules.patience.duration().max(settle),
             false => settle,
@@ -42,7 +44,7 @@ pub(super) fn analysis_rules(rollout: &Rollout) -> AnalysisRules {
 }
 
 impl RolloutController {
-    /// Extends the deadline of `rollout` so that this leader can analyse its wave from the beginning.
+    /// Extends the deadline of `rollout`, so that this leader has time to analyse the current wave from the beginning.
     pub(super) async fn extend_deadline(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         if rollout.paused().is_some() || !rollout.needs_renewal(now_ms()) {
             return Ok(());
@@ -62,7 +64,8 @@ impl RolloutController {
         };
         let progress = wave.progress();
         wave.wait_reason.clear();
-        // A wave is *suspended* after a suspected regression. It gets no verdict until the candidate is tried again.
+        // After a suspected regression, the wave is *suspended*: the canaries stop running the candidate until a retry.
+        // A paused or suspended wave gets no verdict.
         if plan.paused.is_some() || progress.suspension.is_some() {
             return Ok(());
         }
@@ -80,7 +83,7 @@ impl RolloutController {
             .cloned()
             .collect();
         if !new_problems.is_empty() {
-            // New critical problems delay the next wave, and pause the rollout if they outlast the analysis timeout.
+            // New critical problems delay the next wave. If they persist until the analysis timeout, pause the rollout.
             let reason = format!(
                 "there are new critical problems: {}",
                 new_problems.join(", ")
@@ -92,8 +95,9 @@ impl RolloutController {
             return self.pause(rollout, &reason, plan.conclusion.as_ref()).await;
         }
 
-        // With `then: pause`, an inconclusive wave pauses for an admin's approval. That pause sets `plan.conclusion`.
-        // If the field is already set, an admin has resumed the wave, so it needs no second approval.
+        // With `then: pause`, an inconclusive wave pauses the rollout until an admin resumes it. Pausing sets
+        // `plan.conclusion`. If that field is already set here, an admin has therefore resumed this wave, and no second
+        // approval is needed.
         let needs_approval = conclusion.verdict != Verdict::Passed
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
@@ -131,7 +135,8 @@ impl RolloutController {
         rollout: &Arc<Rollout>,
         conclusion: Option<Conclusion>,
     ) -> Result<(), Failure> {
-        // Promotion is itself the final wave, to all nodes. Prepare its analysis, in case this call promotes.
+        // This call may promote the candidate. A promotion is the last wave, which reaches all remaining nodes and is
+        // also monitored. Prepare that monitoring in advance.
         self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
         let provenance = &rollout.provenance;
         let force = false;
@@ -151,7 +156,8 @@ impl RolloutController {
         Ok(())
     }
 
-    /// Returns the author of this controller's writes. `trial` is the former term for a rollout.
+    /// Returns the author to record for this controller's writes, such as `lb1 (trial)`. A rollout used to be called a
+    /// trial.
     pub(super) fn author(&self) -> String {
         format!("{} (trial)", self.rollouts.fleet.node)
     }

@@ -1,8 +1,9 @@
 //! `hafleet adopt --merge` and `--settle`, which turn the nodes' adopted haproxy.cfg files into one spec.
 //!
-//! An adopted haproxy.cfg is the node's *local configuration* (`own_configuration` in the API). The merged spec holds a
-//! template, in which lines that all nodes share appear once. Wherever the configurations disagree, the template has a
-//! *difference*: a conditional with each node's version. A user *settles* a difference by choosing one version for all.
+//! `hafleet adopt` records a node's existing haproxy.cfg as its *local configuration* (`own_configuration` in the API).
+//! The merged spec holds one template for all nodes. Lines that all nodes share appear in it once. Wherever the
+//! configurations disagree, the template has a *difference*: a conditional with each node's version of the lines.
+//! A user *settles* a difference by choosing one node's version for all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
@@ -64,8 +65,8 @@ struct MergeReport {
     remarks: Vec<String>,
 }
 
-/// Merges the nodes' local configurations into one spec, applies it, and switches those nodes to it. The files that the
-/// configurations refer to are copied into the spec, unless `leave_files` is set.
+/// Merges the nodes' local configurations into one spec, applies the spec, and switches those nodes to it. Maps and
+/// other files that the configurations refer to are copied into the spec, unless `leave_files` is set.
 pub(super) async fn merge(
     skip_prompt: bool,
     leave_files: bool,
@@ -208,7 +209,7 @@ pub(super) async fn settle(
     let comment = format!("settled {}", arguments.join(" "));
     let entries = files_after_settling(current.as_ref(), old_text, &merged_template.to_template());
     let file_names: Vec<_> = entries.keys().cloned().collect();
-    // The fleet already stores the contents of these files.
+    // Nothing needs uploading, because the fleet already stores the contents of these files.
     let files = SpecFiles {
         entries,
         contents: HashMap::new(),
@@ -246,7 +247,8 @@ pub(super) async fn settle(
     })
 }
 
-/// Returns the files of the `current` spec, except those that `old_text` refers to but `settled_text` no longer does.
+/// Returns the files of the `current` spec, without the files that settling has made unused. `old_text` and
+/// `settled_text` are the template before and after settling.
 fn files_after_settling(
     current: Option<&Spec>,
     old_text: &str,
@@ -382,6 +384,7 @@ async fn apply_merged(
         expected_revision: expected_revision.unwrap_or_default(),
         comment: comment.to_owned(),
         force_without_majority: false,
+        // The time that this command has run so far, for the trace of the write.
         spent: client::elapsed_since_start(),
         files: files.contents,
         // Skip the rollout.
@@ -407,8 +410,8 @@ fn merged_spec(
     files.append(&mut spec.files);
     spec.files = files;
     let template = merged.to_template();
-    // A template without conditionals is already a plain haproxy.cfg. The exception is text that was escaped because it
-    // looks like template syntax, as in `{{ "{%" }}`. Only the template engine can unescape such text.
+    // A template without conditionals is usually a plain haproxy.cfg. However, merging escapes any text that looks like
+    // template syntax: `{%` becomes `{{ "{%" }}`. Such an escape must still pass through the template engine.
     let is_plain = merged.difference_count() == 0 && !template.contains("{{ \"");
     match is_plain {
         true => spec.haproxy_cfg = Some(template),

@@ -1,8 +1,10 @@
 //! `hafleet pki`: manages the fleet's CAs and the certificates of nodes and users.
 //!
-//! A command signs locally if the root CA's key is on this machine. Otherwise it issues and revokes user certificates
-//! through an agent, which has the intermediate CA. Agents also create join tokens and distribute certificate
-//! revocation lists (CRLs). An *identity* is a certificate with its key and the root CA's certificate.
+//! If the root CA's key is on this machine, commands use it to sign locally. Without that key, user certificates can
+//! still be issued and revoked through an agent, which has the intermediate CA. Agents also create join tokens and
+//! distribute certificate revocation lists (CRLs).
+//!
+//! An *identity* on disk is three files: a certificate, its key, and the root CA's certificate.
 
 mod admissions;
 pub(crate) mod args;
@@ -158,7 +160,7 @@ fn save_identity(
         replace_identity(issued, ca_pem, &files)?;
         return Ok(files);
     }
-    // `save` fails instead of overwriting files.
+    // If the directory has an unexpired identity, `save` fails, because it never overwrites files.
     issued.save(ca_pem, directory).map_err(Failure::invalid)
 }
 
@@ -180,8 +182,9 @@ pub(crate) fn issue_and_record(
     request: IssueRequest,
 ) -> Result<(Revocations, IssuedCertificate), Failure> {
     let revocations = crl_files::load(root_ca, directory)?;
-    // Revoking a *holder* (a node or user) covers all its certificates that started before that time. If this holder
-    // was revoked, the new certificate must therefore start after the revocation.
+    // A *holder* is the node or user that a certificate names. Revoking a holder revokes every certificate whose
+    // validity starts before the revocation. If this holder was revoked, the new certificate's validity must therefore
+    // start after the revocation.
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request
@@ -196,6 +199,7 @@ pub(crate) fn issue_and_record(
 struct CertificateOutput {
     file: PathBuf,
     subject: String,
+    /// The node or user that the certificate names.
     identity: Option<String>,
     spiffe_id: Option<String>,
     /// Whether this is a CA certificate.

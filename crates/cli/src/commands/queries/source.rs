@@ -174,9 +174,11 @@ fn mask_password(text: &str) -> Option<String> {
     (!user.contains(['/', '['])).then(|| format!("{user}:***@{rest}"))
 }
 
-/// Returns `url` with its password masked, if the parsed `path` contains `@`. Such a URL is ambiguous. For example,
-/// `ada:12/34@lb1/stats` parses as host `ada` and port 12, but the user may have meant the password `12/34`. Showing
-/// the parsed host and port would then reveal the start of the password.
+/// Returns the text to show for an ambiguous URL, which is `url` with its password masked. Returns `None` if the parsed
+/// host and port are safe to show instead.
+///
+/// A URL is ambiguous if its parsed `path` contains `@`. For example, `ada:12/34@lb1/stats` parses as host `ada` and
+/// port 12, but the user may have meant the password `12/34`. Showing `ada:12` would reveal the start of that password.
 fn mask_ambiguous_url(url: &str, path: &str) -> Option<String> {
     if !path.contains('@') {
         return None;
@@ -243,8 +245,9 @@ fn split_host_and_port(address: &str) -> (&str, Option<&str>) {
 
 /// Returns the offset from which to search for the `/` that starts the path. This is normally 0.
 ///
-/// Users often do not percent-encode passwords, so a password may contain `/`, as in `ada:s3/cret@lb1/stats`. The text
-/// before the first `/` then looks like `HOST:PORT` with an invalid port, and the search must start after the last `@`.
+/// Users often do not percent-encode passwords, so a password may contain `/`, as in `ada:s3/cret@lb1/stats`. This case
+/// is recognised by the text before the first `/`: `ada:s3` is not a valid `HOST:PORT`. The search then starts after
+/// the last `@`.
 fn path_search_start(url: &str) -> usize {
     let before_slash = url.split('/').next().unwrap_or_default();
     let port = before_slash.rsplit_once(':').map(|(_, port)| port);
@@ -357,7 +360,8 @@ mod tests {
 
     #[test]
     fn malformed_and_ambiguous_urls_do_not_reveal_passwords() {
-        // The passwords consist only of `4711`, `secret` and separators, so `is_leak` also detects a partial leak.
+        // Every fragment of these passwords is either `4711` or `secret`. `is_leak` searches for both strings, so it
+        // also detects the leak of only part of a password.
         let urls = [
             "http://ada:4711/secret@lb1/stats",
             "http://ada:secret@secret/secret@lb1/stats",

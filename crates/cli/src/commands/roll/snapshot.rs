@@ -47,8 +47,8 @@ struct ServerRow {
 }
 
 impl ObservedServer {
-    /// Returns whether the server is included in load balancing. That is true even if it has failed some health checks
-    /// (`going_down`) or has no health checks (`unchecked`).
+    /// Returns whether HAProxy balances new traffic to the server. This includes a server that has failed some health
+    /// checks but is not down yet (`going_down`), and a server without health checks (`unchecked`).
     fn is_in_rotation(&self) -> bool {
         matches!(self.state.as_str(), "up" | "going_down" | "unchecked")
     }
@@ -140,7 +140,8 @@ impl BackendSnapshot {
             .all(|(_, observed)| !observed.is_in_rotation())
     }
 
-    /// Returns the load balancers on which `server` is not in maintenance. These can still send it sticky sessions.
+    /// Returns the load balancers on which `server` is not in maintenance. They can still send sticky sessions to the
+    /// server, even if it is draining.
     pub(super) fn not_in_maintenance_on(&self, server: &str) -> Vec<&str> {
         let matching = self
             .observations(server)
@@ -148,7 +149,7 @@ impl BackendSnapshot {
         matching.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Returns the load balancers on which `server` is in maintenance. These run no health checks for it.
+    /// Returns the load balancers on which `server` is in maintenance. They run no health checks for the server.
     pub(super) fn in_maintenance_on(&self, server: &str) -> Vec<&str> {
         let matching = self
             .observations(server)

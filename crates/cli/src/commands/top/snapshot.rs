@@ -57,7 +57,7 @@ pub(super) struct Server {
     pub(super) check: String,
     /// The description of the last health check, such as `Layer4 connection problem: Connection refused`.
     pub(super) detail: String,
-    /// The time since the last state change, in seconds. If the nodes differ, this is the longest time.
+    /// The time since the last state change, in seconds. This is the maximum over all nodes.
     pub(super) seconds: u64,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
@@ -70,6 +70,7 @@ impl From<Overview> for Snapshot {
         let mut nodes = Vec::new();
         let mut backends: BTreeMap<String, Backend> = BTreeMap::new();
         let mut servers: BTreeMap<(String, String), Server> = BTreeMap::new();
+        // The (backend, server) names of the servers that are not up on at least one node.
         let mut not_up = BTreeSet::new();
         for mut node in overview.nodes {
             for view in std::mem::take(&mut node.backends) {
@@ -117,7 +118,7 @@ fn merge_server_view(server: &mut Server, view: ServerView) {
     server.backend = view.backend;
     server.name = view.name;
     server.backup = view.backup;
-    // If the server is not up on some node, show that node's check result, because it explains the failure.
+    // Prefer the check result of a node on which the server is not up, because that result explains the failure.
     if server.check.is_empty() || view.status != "UP" {
         server.check = view.check;
         server.detail = view.detail;
@@ -236,7 +237,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn unchecked_and_going_down_servers_count_as_up() {
+    fn server_counts_as_up_until_haproxy_takes_it_out_of_service() {
+        // Each case has one server's status on two nodes, and the resulting number of servers that are up. `UP 1/3` is
+        // a server that has started to fail its checks, and `DOWN 1/2` is a server that has started to recover.
         for (statuses, expected) in [
             (["no check", "no check"], 1),
             (["UP", "UP 1/3"], 1),

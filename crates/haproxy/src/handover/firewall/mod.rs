@@ -1,10 +1,11 @@
 //! Temporary firewall rules that drop or queue SYNs during a *handover*, the switch from the old to the new HAProxy.
 //!
 //! Invariant I7: an agent that dies or hangs at any point never leaves a rule that blocks traffic. A rule matches only
-//! while it is *armed* by an entry in a kernel list. The kernel expires that entry after [`ARM_TTL`].
+//! while it is *armed*. The agent arms a rule by adding an entry to a kernel list, which the rule checks. The kernel
+//! expires that entry after [`ARM_TTL`].
 //!
-//! All rules are in a per-node chain or table, which the agent removes at startup. Nothing else in the firewall is read
-//! or changed.
+//! Each node keeps its rules in its own iptables chain or nftables table. At startup, the agent removes any such chain
+//! or table that an earlier run left behind. Nothing else in the firewall is read or changed.
 
 mod nft;
 mod recent;
@@ -25,7 +26,7 @@ use crate::binary::search_paths;
 pub(super) use nft::NftTable;
 pub(super) use recent::RecentRules;
 
-/// How long armed rules match unless they are disarmed or re-armed. The kernel enforces this limit.
+/// How long the rules stay armed after the last call of [`Firewall::arm`]. The kernel enforces this limit.
 pub(crate) const ARM_TTL: Duration = Duration::from_secs(2);
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,7 +83,8 @@ impl FirewallChoice {
         }
     }
 
-    /// Returns a program that the preferred firewall lacks, or `None` if any candidate firewall is fully installed.
+    /// Returns `None` if all programs of at least one candidate firewall are installed. Otherwise returns a missing
+    /// program of the first candidate.
     pub(crate) fn missing_program(self) -> Option<&'static str> {
         let (preferred, fallbacks) = self.candidates().split_first()?;
         let missing = preferred.first_uninstalled_program()?;
@@ -106,7 +108,7 @@ impl FirewallChoice {
 pub(crate) enum Target {
     /// Drops the packet. The client retransmits it after 1 s.
     Drop,
-    /// Holds the packet in the NFQUEUE with this number. Packets pass if no process is bound to the queue.
+    /// Holds the packet in the NFQUEUE with this number. If no process is bound to that queue, the packet is accepted.
     Queue(u16),
 }
 
@@ -131,7 +133,7 @@ pub enum FirewallError {
     /// The iptables rules could not be armed or disarmed.
     #[error("{} could not be written", path.display())]
     Arm {
-        /// The file in `/proc/net/xt_recent` of the kernel list that arms the rules.
+        /// The file in `/proc/net/xt_recent` through which the agent arms the rules.
         path: PathBuf,
         source: io::Error,
     },
@@ -197,8 +199,10 @@ impl Firewall {
     }
 
     /// Removes the node's rules from the firewall `kind`, including rules that an earlier agent run left behind.
-    /// Returns `true` if no rules remain. Removal can fail, for example while another program holds the xtables lock.
-    /// The remaining rules are then unarmed and block nothing.
+    /// Returns `true` if no rules remain.
+    ///
+    /// Removal can fail, for example while another program holds the xtables lock. That is harmless, because the
+    /// remaining rules are unarmed and block nothing.
     pub(crate) async fn remove(kind: FirewallChoice, chain: &str) -> bool {
         match kind {
             FirewallChoice::Nft => NftTable::remove(chain).await,

@@ -11,8 +11,8 @@ use crate::spec::{
     Route,
 };
 
-/// The maximum number of entries in a list that is rendered on one line. HAProxy allows only 64 words per line, and the
-/// rest of the directive needs some of them.
+/// The maximum length of a list that is rendered on one line of `haproxy.cfg`. HAProxy allows only 64 words per line,
+/// and the rest of the directive also counts toward that limit.
 const MAX_INLINE_VALUES: usize = 40;
 
 impl Validator<'_> {
@@ -26,7 +26,7 @@ impl Validator<'_> {
         for (index, access) in frontend.access.iter().enumerate() {
             self.check_access(&format!("{path}.access[{index}]"), frontend.mode, access);
         }
-        // Rate limits beyond `MAX_PER_FRONTEND` are not checked individually. They cause a single error below.
+        // Check only the first `MAX_PER_FRONTEND` rate limits. If there are more, one error below covers them all.
         let limits = frontend
             .rate_limits
             .iter()
@@ -137,7 +137,7 @@ impl Validator<'_> {
                 );
                 self.error(path.as_str(), message);
             }
-            // Like header values, query values must not contain control characters.
+            // Reuse the check for header values, because query values must not contain control characters either.
             self.check_header_value(&path, value.as_deref().unwrap_or_default());
         }
         if let Some(share) = route.share.filter(|share| *share > 100) {
@@ -369,6 +369,7 @@ impl Validator<'_> {
         self.check_inline_count(path, url_paths.len());
     }
 
+    /// Checks a list whose entries each become one word in `haproxy.cfg`, such as HTTP methods or content types.
     fn check_words(&mut self, path: &str, words: &[String]) {
         for (index, word) in words.iter().take(MAX_INLINE_VALUES).enumerate() {
             self.check_word(&format!("{path}[{index}]"), word);
@@ -376,6 +377,7 @@ impl Validator<'_> {
         self.check_inline_count(path, words.len());
     }
 
+    /// Checks that a list of `count` entries fits on one line of `haproxy.cfg`.
     pub(super) fn check_inline_count(&mut self, path: &str, count: usize) {
         if count > MAX_INLINE_VALUES {
             self.error(
