@@ -16,7 +16,7 @@ pub enum SourceError {
     /// The source is unreachable or timed out.
     #[error("{what} is unreachable: {reason}")]
     Unreachable { what: String, reason: String },
-    /// The source reported an internal error. Such a failure is not specific to this node or its credentials.
+    /// The source reported an internal error, so the fault is not with this node or its credentials.
     #[error("{what} failed: {reason}")]
     ServerError { what: String, reason: String },
     /// The source rejected the credentials, or they lack a permission.
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn throttling_is_distinguished_from_server_errors() {
-        // EC2 throttles with status 503, which would otherwise mean a server error.
+        // EC2 uses status 503 for both throttling and server errors. Only the error code distinguishes them.
         assert!(matches!(
             classify("RequestLimitExceeded", 503),
             SourceError::Throttled { .. }

@@ -24,7 +24,7 @@ const SETTINGS_FILE: &str = "login.json";
 pub(crate) struct LoginSettings {
     /// The default addresses for the next sign-in.
     pub sign_in_addresses: Vec<String>,
-    /// The default for `--endpoint`.
+    /// The agent addresses that later commands use if `--endpoint` is not given.
     pub endpoints: Vec<String>,
     pub provider: String,
     /// The `login` arguments that selected how to obtain the ID token, such as `--device`.
@@ -69,15 +69,15 @@ impl Session<'_> {
     }
 }
 
-/// Fails if `directory` holds an identity that `hafleet login` did not create. Even an expired or damaged identity is
-/// protected.
+/// Fails if `directory` holds an identity that `hafleet login` did not create, even if that identity is expired or
+/// damaged.
 pub(crate) fn ensure_replaceable(directory: &Path) -> Result<(), Failure> {
     let files = IdentityFiles::from_directory(directory);
     let exists = |path: &Path| path.symlink_metadata().is_ok();
     let is_replaceable = match exists(&files.certificate) {
         true => is_signed_in(directory),
-        // A key without a certificate may be left over from an interrupted sign-in. In that case the settings file
-        // exists too, because `save` writes it before the key.
+        // A key without a certificate may be replaced only if an interrupted sign-in left it behind. The settings file
+        // identifies that case, because `save` writes the settings before the key.
         false => !exists(&files.key) || exists(&directory.join(SETTINGS_FILE)),
     };
     if is_replaceable {
@@ -138,7 +138,7 @@ mod tests {
         ensure_replaceable(directory).unwrap_err();
         write(SETTINGS_FILE, "{}");
         ensure_replaceable(directory).unwrap();
-        // A damaged certificate may belong to another identity.
+        // A damaged certificate is protected, because it might not have come from a sign-in.
         write("cert.pem", "damaged");
         ensure_replaceable(directory).unwrap_err();
 

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 
 /// The maximum length of a gossip value, in bytes. A longer value could crowd other keys out of gossip messages.
 pub(crate) const MAX_VALUE_LEN: usize = 1024;
-/// The highest valid term. Only a forged term can be higher, and accepting it could make later terms overflow.
+/// The highest valid term. A higher term must be forged, and accepting it could make later terms overflow.
 pub(crate) const MAX_TERM: Term = Term(1 << 53);
 /// The maximum length of a string within a gossip value.
 const MAX_TEXT_LEN: usize = 480;
@@ -27,7 +27,7 @@ const MAX_CONDITION_LEN: usize = 240;
 /// The maximum length of an HAProxy version or exit status.
 const MAX_SHORT_TEXT_LEN: usize = 40;
 const MAX_KEY_CHARS_IN_ERROR: usize = 64;
-/// The bytes reserved for each condition's name, quotes and JSON escapes.
+/// The bytes that each condition needs in addition to its message: for its name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
 // The gossip keys. Some have obscure names, because a key cannot be renamed once it has been released.
@@ -76,11 +76,13 @@ const CLOCK_OFFSET: &str = "clock";
 const STATSD_ERROR: &str = "unsent_figures";
 const OTLP_ERROR: &str = "unsent_traces";
 const CONDITIONS: &str = "troubles";
-/// The key prefix for each document's newest revision.
+/// The prefix of the keys that contain each document's newest revision, such as `held.spec`.
 const NEWEST_REVISION_PREFIX: &str = "held.";
-/// The comma-separated documents for which the node has no revision. Peers ignore the `held.` keys of these documents.
-/// A node that switches fleets drops its documents, but cannot clear their `held.` keys: older agents would reject the
-/// whole report if such a key were empty.
+/// A comma-separated list of the documents for which the node has no revision. Peers ignore the `held.` keys of these
+/// documents.
+///
+/// A node needs this key when it switches fleets and drops its documents. It cannot set their `held.` keys to an empty
+/// value, because older agents would then reject its whole report.
 const MISSING_DOCUMENTS: &str = "missing_documents";
 /// The key prefix for the digest of each document's conflicts.
 const CONFLICTS_PREFIX: &str = "lost.";
@@ -98,7 +100,7 @@ pub(crate) const MAX_GONE: usize = 8;
 pub(crate) const MAX_ADMITTED: usize = 8;
 /// An upper bound on the number of ports that an agent listens on.
 const MAX_PORTS: usize = 16;
-/// The maximum number of machine IP addresses in a report. Even as IPv6 addresses, they fit in one gossip value.
+/// The maximum number of the machine's IP addresses in a report. This many IPv6 addresses fit in one gossip value.
 pub const MAX_MACHINE_ADDRESSES: usize = 20;
 
 /// A node's complete gossip state: its report and the cluster's own metadata.
@@ -112,8 +114,9 @@ pub struct Facts {
     /// The nodes that recently became unreachable from this node, with their generations. This is only a hint: each
     /// peer tests the connection itself.
     pub gone: BTreeMap<NodeId, u64>,
-    /// The joining nodes that this leader confirms as members. A joining node learns that it is a member when it sees
-    /// its ID here. Empty unless this node is the leader, has a quorum and is a confirmed member itself.
+    /// The joining nodes that the leader confirms as members. A joining node learns that it is a member when it sees
+    /// its ID here. Only a leader fills in this set, and only if that leader has a quorum and is a confirmed member
+    /// itself.
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
@@ -186,8 +189,11 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
 
 /// Encodes `facts` as key-value pairs, truncating long strings.
 ///
-/// Most absent fields get an empty value, because an omitted key would keep its last published value. Keys are never
-/// deleted. The gossip library, chitchat, announces a deletion only for a grace period, and resets peers that miss it.
+/// Most fields that are `None` or `false` are encoded as an empty value. If their keys were omitted, peers would keep
+/// the last published value.
+///
+/// Deleting a key is not an alternative. The gossip library, chitchat, announces a deletion only for a grace period,
+/// and a peer that misses the announcement has its copy of this node's state reset.
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
     let certificate = report.certificate.as_ref().map(truncate_certificate);
@@ -435,7 +441,7 @@ pub(crate) fn is_urgent(
         .any(|key| before.get(*key) != after.get(*key))
 }
 
-/// Encodes as many backends as fit in one value, and adds the rest to `omitted_count`.
+/// Encodes as many backends as fit in one gossip value, and counts the others in `omitted_count`.
 fn encode_degraded_backends(backends: &DegradedBackends) -> String {
     json_to_fit(backends, |backends| {
         let is_shorter = backends.worst.pop().is_some();
@@ -444,7 +450,8 @@ fn encode_degraded_backends(backends: &DegradedBackends) -> String {
     })
 }
 
-/// Encodes `value` as JSON, calling `shorten` until the result fits in one value or `shorten` returns `false`.
+/// Encodes `value` as JSON, calling `shorten` until the JSON fits in [`MAX_VALUE_LEN`]. `shorten` returns `false` if it
+/// cannot remove anything more, and the JSON is then returned as it is.
 fn json_to_fit<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool) -> String {
     let mut shortened = value.clone();
     loop {
@@ -465,8 +472,8 @@ fn shorten_traffic_failures(failures: &mut TrafficFailures) -> bool {
     failures.server_errors.pop().is_some() || failures.no_response.pop().is_some()
 }
 
-/// Drops the last alarm (a suspected regression). The first alarm is always kept, because a rollout's outcome may
-/// depend on it. Once no more alarms can be dropped, removes one character from the longest text instead.
+/// Drops the last *alarm*, which describes a suspected regression. If at most one alarm is left, removes one character
+/// from the longest text instead. The first alarm is always kept, because a rollout's outcome may depend on it.
 fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();
@@ -487,7 +494,8 @@ fn shorten_vips(vips: &mut BTreeMap<IpAddr, Option<VipOwnership>>) -> bool {
     clear_longest(ownerships.map(|ownership| &mut ownership.cause))
 }
 
-/// Clears the longest `cause` (the text that explains a move). Once all are empty, drops an Elastic IP instead.
+/// Clears the longest `cause` (the text that explains why an Elastic IP moved). If all causes are already empty, drops
+/// an Elastic IP instead.
 fn shorten_elastic_ips(elastic_ips: &mut BTreeMap<Ipv4Addr, ElasticIpPlacement>) -> bool {
     let placements = elastic_ips.values_mut();
     let has_cleared_cause = clear_longest(placements.map(|placement| &mut placement.cause));
@@ -634,7 +642,7 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-/// Truncates `text` so that it fits in [`MAX_TEXT_LEN`] bytes even after escaping.
+/// Truncates `text` so that it fits in [`MAX_TEXT_LEN`] bytes even after its special characters are escaped.
 pub(crate) fn truncate(text: &str) -> String {
     truncate_to(text, MAX_TEXT_LEN)
 }
@@ -668,7 +676,7 @@ fn truncate_apply(apply: &ApplyState) -> ApplyState {
     }
 }
 
-/// Truncates the three strings so that together they fit in one value.
+/// Truncates the three strings so that together they fit in one gossip value.
 fn truncate_local_configuration(configuration: &LocalConfiguration) -> LocalConfiguration {
     LocalConfiguration {
         author: truncate_to(&configuration.author, MAX_TEXT_LEN / 4),
@@ -692,7 +700,7 @@ fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
     }
 }
 
-/// Truncates the four strings so that together they fit in one value.
+/// Truncates the four strings so that together they fit in one gossip value.
 fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
     let shorten = |text: &String| truncate_to(text, MAX_SHORT_TEXT_LEN);
     DataPlane {

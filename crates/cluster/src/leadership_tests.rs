@@ -1,18 +1,26 @@
-//! Tests of the election state machine with simulated time, and a gossip interval of 1 s. A `Gone` peer has exited. A
-//! `Silent` peer has merely stopped sending heartbeats. An *unreachable* peer is one whose connection has broken.
+//! Tests of the election state machine, with simulated time and a gossip interval of 1 s.
 //!
-//! The expected times follow from the election delay:
+//! A peer can fail in these ways:
+//!
+//! - A `Gone` peer has exited.
+//! - A `Silent` peer has sent no heartbeats for so long that gossip has declared it dead.
+//! - An *unreachable* peer has a broken connection to this node. Its heartbeats may still arrive.
+//! - An *unresponsive* peer has neither a connection nor current heartbeats. Gossip may still list it as `Live`.
+//!
+//! When there is no leader, a node waits for the *election delay* and then claims a term. The delay is:
 //!
 //! - 10 s by default (the *full* delay)
 //! - 6 s if the leader is silent and unreachable, and this node is connected to a majority
 //! - 1.5 s if the leader exited, or if all nodes have responded with their claims (the *fast* delay)
 //!
-//! Each live peer with a lower ID adds 1.5 s. A change is noticed at the next 100 ms step, so a leader that exits at
-//! 30,000 ms is replaced at 31,600 ms.
+//! Each live peer with a lower ID adds 1.5 s to the delay. The fixture runs a step every 100 ms. For example, if the
+//! leader exits at 30,000 ms, the node notices at 30,100 ms and claims a term at 31,600 ms.
 //!
-//! A node *stalls* if `now` jumps ahead without a step. After a start or a stall, the node is *settling* and does not
-//! yet replace a failed leader. In a *succession*, a quorum confirms that no leader is reachable and promises the node
-//! a new term. The node then claims that term without a delay.
+//! A node *stalls* if `now` jumps ahead without a step. For a while after a start or a stall, the node is *settling*,
+//! and does not replace a failed leader.
+//!
+//! A *succession* skips the election delay. A quorum confirms that no leader is reachable, and promises the node a new
+//! term. The node then claims that term immediately.
 
 use super::*;
 
@@ -79,12 +87,12 @@ impl Fixture {
             .should_start_succession(self.now, &self.observation)
     }
 
-    /// Runs one election step, but does not confirm a claim, as if the store had failed.
+    /// Runs one election step. If the step claims a term, acts as if the store had failed to persist the claim.
     fn step_without_persisting(&mut self) -> Decision {
         self.leadership.observe(self.now, &self.observation)
     }
 
-    /// Runs one election step, and confirms any claim as persisted.
+    /// Runs one election step. If the step claims a term, acts as if the store had persisted the claim.
     fn step(&mut self) -> Decision {
         let decision = self.step_without_persisting();
         if let Decision::Claim(term) = decision {
@@ -129,7 +137,7 @@ fn lowest_id_claims_after_the_election_delay() {
 }
 
 #[test]
-fn delay_is_short_once_all_nodes_have_responded() {
+fn fast_delay_applies_once_all_nodes_have_responded() {
     let mut lowest = Fixture::new("a", &["b", "c"]);
     lowest.observation.have_all_responded = true;
     assert_eq!(
@@ -210,7 +218,8 @@ fn silent_leader_gets_the_full_delay() {
     );
 }
 
-/// Returns node `a` after following `c` for 30 s. `c` is now silent, and has been unreachable since `unreachable_ms`.
+/// Returns node `a`, which has followed the leader `c` for 30 s. `c` has just become silent, and has been unreachable
+/// since the time `unreachable_ms`.
 fn with_unreachable_leader_since(unreachable_ms: u64) -> Fixture {
     let mut fixture = Fixture::new("a", &["b"]);
     fixture.observation.is_majority_connected = true;
@@ -509,7 +518,7 @@ fn stalled_follower_does_not_claim_on_stale_observations() {
 }
 
 #[test]
-fn only_a_stall_of_two_gossip_intervals_interrupts_the_leader() {
+fn leader_is_interrupted_only_by_a_stall_of_two_gossip_intervals() {
     let mut fixture = Fixture::new_leader("a", &["b"]);
     // `record_activity` shows that the node is running, so these 2.7 s without a step are not a stall.
     for _ in 0..3 {
@@ -531,7 +540,8 @@ fn only_a_stall_of_two_gossip_intervals_interrupts_the_leader() {
     assert!(matches!(fixture.leadership.role(), Role::Undecided { .. }));
 }
 
-/// Returns node `b` after following `a` for 30 s. `a` now has the given `presence` and is unresponsive.
+/// Returns node `b`, which has followed the leader `a` for 30 s. `a` has just become unresponsive, and has the given
+/// `presence`.
 fn with_unresponsive_leader(presence: Presence) -> Fixture {
     let mut fixture = Fixture::new("b", &["c"]);
     fixture.set_peer(peer("a", Presence::Live, Some(Term(3))));
@@ -555,7 +565,7 @@ fn succession_starts_immediately_and_claims_the_promised_term() {
             .leadership
             .on_succession_finished(fixture.now, Some(Term(4)));
         assert!(delay.is_zero());
-        // The succession attempt has persisted the promised term.
+        // A real succession persists the promised term, which raises `highest_term`.
         fixture.observation.highest_term = Term(4);
         assert_eq!(fixture.step(), Decision::Claim(Term(4)));
     }
@@ -625,7 +635,7 @@ fn stalled_node_does_not_start_a_succession() {
 }
 
 #[test]
-fn only_the_named_successor_claims_immediately() {
+fn only_the_successor_chosen_by_the_leader_claims_immediately() {
     for (local_id, expected) in [("b", Decision::Claim(Term(4))), ("c", Decision::NoChange)] {
         let mut fixture = Fixture::new(local_id, &[]);
         let leader = peer("a", Presence::Live, Some(Term(3)));

@@ -1,7 +1,7 @@
 //! Tests of three rules in [`Membership`]:
 //!
-//! - A new node is ineligible for leadership until the leader of the existing members *admits* it.
-//! - A term far above those of the other nodes is *implausible*, and is treated as forged.
+//! - A new node is ineligible for leadership until the fleet's leader *admits* it, that is, confirms it as a member.
+//! - A term far above those of the other nodes is *implausible*. It is treated as forged unless a majority reports it.
 //! - A node that loses its link to the leader starts a *succession*: it asks its peers whether they can reach a leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,7 +51,7 @@ fn start_with_clock(directory: &TempDir, clock: Clock) -> (Membership, Arc<Docum
     (membership.unwrap(), documents)
 }
 
-/// Returns inputs in which `peers` are alive. `address(2)` is a seed, and two other seeds are never reached.
+/// Returns inputs in which `peers` are alive. The seeds are `address(2)` and two addresses that never respond.
 fn inputs_with(peers: &[Facts]) -> MembershipInputs {
     let mut gossip_state = GossipState::default();
     for facts in peers {
@@ -176,7 +176,7 @@ struct FailedLinkFixture {
 }
 
 /// Returns a node that followed the leader `a` until the link to `a` failed at 900 ms. Gossip still considers `a`
-/// alive. `link_state` receives the time of the failure, and returns the state of the link.
+/// alive. `link_state` builds the state of the failed link from the time of the failure.
 fn with_failed_leader_link(
     directory: &TempDir,
     link_state: impl Fn(Instant) -> LinkState,
@@ -198,7 +198,7 @@ fn with_failed_leader_link(
     let role = membership.refresh(&inputs).view.leadership.role;
     assert_eq!(role, Role::Follower(id("a"), Term(3)));
 
-    // Break the link. The node notices at its next refresh, which the caller runs.
+    // Break the link. The node notices this only when the test calls `refresh` again.
     inputs.gossip = GossipState::default();
     inputs.gossip.add(GossipNode {
         facts: Arc::new(leader),
@@ -217,7 +217,7 @@ fn with_failed_leader_link(
 }
 
 #[test]
-fn refused_connection_is_ignored_if_peers_can_reach_the_leader() {
+fn leader_that_refuses_connections_is_kept_if_peers_can_reach_it() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |since| LinkState::Refused { since };
     let has_recent_heartbeat = true;
@@ -230,8 +230,8 @@ fn refused_connection_is_ignored_if_peers_can_reach_the_leader() {
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
 
-    // A peer replies that the leader is reachable. The node ignores this first reply, because the leader may have
-    // exited without the peer noticing yet.
+    // A peer replies that the leader is reachable. The node does not trust such a reply right after the link failed,
+    // because the leader may have exited and the peer may not have noticed yet.
     let retry_delay = membership.on_succession_finished(reachable());
     assert!(!retry_delay.is_zero());
     assert_eq!(membership.reachable_leader().unwrap(), None);

@@ -79,13 +79,13 @@ pub struct CertificateDetails {
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The start of the holder's first certificate in a series of renewals. A certificate that an intermediate CA has
-    /// renewed inherits this time from its predecessor. For any other certificate, it equals `not_before`.
+    /// The `not_before` of the original certificate in a series of renewals. When an intermediate CA renews a
+    /// certificate, it copies this time to the new certificate. In any other certificate, it equals `not_before`.
     ///
-    /// Revoking a node or user records a cutoff time. All of that holder's certificates whose `held_since` is before
-    /// the cutoff are revoked. A renewal therefore cannot evade the revocation.
+    /// Revoking a node or user records a cutoff time. A certificate of that node or user is revoked if its `held_since`
+    /// is before the cutoff. Renewing the certificate therefore does not evade the revocation.
     pub held_since: Timestamp,
-    /// Whether the holder's access expires at `not_after`. Such a certificate is never renewed.
+    /// Whether the certificate may never be renewed, so that the holder's access ends at `not_after`.
     pub is_temporary: bool,
     /// Present if the certificate came from `hafleet login`.
     pub sign_in: Option<SignInGrant>,
@@ -102,8 +102,8 @@ pub struct RevocationKey {
 }
 
 impl CertificateDetails {
-    /// Returns the earliest time at which an intermediate CA agrees to renew the certificate. Renewal is allowed in the
-    /// last third of the validity period, and starts `CLOCK_SKEW` earlier to tolerate clock differences.
+    /// Returns the earliest time at which an intermediate CA agrees to renew the certificate. This is the start of the
+    /// last third of the validity period, minus `CLOCK_SKEW` to tolerate clock differences.
     pub fn renewable_from(&self) -> Timestamp {
         let lifetime = self.not_after.duration_since(self.not_before);
         let skew = SignedDuration::from_secs(CLOCK_SKEW.as_secs().cast_signed());
@@ -111,7 +111,8 @@ impl CertificateDetails {
         from.unwrap_or(self.not_before)
     }
 
-    /// Returns the lifetime that was requested. The validity period is longer, because CAs backdate it by `CLOCK_SKEW`.
+    /// Returns the lifetime that was requested from the CA. The validity period is longer, because the CA backdates
+    /// `not_before` by `CLOCK_SKEW`.
     pub fn lifetime(&self) -> Duration {
         let validity = self.not_after.duration_since(self.not_before);
         let validity = Duration::try_from(validity).unwrap_or_default();
@@ -205,7 +206,8 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
 fn parse_held_since(
     certificate: &X509Certificate<'_>,
 ) -> Result<Option<Timestamp>, CertificateError> {
-    // The extension can have either of two OIDs, with the same format. Go's X.509 parser accepts only the portable OID.
+    // The extension has two OIDs with the same format. The *portable* OID exists because Go's X.509 parser rejects the
+    // other OID.
     let der = Extension::PortableHeldSince
         .value(certificate.extensions())
         .or_else(|| Extension::HeldSince.value(certificate.extensions()));

@@ -1,7 +1,8 @@
 //! Join tokens, with which a new node requests its first certificate.
 //!
-//! A token is one line of text. It contains the address of the node that created it, the digest of the root CA, and a
-//! secret that the creating node verifies. Until it expires, a token is as sensitive as a private key.
+//! An existing node, the *creating node*, generates a token as one line of text. The token contains that node's
+//! address, the digest of the root CA, and a secret. The new node sends the secret to the creating node, which verifies
+//! it. Until it expires, a token is as sensitive as a private key.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -46,7 +47,8 @@ pub struct JoinToken {
     pub expires_at: Timestamp,
 }
 
-/// The JSON inside a token. In this released format, `authority` is the root CA digest and `issuer` the join address.
+/// The JSON inside a token. `authority` is the root CA digest, and `issuer` is the join address. These keys cannot be
+/// renamed, because the format has been released.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TokenPayload {

@@ -3,7 +3,8 @@
 //! With `via: pods` in the spec, the servers are the pods in the Service's EndpointSlices (*slices*). With
 //! `via: nodes`, the servers are the Kubernetes Nodes, at the Service's NodePort.
 //!
-//! [`Readiness`] is ordered from best to worst, so the best value is the minimum.
+//! [`Readiness`] states whether a server can take traffic. Its values are ordered from best to worst, so `min` selects
+//! the best value.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,8 +24,9 @@ const MAX_LISTED_SERVICES: usize = 8;
 
 /// Returns the response to `query`. `nodes` is `None` for `via: pods`.
 ///
-/// A missing Service is an empty result, like NXDOMAIN. A Service that does not match the spec, for example because it
-/// lacks the port, is an error. After an error, discovery keeps the last known servers.
+/// If the Service does not exist, the response has no servers, as with NXDOMAIN in DNS. If the Service exists but does
+/// not match the spec, for example because it lacks the port, the result is an error. After an error, discovery keeps
+/// the last known servers.
 pub(crate) fn response(
     query: &KubernetesQuery,
     services: &Objects<Service>,
@@ -66,7 +68,7 @@ pub(crate) fn response(
         .values()
         .any(|pod| pod.readiness == Readiness::InService);
     let warning = if has_ready_pod {
-        // With `via: pods`, the ready pod is a server. An empty list therefore means that no Node is eligible.
+        // With `via: pods`, every pod is a server. `servers` can therefore be empty here only with `via: nodes`.
         servers.is_empty().then(|| {
             "no Node is eligible: a Node must be ready, have an InternalIP, and not be excluded from load balancers".to_owned()
         })
@@ -117,8 +119,10 @@ fn port_mismatch_reason(service: &Service, selector: Option<&ServicePort>) -> St
     }
 }
 
-/// Returns the pods of all slices of the Service, by address. An address can occur twice: a pod can be in several
-/// slices, and a new pod can reuse the address of a terminating pod. The entry with the best readiness is kept.
+/// Returns the pods of all slices of the Service, by address.
+///
+/// The slices can list an address twice: a pod can be in several slices, and a new pod can reuse the address of a
+/// terminating pod. For such an address, the result has the pod with the best readiness.
 fn pods<'a>(
     query: &KubernetesQuery,
     service: &Service,

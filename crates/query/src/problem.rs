@@ -63,7 +63,7 @@ pub struct Problem {
     /// A description of the symptom that does not name the nodes.
     #[serde(rename = "sentence")]
     pub symptom: String,
-    /// The cause or the consequence.
+    /// An explanation of the symptom: either its cause or its consequence.
     pub cause: String,
     /// The remedy, as a command if possible.
     #[serde(rename = "next")]
@@ -71,8 +71,8 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// The ID that reports the upcoming expiry of the API caller's certificate. All other problems are the same for
-    /// every caller.
+    /// The ID of the problem that reports that the API caller's certificate expires soon. This is the only problem that
+    /// depends on who the caller is.
     pub const CALLER_CERTIFICATE_ID: &str = "your-certificate-ends";
 
     /// Merges problems that differ only in their nodes and start time, keeping the earliest start. The result is sorted
@@ -115,7 +115,7 @@ impl Problem {
     }
 }
 
-/// Serialises the problems of a check result as [`Problem`]s, so that the JSON keys match those of earlier releases.
+/// Serialises protobuf problems with the JSON keys of [`Problem`], because earlier releases used those keys.
 pub(crate) fn serialize_problems<S: Serializer>(
     problems: &[v1::Problem],
     serializer: S,

@@ -65,8 +65,9 @@ pub trait Reconcile: Send {
 
     /// Resolves when an input has changed since the last round.
     ///
-    /// Must be cancel-safe: the next call has to report a change that a cancelled call missed. The default never
-    /// resolves, so only the timer triggers rounds.
+    /// Must be cancel-safe: if a call is cancelled before it reports a change, the next call must report that change.
+    ///
+    /// The default implementation never resolves, so only the timer triggers rounds.
     fn changed(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -98,7 +99,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Returns a schedule that waits `interval` milliseconds after a successful or failed round.
+    /// Returns a schedule that waits `interval` milliseconds between rounds, without backoff after failures.
     pub const fn every_ms(interval: u64) -> Self {
         let interval = Duration::from_millis(interval);
         Self {

@@ -35,7 +35,7 @@ pub enum AwsFault {
     Denied,
     /// `DisassociateAddress` fails with `UnauthorizedOperation`.
     DisassociateDenied,
-    /// `AssociateAddress` calls, except dry runs, are held until the fault changes.
+    /// `AssociateAddress` calls get no response until the fault changes. Dry runs are not affected.
     AssociationsHeld,
     /// Auto Scaling calls fail with `AccessDenied`.
     AutoScalingDenied,
@@ -158,7 +158,7 @@ impl FaultProxy {
         format!("http://{}", self.address)
     }
 
-    /// Sets the fault for future calls and for calls that are being held.
+    /// Sets the fault. It applies to future calls, and to calls that the previous fault is still blocking.
     pub fn set_fault(&self, fault: AwsFault) {
         let mut state = self.shared.state();
         state.fault = fault;
@@ -218,7 +218,7 @@ impl Shared {
         call.response_time = Some(call.received_at.elapsed());
     }
 
-    /// Blocks while the fault is `Hang`. If `is_association` is set, also blocks while it is `AssociationsHeld`.
+    /// Blocks while the fault is `Hang`. If `is_association` is set, also blocks while the fault is `AssociationsHeld`.
     /// Returns the fault that is in effect afterwards, or `None` if the proxy has stopped.
     fn wait_until_released(&self, is_association: bool) -> Option<AwsFault> {
         let mut state = self.state();
@@ -241,8 +241,10 @@ fn close_connections(state: &mut State) {
     }
 }
 
-/// Accepts connections until the proxy is stopped. The loop polls instead of blocking. To wake a blocked `accept`,
-/// `drop` would have to connect to the listener, but the listener's network namespace may be gone by then.
+/// Accepts connections until the proxy is stopped.
+///
+/// The loop polls, because a blocking `accept` could not be stopped reliably. `drop` could wake it only by connecting
+/// to the listener, and the listener's network namespace may be gone by then.
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     loop {
         let accepted = listener.accept();
@@ -283,7 +285,7 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
         let is_assume_role = action == "AssumeRole";
         let is_association = action == "AssociateAddress" && parameter("DryRun").is_none();
         let signed_at = request.header("x-amz-date").unwrap_or_default();
-        // A client that has corrected its clock signs requests for the day of `SKEWED_DATE`.
+        // A client that has adjusted its clock to the server's `Date` header signs requests with `SKEWED_DATE`.
         let is_signed_for_skewed_date = signed_at.starts_with("20990101T");
         let authorization = request.header("authorization").unwrap_or_default();
         // The header names the access key and the service for which the request was signed.
@@ -297,7 +299,7 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
             break;
         };
         let is_denied = fault.denies(&action, authorization);
-        // `break` closes the connection. A fault that does not apply to this call reaches the last arm.
+        // `break` closes the connection. If the fault does not apply to this call, the last arm forwards the call.
         match fault {
             AwsFault::Down => break,
             AwsFault::TruncatedPage if is_later_page => {
@@ -363,7 +365,8 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the offset just past the first instance, so that the truncated body looks like the start of a shorter page.
+/// Returns the offset just past the first EC2 instance in `body`. A page that is cut there looks like the start of a
+/// valid, shorter page.
 fn end_of_first_instance(body: &[u8]) -> usize {
     let text = String::from_utf8_lossy(body);
     let end_tag = "</instancesSet>";

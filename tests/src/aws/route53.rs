@@ -37,7 +37,8 @@ impl MockRoute53 {
         Self::start_with(address, &[])
     }
 
-    /// Like [`Self::start_at`], but sets the environment variables in `settings` for `strict_moto_server.py`.
+    /// Like [`Self::start_at`], but passes `settings` as environment variables to `strict_moto_server.py`, the script
+    /// that runs moto.
     ///
     /// # Panics
     /// Panics if moto fails to start or `address` is not local.
@@ -88,7 +89,8 @@ impl MockRoute53 {
         self.call("POST", &path, &body);
     }
 
-    /// Rewrites the ownership record of `name`, as another leader would. This TXT record identifies the last writer.
+    /// Rewrites the *ownership record* of `name`, as another leader would. The ownership record is a TXT record that
+    /// identifies the leader that last wrote to `name`.
     ///
     /// # Panics
     /// Panics if there is no ownership record.
@@ -139,7 +141,7 @@ impl MockRoute53 {
             .collect()
     }
 
-    /// Returns the sorted A records of `name`.
+    /// Returns the addresses in the A records of `name`, sorted.
     pub fn addresses(&self, zone_id: &str, name: &str) -> Vec<String> {
         let sets = self.record_sets(zone_id).into_iter();
         let sets = sets.filter(|set| set.record_type == "A" && set.name == format!("{name}."));

@@ -20,10 +20,11 @@ use crate::scratch::ScratchDir;
 /// The size of a node's data disk, which is ample for a store with a few hundred small specs.
 const DISK_MEBIBYTES: u32 = 64;
 
-/// The default reload interval of 2 s would slow down tests that apply specs back to back.
+/// A setting that shortens the minimum time between reloads. The default of 2 s would slow down tests that apply
+/// specs back to back.
 const SHORT_RELOAD_INTERVAL: &str = "reload_min_interval = \"500ms\"";
 
-/// The root CA of the nodes that [`Fleet::replace_nodes`] creates.
+/// Whether [`Fleet::replace_nodes`] keeps the fleet's root CA or creates a new root CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RootCa {
     Same,
@@ -75,8 +76,8 @@ impl FleetBuilder {
         self
     }
 
-    /// Sets a function that modifies each agent's settings. Only the last function takes effect, and
-    /// [`Self::previous_version`] also sets one.
+    /// Sets a function that modifies each agent's settings. This replaces the function from any earlier call to this
+    /// method or to [`Self::previous_version`].
     pub fn settings(mut self, adjust_settings: impl Fn(&mut AgentSettings) + 'static) -> Self {
         self.adjust_settings = Box::new(adjust_settings);
         self
@@ -129,7 +130,7 @@ impl FleetBuilder {
         let nodes: Vec<_> = (1..=self.node_count).map(create_node).collect();
         let mount_disk = |node: &Node| {
             let data_dir = node.settings().data_dir();
-            // A breakable disk replaces the small disk of a breakable machine.
+            // If a test sets both options, the disk of `breakable_disks` takes precedence.
             match (self.has_breakable_disks, self.has_breakable_machines) {
                 (true, _) => Some(Disk::mount_breakable(&data_dir, DISK_MEBIBYTES)),
                 (false, true) => Some(Disk::mount(&data_dir, DISK_MEBIBYTES)),

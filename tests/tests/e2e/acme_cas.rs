@@ -8,7 +8,8 @@ use jiff::SignedDuration;
 use serde_json::json;
 
 const WWW: &str = "www.example.com";
-// Certificate definitions for the spec. `AcmeFleet` replaces `FIRST` and `SECOND` with the settings of two mock CAs.
+// Entries for the spec's `certificates`. `issuers` lists the CAs, and defaults to the first mock CA. `AcmeFleet`
+// replaces the placeholders `FIRST` and `SECOND` with the settings of its two mock CAs.
 const ONE_CA: &str = "names: [www.example.com]";
 const TWO_CAS: &str = "names: [www.example.com], issuers: [{FIRST}, {SECOND}]";
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
@@ -43,7 +44,7 @@ fn changing_key_type_or_names_triggers_a_new_order() {
     acme.apply(&["names: [shop.example.com]"]);
     acme.wait_served("shop.example.com", None);
     // The ACME field `replaces` marks an order as a renewal. It is set only if the order shares a name with the
-    // previous certificate. Of the three orders, only the second does.
+    // previous certificate. That is true only of the second order, which changed the key type.
     let state = acme.ca.state();
     let orders = state
         .requests
@@ -183,7 +184,7 @@ fn account_rate_limit_pauses_all_orders_even_after_a_restart() {
 
 #[test]
 #[ignore = "needs root"]
-fn rejected_renewal_is_retried_as_a_plain_order_unless_rate_limited() {
+fn rejected_renewal_is_retried_without_replaces_field_unless_rate_limited() {
     let acme = AcmeFleet::start(1);
     acme.apply(&[ONE_CA]);
     let first = acme.wait_served(WWW, None);
@@ -195,7 +196,7 @@ fn rejected_renewal_is_retried_as_a_plain_order_unless_rate_limited() {
     acme.renew();
     acme.wait_served(WWW, Some(&first));
 
-    // After a rate limit error, the leader does not make that second attempt.
+    // If the CA rejects the renewal because of a rate limit, the leader does not retry without `replaces`.
     let orders_before = acme.ca.count("new-order");
     acme.ca.fail(
         "new-order",
@@ -251,7 +252,8 @@ fn rsa_and_ecdsa_orders_for_the_same_names_both_succeed() {
 fn staging_failures_do_not_block_production() {
     let acme = AcmeFleet::start(1);
     let staging = &acme.second_ca;
-    // The staging environment sees a CAA record that permits only the production account.
+    // The second mock CA acts as the first CA's staging environment. It rejects every order, as if a CAA record
+    // permitted only the production account.
     staging.fail(
         "new-order",
         Response::problem(403, "caa", "accounturi does not match"),
@@ -279,7 +281,7 @@ fn staging_failures_do_not_block_production() {
 
 #[test]
 #[ignore = "needs root"]
-fn deactivated_account_falls_back_to_the_next_ca_or_a_new_account() {
+fn fleet_uses_next_ca_or_new_account_after_account_is_deactivated() {
     let acme = AcmeFleet::start(1);
     // The CA treats the first account as deactivated, but accepts accounts with other keys.
     acme.ca.intercept(|request, ca| {
@@ -297,8 +299,9 @@ fn deactivated_account_falls_back_to_the_next_ca_or_a_new_account() {
     let from_second = acme.wait_served(WWW, None);
     assert_eq!(acme.second_ca.state().issued.len(), 1);
 
-    // Without the second CA, the fleet needs a new account key. At first, the fleet only suggests a manual rotation. It
-    // rotates the key automatically after 61 days, when less than a third of the certificate's lifetime is left.
+    // Remove the second CA. The first CA now requires a new account, and therefore a new account key. At first, the
+    // fleet only suggests rotating the key manually. After 61 days, less than a third of the certificate's lifetime is
+    // left, and the fleet rotates the key automatically.
     acme.apply(&[ONE_CA]);
     acme.wait_problem("hafleet certificate rotate-key");
     acme.advance_clocks(HOUR * 24 * 61);
@@ -342,8 +345,8 @@ fn transient_errors_cause_no_duplicate_certificate() {
 fn revocation_notice_causes_one_renewal_and_shows_its_explanation() {
     let acme = AcmeFleet::start(1);
     let explanation = "https://ca.test/incident";
-    // A CA announces a revocation by suggesting a renewal window in the past (ACME Renewal Information). `fail` makes
-    // this CA return that window for every certificate, including the replacement.
+    // A CA announces a revocation by suggesting a renewal window in the past (ACME Renewal Information). `fail` sets a
+    // fixed response, so this CA suggests that window for every certificate, including the replacement.
     let window = json!({"start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z"});
     acme.ca.fail(
         "renewal-info",

@@ -81,7 +81,7 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         );
     }
 
-    // The failed attempts left only a few records, and did not displace the record of the apply.
+    // The failed attempts left only a few audit records. The record of the initial `apply` is still in the log.
     let audit_args = ["audit", "--limit", "2000", "--output", "json"];
     let audit = fleet.client().run(&audit_args).expect_code(0);
     assert!(audit.stdout.contains("ApplySpec"), "{audit}");
@@ -91,7 +91,7 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
 
 #[test]
 #[ignore = "needs root"]
-fn boto3_manages_load_balancers_that_serve_clients() {
+fn load_balancers_created_with_boto3_serve_traffic() {
     let Some(python) = python() else { return };
     let fleet = start_fleet();
     let _server = fleet.start_servers([8101]);
@@ -195,7 +195,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         }
     }
 
-    // The new load balancer is appended to the spec, whose text and comments are preserved.
+    // The new load balancer is appended to the spec. The existing text, including comments, is preserved.
     let text = fleet.client().run(&["spec", "get"]).expect_code(0).stdout;
     assert!(text.starts_with(spec), "{text}");
     // A port that the spec's `raw` section binds cannot become a listener.
@@ -333,8 +333,8 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         );
         assert!(rejected.stderr.contains("InvalidInstance"), "{rejected}");
     }
-    // An abbreviated address is accepted if it expands to an ordinary server. Register the server `a.b.0.d` as `a.b.d`.
-    // Nodes treat that form as a host name, and the resolver expands it.
+    // An abbreviated address is accepted if it expands to an allowed address. The server's address has the form
+    // `a.b.0.d`, so register it as `a.b.d`. Nodes treat `a.b.d` as a host name, and the resolver expands it.
     let [first, second, _, last] = fleet.outside_address().octets();
     register("shop", &format!("{first}.{second}.{last}")).expect_code(0);
     let wait = [

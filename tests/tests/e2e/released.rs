@@ -62,8 +62,8 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
     for release in Release::all() {
         let released = release.lines("spec.txt");
         // Each capability guards a group of spec fields: the leader rejects those fields until every agent advertises
-        // the capability. If the release knows any field of a group, it advertises the group's capability. That
-        // capability therefore does not protect the release from fields that were added to the group later.
+        // the capability. A group protects this release only if the release knows none of the group's fields. A release
+        // that knows one of them already advertises the capability, so the leader would accept the whole group.
         let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
         let mut guarded: Vec<&str> = Vec::new();
         for group in Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields) {
@@ -110,8 +110,9 @@ fn example_command_lines_are_valid() {
     assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
-/// Reruns the release's CLI commands until their output (`answer`) is compatible with the recorded output. Commands in
-/// `stored.json` must return the recorded values. Commands in `answers.json` only need to return the recorded types.
+/// Runs the CLI commands that were recorded for `release`. Retries each command until its output (`answer`) is
+/// compatible with the recorded output. For commands in `stored.json`, the JSON values must match. For commands in
+/// `answers.json`, only the JSON types must match.
 fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
     let differences_from = |released: &RecordedCommand, match_mode| {
         let current = fleet.record_command(&released.command);
@@ -168,7 +169,7 @@ fn stored_state_of_each_release_survives_an_upgrade() {
 
 #[test]
 #[ignore = "needs root"]
-fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
+fn upgrade_preserves_spec_files_blocklist_vip_acme_and_rollout() {
     // Since 0.3.0, each release has a second recorded fleet that uses these features. `extended` selects that fleet.
     let releases = Release::all().into_iter().map(|release| release.extended());
     let releases: Vec<_> = releases
@@ -190,7 +191,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
                 },
             );
         };
-        // The nodes of a restored fleet listen on 127.0.0.11 to 127.0.0.13.
+        // Checks the `x-version` response header of lb1, lb2 and lb3, which listen on 127.0.0.11 to 127.0.0.13.
         let expect_versions = |versions: [&str; 3]| {
             for (last_octet, version) in (11..).zip(versions) {
                 let url = format!("http://127.0.0.{last_octet}:8080/");

@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::EXIT_INVALID;
 
-fn start_top(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
-    let client = fleet.client_as("ada", numbers);
+fn start_top(fleet: &Fleet, columns: u16, node_numbers: &[usize]) -> Terminal {
+    let client = fleet.client_as("ada", node_numbers);
     Terminal::start(&client, columns, &["top", "--interval", "200ms"])
 }
 
@@ -65,7 +65,8 @@ fn key_presses_drain_a_server_and_return_it_to_service() {
 #[ignore = "needs root"]
 fn keeps_running_when_the_connected_agent_dies() {
     let (fleet, _) = Fleet::start_serving();
-    // Run `top` in 40 columns, with the addresses of nodes 1 and 2. Kill each agent in turn, so that `top` fails over.
+    // Run `top` in a terminal that is 40 columns wide, and let it connect to node 1 or 2. Kill the agent on each of
+    // these nodes in turn, so that `top` has to fail over.
     let terminal = start_top(&fleet, 40, &[1, 2]);
     terminal.wait_for_text("3 nodes");
     fleet.kill_agent(1);
@@ -161,7 +162,7 @@ fn viewer_sees_error_rates_and_response_times() {
             check_servers(&snapshot["servers"])?;
             let backend = &snapshot["backends"][0];
             let percent = backend["error_percent"].as_f64().unwrap_or_default();
-            // About half of the requests fail. They must not count towards the response time, which stays near 300 ms.
+            // About half of the requests fail. The failed requests must not lower the response time of about 300 ms.
             let is_measured =
                 (25.0..75.0).contains(&percent) && backend["response_ms"].as_f64() > Some(200.0);
             is_measured.then_some(()).ok_or(backend.to_string())

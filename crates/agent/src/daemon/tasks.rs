@@ -1,8 +1,8 @@
 //! Task supervision. The agent must not run with a component missing. If a task exits unexpectedly or panics, the whole
 //! agent therefore exits, and the service manager restarts it.
 //!
-//! [`Tasks`] holds the agent's own named tasks. Tasks that other crates spawn (connections, gossip, disk I/O) have no
-//! handle here, so [`PanicWatcher`] observes every panic in the process.
+//! [`Tasks`] holds the agent's own named tasks. Other crates also spawn tasks, for connections, gossip and disk I/O.
+//! The agent has no handles for those tasks, so it detects their panics with [`PanicWatcher`], a process-wide hook.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -73,7 +73,7 @@ impl Tasks {
         });
     }
 
-    /// Spawns a task. [`Self::next_failure`] reports its exit, even if the task returns `Ok`.
+    /// Spawns a task that can return an error. Any exit counts as a failure in [`Self::next_failure`], even `Ok`.
     pub(crate) fn spawn_fallible(
         &mut self,
         name: &'static str,

@@ -1,4 +1,5 @@
-//! Problems that remind operators of drains, server overrides, rollouts and the hold after a restore.
+//! Derives the problems, the entries of `hafleet status`, that remind operators of drains, server overrides, rollouts
+//! and the hold after a restore.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use super::problems::{
 pub(super) const STALE_OVERRIDE_MS: i64 = 24 * HOUR_MS;
 /// How long an automatic rollback is reported.
 const ROLLBACK_NOTICE_MS: i64 = STALE_OVERRIDE_MS;
-/// A notice appears when a drain has less than this time left. Drains that are shorter than an hour get no notice.
+/// The `drain-ends` problem appears when a drain has less than this time left. It does not appear for a drain whose
+/// total duration is under an hour.
 const DRAIN_EXPIRY_NOTICE_MS: i64 = 15 * 60_000;
 
 fn format_provenance(provenance: &Provenance) -> String {
@@ -75,8 +77,8 @@ impl HealthSnapshot<'_> {
         let remaining_ms = provenance.until_ms?.saturating_sub(self.now_ms);
         let names = format_names(&nodes);
         let symptom = match &rollout.plan {
-            // A rollout has no canaries while it waits for its discovery sources, or while the leader has suspended a
-            // wave because of a suspected regression.
+            // A rollout has no canaries in two cases: it is waiting for the candidate's discovery sources to respond,
+            // or the leader has temporarily withdrawn the candidate because it suspects a regression.
             _ if nodes.is_empty() => {
                 "A rollout is in progress, but no node runs its canary spec at the moment"
                     .to_owned()
@@ -101,7 +103,8 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Reports an automatic rollback. The problem clears after a day, or when a new spec or a new rollout appears.
+    /// Reports an automatic rollback. The problem clears after a day, or earlier if a spec is written or another
+    /// rollout starts.
     fn rollback_problem(&self) -> Option<Problem> {
         let rollback = self
             .overrides
@@ -129,7 +132,8 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Reports servers that have been drained or in maintenance for over a day without an expiry, grouped by backend.
+    /// Reports servers that have been drained or in maintenance for over a day, if that override has no expiry. Returns
+    /// one problem per backend.
     fn stale_server_overrides(&self) -> Vec<Problem> {
         let mut stale_by_backend: BTreeMap<&str, Vec<(&str, &Provenance)>> = BTreeMap::new();
         for (path, server) in &self.overrides.servers {

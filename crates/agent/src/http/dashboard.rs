@@ -30,7 +30,8 @@ use crate::ports::Port;
 use crate::request_limits::GuardedService;
 
 const LINK_TTL: Duration = Duration::from_secs(300);
-/// At this limit, a new login link replaces the oldest pending link.
+/// The maximum number of *pending* login links, which are unused and unexpired. At this limit, a new link replaces the
+/// oldest pending link.
 const MAX_PENDING_LINKS: usize = 1_000;
 /// At this limit, idle sessions are evicted.
 const MAX_SESSIONS: usize = 1_000;
@@ -53,7 +54,8 @@ struct PendingLogin {
 }
 
 impl Logins {
-    /// Returns `None` if the dashboard is disabled. Links use `node_address` if the listener binds a wildcard address.
+    /// Creates an empty set of links, or returns `None` if the dashboard is disabled. A link's host is the listener's
+    /// address, or `node_address` if the listener binds a wildcard address.
     pub(crate) fn new(
         http_listener: Option<&(HttpConfig, Port)>,
         node_address: IpAddr,
@@ -75,7 +77,8 @@ impl Logins {
     /// Creates a login link for `caller`. Returns the URL and its TTL.
     ///
     /// # Errors
-    /// Fails if the agent has not bound the dashboard's port. Another process on that port could steal the link.
+    /// Fails if the agent could not bind the dashboard's port. Another process may be listening there, and would
+    /// receive the link's secret when the user opens the link.
     pub(crate) fn create_link(&self, caller: Caller) -> Result<(String, Duration), String> {
         if let Some(problem) = self.port.bind_error() {
             return Err(problem);
@@ -186,7 +189,8 @@ impl SessionProvider for SessionStore {
     }
 }
 
-/// How long a successful certificate check is cached, so that the concurrent calls of a page share one check.
+/// How long a successful certificate verification is cached. A page makes several concurrent calls, and they can share
+/// one verification.
 const VERIFICATION_TTL: Duration = Duration::from_secs(1);
 
 /// Connects to the agent's services in-process, with a user's identity.

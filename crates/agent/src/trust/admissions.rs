@@ -23,7 +23,8 @@ use tokio::sync::watch;
 
 pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 
-/// The record's capacity. Nodes are evicted before users, because autoscaling keeps adding nodes.
+/// The record's capacity. When the record is full, the admissions of nodes are evicted before those of users, because
+/// autoscaling keeps adding nodes.
 const MAX_ADMISSIONS: usize = 20_000;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -41,7 +42,7 @@ pub(crate) struct Admissions {
 #[derive(Default)]
 struct State {
     entries: Entries,
-    /// The digest that this node gossips, or `None` if there is no readable file.
+    /// The digest of the record's file, which this node gossips. `None` if the file is missing or unreadable.
     file_digest: Option<Digest>,
 }
 
@@ -78,7 +79,7 @@ impl Admissions {
         admitted_by: &Holder,
         cluster: &Cluster,
     ) -> io::Result<()> {
-        // A certificate that names no user or node has no holder to record.
+        // A certificate that names no user or node has no holder, so it gets no admission.
         let Some(identity) = &certificate.identity else {
             return Ok(());
         };
@@ -140,8 +141,8 @@ impl Admissions {
 
 /// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
 fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
-    // Admissions with the same key become one entry with the latest timestamps, even if the latest certificate has
-    // been revoked. An entry may therefore overstate the holder's access, but never understates it.
+    // Admissions with the same key become one entry, which keeps the latest of each timestamp. Revocations are not
+    // considered here. An entry may therefore overstate the holder's access, but never understates it.
     let latest =
         |a: Option<pbjson_types::Timestamp>, b| std::cmp::max_by_key(a, b, |at| sort_key(*at));
     for admission in admissions {
@@ -277,7 +278,8 @@ mod tests {
 
     #[test]
     fn full_record_drops_the_oldest_nodes_and_keeps_users() {
-        // The nodes fill the record, so the user's entry forces one eviction. The user is oldest, followed by node n1.
+        // The nodes fill the record, so adding the user forces one eviction. The user's admission is the oldest, but
+        // the oldest node, n1, is evicted instead.
         let nodes = (1..=MAX_ADMISSIONS).zip(1..);
         let nodes = nodes.map(|(number, at)| admission(&format!("node/n{number}"), at, None));
         let all = nodes.chain([admission("person/eve", 0, None)]).collect();

@@ -24,7 +24,8 @@ fn credentials(root_ca: &RootCa) -> Arc<Credentials> {
     Arc::new(credentials.unwrap())
 }
 
-/// Opens a CRL store in `directory`. The bundle file, from which the store imports CRLs at startup, does not exist.
+/// Opens a CRL store in `directory`. At startup, a store imports CRLs from a PEM *bundle* file. Here that file does not
+/// exist, so nothing is imported.
 fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore {
     let missing_bundle = directory.join("missing.pem");
     RevocationStore::open(
@@ -130,7 +131,7 @@ fn corrupt_crl_file_is_ignored() {
 }
 
 #[test]
-fn independent_crls_are_kept_until_a_combined_crl_replaces_them() {
+fn separately_issued_crls_are_kept_until_a_combined_crl_replaces_them() {
     let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let original = credentials(&root_ca);
@@ -159,7 +160,7 @@ fn independent_crls_are_kept_until_a_combined_crl_replaces_them() {
 }
 
 #[test]
-fn bundled_crls_apply_at_startup() {
+fn crls_in_the_bundle_file_are_loaded_at_startup() {
     let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let bundle_path = directory.path().join("revocations.pem");
@@ -169,7 +170,7 @@ fn bundled_crls_apply_at_startup() {
     let store_directory = directory.path().join("revocations");
     let store = RevocationStore::open(Arc::clone(&node_credentials), store_directory, &bundle_path)
         .unwrap();
-    // Both CRLs are from the same CA, and `numbers` has one entry per CA.
+    // Both CRLs are loaded. `numbers` returns one CRL number per CA, and both CRLs are from the same CA.
     assert_eq!(node_credentials.revocations().lists().count(), 2);
     assert_eq!(store.numbers().len(), 1);
 }
@@ -215,7 +216,7 @@ fn view_with_peer(revocations: &Revocations, reports: PeerReports) -> View {
 #[test]
 fn peer_with_higher_crl_number_or_new_digest_is_queried() {
     let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
-    // Each variable is a set of CRLs, named after the nodes that it revokes.
+    // Each variable holds one CRL for each node that it is named after. `both` revokes lb3 and lb4.
     let [none, lb3, lb4, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
         let local = credentials(&root_ca);
         for holder in holders {
@@ -226,23 +227,24 @@ fn peer_with_higher_crl_number_or_new_digest_is_queried() {
         local.revocations()
     });
     let mut merged_digests = BTreeSet::new();
-    let source_count = |local: &Revocations, peer: &Revocations, merged: &BTreeSet<Digest>| {
-        crl_sources(
-            &view_with_peer(peer, PeerReports::NumbersAndDigests),
-            local,
-            merged,
-        )
-        .len()
-    };
-    assert_eq!(source_count(&none, &lb3, &merged_digests), 1);
-    assert_eq!(source_count(&lb3, &none, &merged_digests), 0);
-    assert_eq!(source_count(&lb3, &lb3, &merged_digests), 0);
+    let queried_peer_count =
+        |local: &Revocations, peer: &Revocations, merged: &BTreeSet<Digest>| {
+            crl_sources(
+                &view_with_peer(peer, PeerReports::NumbersAndDigests),
+                local,
+                merged,
+            )
+            .len()
+        };
+    assert_eq!(queried_peer_count(&none, &lb3, &merged_digests), 1);
+    assert_eq!(queried_peer_count(&lb3, &none, &merged_digests), 0);
+    assert_eq!(queried_peer_count(&lb3, &lb3, &merged_digests), 0);
     // Independently issued CRLs have the same CRL number, so only the digests show that the peer has a different set.
-    assert_eq!(source_count(&lb3, &lb4, &merged_digests), 1);
-    assert_eq!(source_count(&lb3, &both, &merged_digests), 1);
+    assert_eq!(queried_peer_count(&lb3, &lb4, &merged_digests), 1);
+    assert_eq!(queried_peer_count(&lb3, &both, &merged_digests), 1);
     // This node has already merged the peer's CRLs. It does not fetch them again, even though the digests differ.
     merged_digests.extend(lb3.digests().into_values());
-    assert_eq!(source_count(&both, &lb3, &merged_digests), 0);
+    assert_eq!(queried_peer_count(&both, &lb3, &merged_digests), 0);
     // A peer that reports no digests is queried only if its CRL number is higher than the local one.
     assert_eq!(
         crl_sources(

@@ -16,8 +16,10 @@ use crate::options::{Target, WriteArgs};
 use crate::print::{self, Printer};
 use crate::spec_file::{SpecFile, with_file_contents};
 
-/// Applies a spec, a part or a haproxy.cfg. A haproxy.cfg cannot express some settings, such as DNS, and inherits them
-/// from the current spec. The write then fails if that spec is replaced before the write completes.
+/// Applies a spec, a part or a haproxy.cfg.
+///
+/// A haproxy.cfg cannot express some settings, such as DNS, so it inherits them from the current spec. If another write
+/// replaces that spec in the meantime, the command fails instead of writing outdated settings.
 pub(crate) async fn apply(
     args: &ApplyArgs,
     target: &Target,
@@ -37,7 +39,7 @@ pub(crate) async fn apply(
         loaded = file.load()?;
     }
 
-    // Prompt before removing teams' parts, or anything that clients use.
+    // Prompt if the write would remove teams' parts. Then prompt if it would remove anything that clients use.
     if let Some(warning) = directory_parts::compare(&mut client, &mut file).await? {
         directory_parts::confirm(warning, &file, args.write.consent, printer)?;
     }
@@ -79,8 +81,9 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    // The write may have to wait for a rollout in progress. `base_revision` is the spec's revision before that wait.
-    // The leader uses it to reject a write that would undo a change made during the wait.
+    // If a rollout is in progress, the write waits for it to finish, and the spec may change during that wait.
+    // `base_revision` is the spec's revision before the wait. It lets the leader reject this write if the write would
+    // undo such a change.
     let base_revision = match &watcher {
         Some(watcher) if !args.waves.overwrite => Some(watcher.base_revision.as_str()),
         _ => None,
@@ -102,7 +105,8 @@ pub(super) fn apply_failure(file: &SpecFile, status: &Status) -> Failure {
 }
 
 pub(super) fn with_skip_tests_hint(failure: Failure, status: &Status) -> Failure {
-    // A failed test has the path `tests[N]`. A longer path means an invalid field, and `--without-tests` cannot help.
+    // The diagnostic for a failed routing test has the path `tests[N]`. A longer path, such as `tests[N].url`, means
+    // that the test itself is invalid. `--without-tests` does not help in that case.
     let is_failed_test =
         |Diagnostic { path, .. }: &Diagnostic| path.starts_with("tests[") && path.ends_with(']');
     match diagnostics(status).iter().any(is_failed_test) {
@@ -121,14 +125,15 @@ pub(super) fn print_warnings(warnings: &[v1::Finding], file: &SpecFile) {
     }
 }
 
-/// Prints the warnings of a write that did not come from a local file, so they have no file name or line number.
+/// Prints the warnings of a write without file names or line numbers. Use this if the spec is not from a local file.
 pub(super) fn print_fleet_warnings(response: &v1::WriteSpecResponse) {
     for warning in &response.warnings {
         print::note(&format!("{} (warning)", Diagnostic::from(warning.clone())));
     }
 }
 
-/// Prints the result of a write. With a `watcher`, waits for the nodes to apply it and handles `--rollback-on-failure`.
+/// Prints the result of a write. With a `watcher`, also waits for the nodes to apply the write, and handles
+/// `--rollback-on-failure`.
 pub(crate) async fn finish(
     mut client: Client,
     response: &v1::WriteSpecResponse,
@@ -153,8 +158,9 @@ pub(crate) async fn finish(
         return Err(failure);
     }
 
-    // The leader's *guard* analyses the traffic after a change, and may already have rolled this write back. In that
-    // case, `wait_for_guard` returns an error. The call does not wait, because its deadline is the current time.
+    // A single-node fleet cannot use a canary. Its leader may instead *guard* a write: it analyses the traffic, and
+    // rolls back on failure. If that has already happened, `wait_for_guard` returns an error. The deadline is the
+    // current time, so the call does not wait.
     let revision = response.revision.clone().unwrap_or_default();
     waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
     if write.rollback_on_failure {
@@ -200,8 +206,8 @@ fn with_rollback_hint(
     Failure::new(failure.exit, format!("{failure}{hint}"))
 }
 
-/// Rolls back the write in `response`, and appends the outcome to `failure`. The rollback fails if another write has
-/// since changed the spec or part that `scope` names.
+/// Rolls back the write in `response`, and appends the outcome to `failure`. The rollback fails if a later write has
+/// changed the same spec or part.
 async fn roll_back_failed_write(
     client: &mut Client,
     response: &v1::WriteSpecResponse,

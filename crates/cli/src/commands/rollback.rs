@@ -58,8 +58,10 @@ impl RollbackArgs {
     }
 }
 
-/// Restores the revision that the user names. If the user names none, aborts the rollout in progress, or undoes the
-/// last change if there is no unpromoted rollout.
+/// Restores the revision that the user names.
+///
+/// If the user names no revision, undoes the last change. If a rollout is in progress and its candidate has not been
+/// promoted, undoing the last change means aborting that rollout.
 pub(crate) async fn run(
     args: &RollbackArgs,
     target: &Target,
@@ -70,8 +72,8 @@ pub(crate) async fn run(
         return roll_back_part(client, id, args, printer).await;
     }
 
-    // If the user names no revision, the change to undo may be a rollout. A dry run always looks up the rollout,
-    // because restoring any revision aborts it, and the preview must say so.
+    // Look up the rollout if the user names no revision, because the command then aborts the rollout. Also look it up
+    // for every dry run: restoring a revision aborts the rollout too, and the preview must show that.
     let active_rollout = match args.revision.is_none() || args.dry_run {
         true => rollout::fetch_unpromoted_rollout(&mut client).await?,
         false => None,
@@ -88,7 +90,7 @@ pub(crate) async fn run(
     // revision, so the rollback fails instead of undoing a change that the user has not seen.
     let (revision, previewed_revision) = match (args.revision, &active_rollout) {
         (Some(revision), _) => (revision, None),
-        // Only a dry run gets here. A real run would just abort the rollout, so the target is the current revision.
+        // Only a dry run gets here. A real run would abort the rollout and leave the spec at its current revision.
         (None, Some(_)) => (parse_revision(&current.revision)?, None),
         (None, None) => {
             let change = last_change(&history, args.scope())?;
@@ -124,8 +126,8 @@ pub(crate) async fn run(
     });
     let response = into_message(client.admin.rollback_spec(request).await)?;
     print_fleet_warnings(&response);
-    // `plan.kept` lists the feed updates that should be kept. A response without `rollback` comes from an old leader,
-    // which cannot keep them.
+    // `plan.kept` lists the feed updates that the rollback should keep. An old leader cannot keep feed updates. It is
+    // recognised by the missing `rollback` field in its response.
     if response.rollback.is_none() && !plan.kept.is_empty() {
         print::note(
             "the leader is older than 0.4.0, so it has also undone the feed updates (warning)",
@@ -134,7 +136,8 @@ pub(crate) async fn run(
     finish(client, &response, &args.write, watcher, printer).await
 }
 
-/// Warns if the newest undone revision also changed parts, because the rollback does not undo those part changes.
+/// Warns if the newest revision that `plan` undoes also changed parts. Without `--with-parts`, the rollback leaves
+/// the parts as they are.
 async fn warn_of_kept_parts(client: &mut Client, plan: &v1::RollbackPlan) {
     let Some(newest) = plan.undone.first() else {
         return;
@@ -239,7 +242,8 @@ async fn fetch_current_revision(client: &mut Client) -> Result<v1::RevisionInfo,
     Ok(current.revision.unwrap_or_default())
 }
 
-/// Returns the newest revision that is in `scope`. A rollback undoes this revision if the user names no target.
+/// Returns the revision that a rollback undoes if the user names no revision. This is the newest change, not counting
+/// feed updates and part changes unless `scope` includes them.
 fn last_change(
     history: &[v1::RevisionInfo],
     scope: RollbackScope,

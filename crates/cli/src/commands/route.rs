@@ -85,8 +85,8 @@ pub(crate) async fn run(
     })
 }
 
-/// If `file` is a haproxy.cfg, converts each rule's line number to a line of that file. The CLI wraps a haproxy.cfg in
-/// a generated spec for the trace, so the line numbers in `route` initially refer to the generated spec.
+/// Makes the line numbers in `route` refer to the user's `file`, if that file is a haproxy.cfg. The CLI wraps a
+/// haproxy.cfg in a generated spec for the trace, so the line numbers initially refer to that spec.
 fn use_source_lines(route: &mut v1::GetRouteResponse, file: &SpecFile) {
     for rule in route.rules.iter_mut().chain(&mut route.differences) {
         if let Some((_, line, _)) = file.locate_in_haproxy_cfg(&rule.clone().into()) {
@@ -123,10 +123,11 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
     };
     let results = local.checker().trace_routes(input, &[test]).await;
     let mut results = results.map_err(|error| validation_failure(file, &loaded, error))?;
-    // There is one result, for the only test. It has one trace for each protocol.
+    // There was only one test, so there is only one result. That result has one trace per protocol.
     let result = results.pop().unwrap_or(Ok(Vec::new()));
     let mut traces = result.map_err(Failure::invalid)?;
-    // Only the fleet knows the discovered servers. Assume that a backend with discovery sources has a server.
+    // A local trace has no discovered servers, so HAProxy would report their backends as empty. Assume that a server
+    // responds if the backend has discovery sources.
     for trace in traces.iter_mut().filter(|trace| trace.is_forwarded) {
         let mut backends_with_sources = loaded
             .spec
@@ -142,8 +143,8 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
     let is_forwarded_for =
         |(name, _): &(String, String)| name.eq_ignore_ascii_case("x-forwarded-for");
     if args.from.is_some() || args.header.iter().any(is_forwarded_for) {
-        // The user chose a client address, which may be on the fleet's blocklist. `format_route` prints this note after
-        // "not evaluated: ".
+        // The user chose a client address. That address may be on the fleet's blocklist, which the local trace lacks.
+        // `format_route` prints the note after "not evaluated: ".
         let note = "the fleet's blocks; pass --endpoint to include them";
         route.differences.push(Diagnostic::new("", note).into());
     }

@@ -1,4 +1,5 @@
-//! Tracks the certificates that the local HAProxy serves.
+//! Tracks the certificates that the local HAProxy serves. A *check* queries HAProxy for the certificates that it has
+//! loaded.
 //!
 //! The node's report, `hafleet check certificates`, metrics and the dashboard all get this information from here.
 
@@ -23,7 +24,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 pub const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 60_000);
-/// The number of extra checks after a change. HAProxy loads a certificate shortly after the fleet stores it.
+/// The number of extra checks after the secrets or the configuration change. The first check may come too early,
+/// because HAProxy loads a certificate only shortly after the fleet stores it.
 const FOLLOW_UP_CHECKS: u32 = 3;
 const FOLLOW_UP_INTERVAL: Duration = Duration::from_secs(3);
 /// Limits the rate of checks. Each check queries HAProxy once per certificate, and hundreds of changes can arrive per
@@ -66,8 +68,8 @@ impl LoadedCertificate {
             .ok()
     }
 
-    /// Returns whether a bind that lists `listed_name` loads this certificate. A bind can list the certificate, its
-    /// directory, or the base name of a multi-cert bundle (`site.pem` loads `site.pem.rsa`).
+    /// Returns whether `listed_name`, an entry in a bind's `certificates`, loads this certificate. The entry can name
+    /// the certificate, its directory, or a multi-cert bundle (`site.pem` loads `site.pem.rsa`).
     fn is_loaded_by(&self, listed_name: &str) -> bool {
         let suffix = self.name.strip_prefix(listed_name);
         suffix.is_some_and(|suffix| {
@@ -166,7 +168,7 @@ fn find_warnings(
     now: Timestamp,
 ) -> CertificateWarnings {
     let truncate = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
-    // This filter also keeps certificates with an unknown expiry (`None < Some`). `not_after?` drops them below.
+    // A certificate with an unknown expiry passes this filter, because `None < Some`. The `filter_map` below drops it.
     let due_for_warning = served
         .iter()
         .filter(|certificate| certificate.expiry_warning_at() < Some(now));
@@ -201,8 +203,8 @@ fn find_warnings(
     }
 }
 
-/// Returns the uncovered route hosts of each frontend. A host is uncovered if any TLS bind of the frontend has no
-/// certificate for that host.
+/// Returns, for each frontend, the hosts in its routes that are *uncovered*: at least one TLS bind of the frontend has
+/// no certificate for the host.
 fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<UncoveredHosts> {
     // With a `template`, the user generates haproxy.cfg. That file might not contain the spec's binds and routes.
     if spec.template.is_some() {
@@ -265,7 +267,7 @@ pub struct CertificateMonitor {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    /// Identifies the configuration that HAProxy ran at the last check. This tuple starts with the spec revision.
+    /// The configuration that HAProxy ran at the last check, as a tuple whose first element is the spec revision.
     running_state: RunningState,
     follow_ups_left: u32,
     /// The earliest time at which a change may trigger the next check.
@@ -288,8 +290,8 @@ impl CertificateMonitor {
         }
     }
 
-    /// Returns the warnings for the `served` certificates. The newest spec's hosts and ACME orders are considered only
-    /// if HAProxy runs that spec. Otherwise only expiry is checked.
+    /// Returns the warnings for the `served` certificates. Expiry warnings are always included. The spec's hosts and
+    /// ACME orders are taken into account only if HAProxy runs the newest spec.
     fn warnings(&self, served: &[LoadedCertificate]) -> CertificateWarnings {
         let (running_revision, ..) = self.running_state;
         let newest = self.renderer.fleet.specs.document();

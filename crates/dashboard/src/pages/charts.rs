@@ -8,7 +8,7 @@ use maud::{Markup, html};
 
 use crate::formatting;
 
-/// The length of a bucket, which is drawn as one point. It equals the nodes' sampling interval.
+/// The length of a time bucket, which a chart draws as one point. Each node takes a traffic sample at this interval.
 const BUCKET_SECS: i64 = 10;
 const WINDOW_SECS: i64 = 600;
 
@@ -48,8 +48,8 @@ fn sum_by_bucket<'a>(
                 continue;
             };
             let bucket = at.div_euclid(BUCKET_SECS);
-            // Samples are slightly more than `BUCKET_SECS` apart, so a node occasionally skips a bucket. Add the next
-            // sample to the skipped bucket too, or the fleet's total would dip there.
+            // Samples are slightly more than `BUCKET_SECS` apart, so a node occasionally skips a bucket. The fleet's
+            // total would dip in that bucket. If the node skipped the previous bucket, add this sample there too.
             let has_skipped_bucket = previous_at.is_some_and(|previous| {
                 let is_next_sample = at - previous <= BUCKET_SECS + 1;
                 let previous_bucket = i64::div_euclid(previous, BUCKET_SECS);
@@ -73,7 +73,7 @@ pub(super) fn render<'a>(
 ) -> Markup {
     let mut points = sum_by_bucket(samples_per_node.clone(), now);
     let latest_samples = samples_per_node.filter_map(|samples| latest(samples, now));
-    // Yields `None` if no node has a recent sample.
+    // Sums one metric over the nodes' latest samples. Returns `None` if no node has a recent sample.
     let current_total = |metric: fn(&v1::Activity) -> f64| {
         let rates = latest_samples
             .clone()
@@ -130,7 +130,8 @@ pub(super) fn render<'a>(
     }
 }
 
-/// Rounds a rate like the node table on the Fleet page, so that a chart's caption equals the sum of the table's rows.
+/// Rounds a node's rate in the same way as the node table on the Fleet page. A chart's caption then equals the sum of
+/// the rates in that table.
 fn round_for_display(rate: f64) -> f64 {
     match rate {
         rate if rate < 10.0 => (rate * 10.0).round() / 10.0,
@@ -240,8 +241,8 @@ mod tests {
         // The sample at 100 is outside the window.
         let second = vec![sample(1003, 30.0, Some(30.0)), sample(100, 999.0, None)];
         let text = render([&first, &second].into_iter(), 1080).into_string();
-        // `render` drops the newest point, which leaves the values 40, 20, a gap, and 30. The axis maximum is 50, and
-        // y runs from 0 at the top to 100 at the bottom. The y coordinates are therefore 20, 60 and 40.
+        // The total request rates are 40, 20, a gap, 30 and 1. `render` drops the newest rate, 1. The axis maximum of
+        // 50 is at y = 0, and a rate of 0 is at y = 100. The rates 40, 20 and 30 are therefore at y = 20, 60 and 40.
         assert!(text.contains("M520 20.0L530 60.0M580 40.0"), "{text}");
         // The mean is weighted by requests: (10 × 10 ms + 30 × 30 ms) / 40.
         assert!(text.contains("<b>25<small> ms"), "{text}");
@@ -261,7 +262,7 @@ mod tests {
         let second = vec![sample(1009, 30.0, None), sample(1020, 30.6, None)];
         let stale = vec![sample(900, 500.0, None)];
         let text = render([&first, &second, &stale].into_iter(), 1025).into_string();
-        // The latest rates are 20 and 30.6, which rounds to 31. The stale node does not count.
+        // The latest rates are 20 and 30.6. Rounded, they add up to 20 + 31 = 51. The stale node does not count.
         assert!(text.contains("Requests <b>51<small>/s"), "{text}");
         // `second` has no sample in the bucket at 1010 (x = 585). The line must still be drawn through that bucket.
         assert!(text.contains("L585 "), "{text}");

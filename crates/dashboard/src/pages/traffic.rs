@@ -1,5 +1,7 @@
-//! The Traffic page: live requests, and the clients, paths or hosts with the most requests. The initial HTML has no
-//! data. Server-sent events deliver the data from a [`TrafficWatch`](crate::traffic_watch::TrafficWatch).
+//! The Traffic page: live requests, and a *ranking* of the clients, paths or hosts with the most requests.
+//!
+//! The initial HTML has no data. Server-sent events deliver the data from a
+//! [`TrafficWatch`](crate::traffic_watch::TrafficWatch).
 
 use hafleet_api::v1::{self, TrafficKey};
 use hafleet_identity::Role;
@@ -23,7 +25,7 @@ const FILTERS: [(&str, &str, &str); 7] = [
     ("server", "Server", ""),
     ("slower", "Slower than (ms)", "500"),
 ];
-/// The heading and CSS classes of each column of the request table.
+/// The heading and CSS classes of each column of the request table. Narrow screens hide `less` and `minor` columns.
 const REQUEST_COLUMNS: [(&str, &str); 7] = [
     ("Time", "less"),
     ("Status", ""),
@@ -35,7 +37,8 @@ const REQUEST_COLUMNS: [(&str, &str); 7] = [
 ];
 
 /// Returns whether to offer live traffic to the user. Operators and admins may always watch. Viewers may watch only
-/// their own team's traffic. The agent enforces that, so this function only checks whether the fleet has teams.
+/// their own team's traffic, and the agent enforces that limit. This function therefore offers live traffic to every
+/// viewer if the fleet has any teams.
 pub(crate) fn is_available_to(session: &Session, snapshot: &Snapshot) -> bool {
     session.user.role >= Role::Operator || !snapshot.status.teams.is_empty()
 }
@@ -58,7 +61,8 @@ pub(crate) fn url(fields: &Fields) -> String {
     format!("traffic?{}", options.collect::<String>())
 }
 
-/// Returns this page's query parameters that are set in `fields`: the [`FILTERS`], and `by`, which selects the ranking.
+/// Returns the non-empty query parameters in `fields` that belong to this page. These are the [`FILTERS`] and `by`.
+/// `by` selects whether to rank clients, paths or hosts.
 fn options(fields: &Fields) -> impl Iterator<Item = (&'static str, &str)> {
     let names = FILTERS.map(|(name, ..)| name).into_iter().chain(["by"]);
     names

@@ -3,9 +3,12 @@
 //! Each name has an *ownership record*, a TXT record that identifies the name's last writer. Every change is *fenced*:
 //! its batch also does a compare-and-swap on the ownership record, so the batch fails if another leader wrote first.
 //!
-//! A *removal* is a change that only unpublishes nodes. Normally, many names share a batch. If the provider rejects a
-//! shared batch, its names are *isolated*. The removals of isolated names are sent first, and still share one batch.
-//! Their other changes are sent one name at a time. If the batch of removals fails too, each name gets its own batch.
+//! Normally, many names share a batch. One invalid change fails the whole batch, so the names in a rejected batch are
+//! *isolated* from each other in two stages:
+//!
+//! 1. Only their *removals*, the changes that just unpublish nodes, still share a batch. That batch is sent first. All
+//!    other changes are sent in one batch per name.
+//! 2. If the batch of removals is rejected too, the removals are also sent in one batch per name.
 //!
 //! A failed batch is never resent unchanged. Instead, the reconciler plans again from the current records.
 
@@ -26,14 +29,14 @@ use crate::plan::{self, NameChanges};
 use crate::provider::{Change, ChangeId, Provider, ProviderError};
 use crate::record::RecordData;
 
-/// The delay before rejected records are sent again. A change of the desired records ends the delay.
+/// The delay before rejected records are sent again. If the desired records change, they are sent without this delay.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
 const REJECTED_REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The total time that a client may spend on single-name batches in one round. The remaining names wait for the next
-/// round, so that they cannot delay the removal of a node that fails in the meantime.
+/// The total time that one provider client may spend on single-name batches in one round of the reconciler. The
+/// remaining names wait for the next round. Without this limit, they could delay the removal of a newly failed node.
 const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// One attempt to write the fenced changes of one name. Each attempt puts a unique nonce in the ownership record.
@@ -57,8 +60,8 @@ enum NextStep {
 }
 
 impl ZoneReconciler {
-    /// Executes `decisions`. The spec selects a provider client for each name. A client's *identity* is the name of its
-    /// credential, such as a TSIG key.
+    /// Executes `decisions`, grouped by the provider client that the spec selects for each DNS name. A client's
+    /// *identity* is the label of its credential, such as a TSIG key.
     pub(super) async fn write(
         &mut self,
         input: &PublicationInput,
@@ -215,7 +218,8 @@ impl ZoneReconciler {
         }
 
         let sent_at = Instant::now();
-        // Take the cached records out while the request is pending. If this future is dropped, the cache stays empty.
+        // Empty the record cache while the request is pending. If this future is dropped, the outcome is unknown, and
+        // the cache must not be used.
         let cached_records = self.records.take();
         match provider.change(&changes).await {
             Ok(id) => {
@@ -255,7 +259,7 @@ impl ZoneReconciler {
         }
     }
 
-    /// Records the attempts in `batch` that the latest read shows as applied, and returns their number.
+    /// Registers each attempt in `batch` that was applied, according to the latest read. Returns how many were applied.
     fn record_applied_after_read(&mut self, batch: &[Attempt], sent_at: Instant) -> usize {
         // Each attempt has a unique nonce, so the ownership record shows whether the attempt was applied.
         let records = self.records.as_deref().unwrap_or_default();
@@ -270,7 +274,7 @@ impl ZoneReconciler {
         applied.len()
     }
 
-    /// Records a successful write to one name. Returns whether the write changed more than the ownership record.
+    /// Registers a successful write to one name. Returns whether the write changed more than the ownership record.
     /// `id` is `None` if the provider's response was lost.
     fn record_applied(
         &mut self,
@@ -301,7 +305,7 @@ impl ZoneReconciler {
         is_change
     }
 
-    /// Records that the provider rejected the change of one name, and delays the retry of that change.
+    /// Registers that the provider rejected the change of one name, and delays the retry of that change.
     fn record_rejection(&mut self, decision: &Decision, reason: String) {
         let name = &decision.name;
         tracing::warn!(
@@ -316,7 +320,7 @@ impl ZoneReconciler {
             ),
             false => (REJECTED_RETRY_DELAY, decision.desired.clone()),
         };
-        // The rejection may mean that a health check no longer exists, so sync the checks again.
+        // A record may have been rejected because its health check no longer exists, so sync the health checks again.
         if rejected_sets.iter().any(|set| set.health_check.is_some()) {
             self.checks.invalidate();
         }
@@ -326,8 +330,9 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend_ownership_writes(until);
         }
-        // A rejected removal or ownership-only write may be rejected again, so the name needs its own batch. Any other
-        // rejected change is omitted from the name's writes until `until`, so the name can share a batch again.
+        // After most rejections, the name can share a batch again, because its writes omit the rejected records until
+        // the delay ends. A rejected removal or ownership-only write is different: the name's next write may fail in
+        // the same way, so the name needs its own batch.
         state.isolation = if is_ownership_only || decision.is_removal() {
             Isolation::SeparateBatch
         } else {
@@ -346,7 +351,8 @@ impl ZoneReconciler {
         let (max_changes, max_characters) = (provider.max_changes(), provider.max_characters());
         let mut attempts = Vec::new();
         for mut decision in decisions {
-            // Removals are independent of each other. If they do not all fit in one batch, the rest can be sent later.
+            // The changes within a removal are independent of each other. Those that do not fit in one batch can be
+            // sent later.
             if let Action::Write {
                 changes,
                 is_removal: true,
@@ -390,8 +396,9 @@ impl ZoneReconciler {
         ordered
     }
 
-    /// Adds the compare-and-swap of the ownership record to a decision's changes. Returns `None` for `Action::Skip`.
-    /// Also returns `None` if a release is impossible, because the name has records that the fleet does not own.
+    /// Adds the compare-and-swap of the ownership record to a decision's changes.
+    ///
+    /// Returns `None` for `Action::Skip`, and for the release of a name that has records that the fleet does not own.
     fn prepare_attempt(&mut self, decision: Decision, claimant: &Claimant) -> Option<Attempt> {
         let Decision { name, current, .. } = &decision;
         let (fenced, next) = match &decision.action {

@@ -1,10 +1,15 @@
 //! The DNS provider's health checks are created and deleted in the background, without delaying record changes.
 //!
 //! `publication_input("a", 1)` describes a fleet with the leader `a` in term 1, and the healthy nodes `n1` to `n3`.
-//! `held_back` returns the reasons why changes were deferred.
+//! `held_back` returns the reasons why a round of the DNS publisher deferred changes.
 //!
-//! `take_calls` returns and clears the log of provider calls. `records` reads the zone, `change` writes records,
-//! `status` polls a write, `sync_checks` creates health checks, and `prune_checks` deletes unused health checks.
+//! `take_calls` returns and clears the log of calls to the provider. The log has these entries:
+//!
+//! - `records`: read the zone.
+//! - `change`: write records.
+//! - `status`: poll the progress of a write.
+//! - `sync_checks`: create health checks.
+//! - `prune_checks`: delete unused health checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,7 +136,8 @@ async fn failover_name_is_published_only_after_its_health_check_exists() {
         ..Faults::default()
     });
     let mut input = with_checks(publication_input("a", 1));
-    // Route 53 rejects a primary set without a health check, and no check can be created yet.
+    // With failover routing, Route 53 rejects the primary record set unless it has a health check. The fault above
+    // prevents that check from being created.
     input.publication.records[0].routing = Routing::Failover {
         primary: vec![id("n1"), id("n2")],
     };
@@ -153,7 +159,7 @@ async fn failover_name_is_published_only_after_its_health_check_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn private_node_is_published_without_check_and_reported() {
+async fn node_without_public_address_is_published_without_health_check() {
     let mut harness = Harness::new();
     let mut input = with_checks(publication_input("a", 1));
     input.publication.records[0].addresses = vec![NodeAddress::Private, NodeAddress::Public];

@@ -1,9 +1,15 @@
 //! A seeded simulation of competing leaders that stall, lose connectivity, lose responses and are throttled.
 //!
-//! Each name has an *ownership record*, which identifies the name's last writer. The *fence* is the compare-and-swap on
-//! that record. After every batch of changes, the simulated zone checks that no leader wrote after its successor, that
-//! no value of an ownership record was reused, and that no name lost all its addresses. After the faults stop, the zone
-//! must converge to the spec of the leader with the highest term. In every third seed, that spec omits one name.
+//! Each DNS name has an *ownership record*, which identifies the name's last writer. Every write includes a
+//! compare-and-swap on that record, called the *fence*. After every batch of changes, the simulated zone checks these
+//! invariants:
+//!
+//! - No leader writes to a name after its successor has written to that name.
+//! - No value of an ownership record is reused.
+//! - No name loses all its addresses.
+//!
+//! After the faults stop, the zone must converge to the spec of the leader with the highest term. In every third seed,
+//! that spec omits the name `each.test`, so the name must be deleted.
 //!
 //! A failure reports its seed. Set `SEED=17` to run one seed, or `SEEDS=5000` to run more.
 
@@ -77,8 +83,8 @@ fn superseded_leader_never_overwrites_its_successor() {
     );
 }
 
-/// Verifies that the simulation can fail. A zone that ignores preconditions disables the fence, so at least one seed
-/// must violate an invariant.
+/// Verifies that the simulation can fail. This zone applies a batch even if its compare-and-swap does not match, which
+/// disables the fence. At least one seed must then violate an invariant.
 #[test]
 fn invariant_checks_fail_when_the_zone_ignores_preconditions() {
     let failing_seeds = (0..40).filter(|seed| {
@@ -150,7 +156,7 @@ struct Leader {
 
 impl Leader {
     /// Runs the publisher after a random delay. Returns the number of rounds, and how many of them detected a rival.
-    /// Unlike a real leader, this leader does not step down for a rival, so only the fence stops its writes.
+    /// Unlike a real leader, this leader does not step down when it detects a rival. Only the fence stops its writes.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
         let zones = Arc::new(SingleZone(self.client.clone()));

@@ -116,7 +116,7 @@ impl Elb for MockAgent {
     }
 }
 
-/// Returns the state and description of `instances`, or of all registered instances if the list is empty.
+/// Returns "STATE DESCRIPTION" for each of `instances`. An empty list selects all registered instances.
 async fn describe_health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<String>, ElbError> {
     let members = instances.iter().enumerate();
     let members =
@@ -133,7 +133,8 @@ async fn describe_health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<St
 }
 
 /// HAProxy statistics with the columns backend, server, connections, status, weight, check status and type. Instances
-/// a5 and a6 are in the disabled zone z1. HAProxy has already removed a5, but a6 still has connections.
+/// a5 and a6 are in the zone z1, which `except_zones` disables. HAProxy has already removed a5, but a6 still has
+/// connections.
 const ROWS: &str = "elb-shop-80,i-000000a1,0,UP,1,L4OK,2,
 elb-shop-80,i-000000a2,0,DOWN,1,L4CON,2,
 elb-shop-80,i-000000a3,0,DOWN 1/2,1,L4OK,2,
@@ -144,7 +145,7 @@ elb-shop-80,i-000000b2,0,MAINT,1,,2,
 ";
 
 #[tokio::test]
-async fn registered_instances_use_aws_states_and_descriptions() {
+async fn registered_instances_are_reported_with_the_wording_of_aws() {
     let mut agent = MockAgent {
         stats_rows: ROWS,
         ec2: None,

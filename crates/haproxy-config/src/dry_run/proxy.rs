@@ -1,9 +1,13 @@
-//! Rewrites a `defaults`, `frontend`, `backend` or `listen` section for a dry run. In the methods of [`ProxyRewriter`],
-//! `line_index` is the 0-based index of a line in the original configuration.
+//! Rewrites a `defaults`, `frontend`, `backend` or `listen` section for a *dry run*, which sends test requests through
+//! a sandboxed HAProxy.
 //!
-//! A *difference* is a reason why a line can behave differently in production. The dry run adds two kinds of rules (see
-//! [`super::rule`]). A *marker* records which line decided a request. A *probe* records that a request reached a line
-//! with a difference.
+//! A line has a *difference* if it can behave differently in the dry run than in production, for example because it
+//! depends on the time. The dry run adds two kinds of rules to the section (see [`super::rule`]):
+//!
+//! - A *marker* records the number of the line that decided how a request is handled.
+//! - A *probe* records that a request reached a line that has a difference.
+//!
+//! `line_index` is always the 0-based index of a line in the original configuration.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +73,8 @@ pub(super) struct ProxyRewriter<'a, 't> {
     /// The proxy's name. Empty for a `defaults` section.
     pub(super) name: &'t str,
     pub(super) acls: AclDifferences<'t>,
-    /// The marker to append to each rule set. A request reaches it only if no rule decided, so it records line 0.
+    /// The marker to append after the last rule of each rule set. This marker records line 0, which means that no rule
+    /// of the set decided the request.
     pub(super) final_markers: BTreeMap<RuleSet, String>,
     /// Whether an earlier line of this section is a `tcp-request session accept` rule.
     pub(super) can_accept_session: bool,
@@ -108,8 +113,9 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
 
     pub(super) fn rewrite(mut self) {
         if self.is_frontend() {
-            // HAProxy logs rejections by content rules, but not by connection or session rules. The dry run therefore
-            // makes connection and session rules only set `hafleet_refused_by`. The content rules below then reject.
+            // HAProxy does not log a rejection by a `tcp-request connection` or `session` rule. The dry run therefore
+            // rewrites those rules so that they only set `hafleet_refused_by`. The `content` rules below perform the
+            // rejection instead, and HAProxy logs it.
             self.lines.add("    tcp-request content set-var(txn.hafleet_ruled_by) var(sess.hafleet_refused_by)");
             self.lines
                 .add("    tcp-request content reject if { var(sess.hafleet_refused_by) -m found }");
@@ -136,8 +142,10 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         ["backend", "listen"].contains(&self.section.kind())
     }
 
-    /// Records the differences of lines that cannot have a probe. Such a difference is reported whether or not a
-    /// request reaches the line. Also updates `acls` and `can_forward`.
+    /// Records the line's difference if the line is not a rule that can get a probe. Without a probe, the dry run
+    /// cannot tell whether a request reached the line, so it reports the difference for all requests in a [`Scope`].
+    ///
+    /// Also updates `acls` and `can_forward`.
     fn inspect_line(&mut self, line_index: usize, words: &[&'t str]) {
         let inputs = &self.context.inputs;
         let name = self.name;
@@ -283,7 +291,7 @@ fn is_dropped(line: &str, words: &[&str]) -> bool {
         {
             true
         }
-        // The blocklist's counters do not affect any decision.
+        // The blocklist's `track-sc` rules only update counters, which affect no decision.
         _ if line.contains("track-sc") && is_blocklist_line(line) => true,
         // A dry run has no ring for the capture rules to write to.
         _ => is_capture_line(line),

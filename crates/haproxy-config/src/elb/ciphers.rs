@@ -20,8 +20,8 @@ const TLS_1_2_2017_CIPHERS: [&str; 12] = [
     "AES256-SHA256",
 ];
 
-/// The ciphers that the other predefined policies allow in addition to `TLS_1_2_2017_CIPHERS`. Policies before 2016-08
-/// also list insecure ciphers, which are omitted because OpenSSL has removed them.
+/// The ciphers that the other predefined policies allow in addition to `TLS_1_2_2017_CIPHERS`. Policies older than
+/// `ELBSecurityPolicy-2016-08` also list insecure ciphers. Those are omitted here, because OpenSSL has removed them.
 const LEGACY_CIPHERS: [&str; 6] = [
     "ECDHE-ECDSA-AES128-SHA",
     "ECDHE-RSA-AES128-SHA",
@@ -44,7 +44,8 @@ pub(super) fn min_version<'s>(listeners: impl Iterator<Item = BalancerListener<'
     versions.max().unwrap_or_default()
 }
 
-/// Returns the ciphers that all `listeners` allow, as an OpenSSL cipher string, or `None` if no policy restricts them.
+/// Returns the ciphers that all `listeners` allow, as an OpenSSL cipher string. Returns `None` if no listener restricts
+/// the ciphers.
 pub(super) fn ciphers<'s>(
     listeners: impl Iterator<Item = BalancerListener<'s>> + Clone,
 ) -> Option<String> {
@@ -54,7 +55,8 @@ pub(super) fn ciphers<'s>(
     Some(common.join(":"))
 }
 
-/// Returns the intersection of the `listeners`' ciphers, which may be empty, or `None` if no policy restricts them.
+/// Returns the ciphers that all `listeners` allow. The list is empty if they have no cipher in common. Returns `None`
+/// if no listener restricts the ciphers.
 pub(super) fn common_ciphers<'s>(
     listeners: impl Iterator<Item = BalancerListener<'s>>,
 ) -> Option<Vec<&'s str>> {
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_choose_versions_and_ciphers() {
+    fn policies_determine_tls_versions_and_ciphers() {
         let reference_attribute = "Reference-Security-Policy";
         let strict = balancer_with_policy(
             "mine",
@@ -189,9 +191,11 @@ mod tests {
             tls_settings(&[&legacy, &custom]).1.as_deref(),
             Some("AES128-SHA256")
         );
+        // A custom policy that enables no cipher does not restrict the ciphers.
         assert_eq!(tls_settings(&[&balancer_with_policy("none", &[])]).1, None);
 
-        // A missing or unknown policy gets the strictest settings. A stored spec may contain an unknown policy.
+        // A listener gets the strictest settings if it has no policy, or refers to an unknown predefined policy. An
+        // unknown policy can occur in a stored spec.
         let mut without_policy = balancer_with_policy("none", &[]);
         without_policy.policies.clear();
         for balancer in [

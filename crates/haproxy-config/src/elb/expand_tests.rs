@@ -109,8 +109,8 @@ fn load_balancer_errors_include_the_field_path() {
         ),
         ("web1, 192", "'web 1', 192", "is not a valid instance"),
     ] {
-        // Also remove the wildcard DNS record, which gives each load balancer a host name. Load balancers that share a
-        // port then need `hosts`.
+        // The wildcard DNS record gives each load balancer a default host name. Make it an ordinary record, so that
+        // load balancers that share a port must set `hosts`.
         let text = TWO_BALANCERS.replace(from, to).replace("'*.lb.", "'lb.");
         let error = validation_error(&text);
         assert!(error.contains(expected), "{error}");
@@ -147,8 +147,8 @@ fn instances_in_excluded_subnets_get_weight_zero() {
 
 #[test]
 fn health_checks_use_target_protocol() {
-    // Returns `(is_http_check, tls)` for a listener and a health check target. `tls` is `None` if HAProxy's default
-    // is already correct.
+    // Returns the generated check as `(is_http_check, tls)`. By default, HAProxy uses TLS for a check only if the check
+    // goes to the traffic port of a TLS server. `tls` is `Some` only if the target needs to override that default.
     let check_for = |listener: &str, target: &str| {
         let spec = load_expanded(&format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 81, {listener}}}]\n  health_check: {{target: '{target}', interval: 30, timeout: 5, unhealthy_threshold: 2, healthy_threshold: 10}}\n"

@@ -15,8 +15,10 @@ use crate::render::algorithm;
 use crate::render::is_capture_line;
 use crate::text::Section;
 
-/// The settings that a proxy can inherit and that affect its conversion. In this file, the variable `inherited` is for
-/// the `defaults` section, and the variable `settings` is for the proxy itself.
+/// The settings that affect a proxy's conversion and that can be inherited from `defaults`.
+///
+/// In this file, a variable named `inherited` holds the values of the `defaults` section. A variable named `settings`
+/// holds the values of the proxy itself.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InheritedSettings {
     /// `None` means HAProxy's default, `tcp`.
@@ -69,8 +71,10 @@ fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
         .collect()
 }
 
-/// Converts a frontend. Returns its fields, and a note for the user if binds stay raw or lose their names. Fails with
-/// the reason if the whole section must stay raw.
+/// Converts a frontend. Returns its spec fields and an optional note for the user. The note reports binds that stay
+/// raw, and bind names that are dropped.
+///
+/// If the whole section must stay raw, returns the reason as the error.
 pub(super) fn convert_frontend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -89,7 +93,7 @@ pub(super) fn convert_frontend(
     }
     set_mode(&settings, &mut fields)?;
 
-    // Fields are written in insertion order, so insert a placeholder for `binds` now.
+    // Fields are written in insertion order. This placeholder puts `binds` before the fields that the loop inserts.
     fields.insert("binds".into(), Value::Null);
     let mut binds = Vec::new();
     let mut bind_names = Vec::new();
@@ -273,7 +277,7 @@ struct ServerFields {
 }
 
 impl ServerFields {
-    /// Fills in the fields from `servers`. Fails with the reason if the servers must stay raw.
+    /// Fills in the fields from `servers`. If the servers must stay raw, returns the reason as the error.
     fn convert(
         &mut self,
         servers: &[ParsedServer],
@@ -299,8 +303,8 @@ impl ServerFields {
                 return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
             }
             let server_cookie = server.options.get("cookie");
-            // With a backend `cookie`, each structured server uses its name as its cookie value. Without one, no server
-            // has a cookie value.
+            // The spec has no field for a server's cookie value. If the backend has a `cookie` line, the value must be
+            // the server's name. Otherwise the server must have no cookie value.
             if server_cookie != cookie.map(|_| &server.name) {
                 return Err(format!(
                     "the `cookie` of server {} differs from its name, so its sticky sessions would be lost",
@@ -309,7 +313,8 @@ impl ServerFields {
             }
         }
         self.cookie = cookie.and_then(|line| cookie_field(&split_literal(line)));
-        // Equal weights can be omitted. Weight 0 is the exception, because it stops traffic.
+        // If all servers have the same weight, omit the weights. A weight of 0 is always written, because it stops
+        // traffic.
         let write_weights = self.always_write_weights
             || first.weight() == 0
             || servers
@@ -340,7 +345,7 @@ fn cookie_field(words: &[String]) -> Option<Value> {
         return None;
     };
     let mut fields = Map::from_iter([("name".to_owned(), json!(name))]);
-    // The spec's field always renders these options, so the line must have them all.
+    // The spec's `cookie` field always renders these options, so only a line that has all of them can be converted.
     let mut unseen_required_options = vec!["insert", "indirect", "nocache"];
     let mut is_httponly = false;
     let mut options = options.iter().map(String::as_str);

@@ -4,8 +4,10 @@
 //! Each line records its *spec path*, such as `frontends[0].binds[1]`, so that HAProxy's errors can point at the spec.
 //! A change needs a reload if it alters the [`ReloadSignature`], which omits values that the Runtime API can change.
 //!
-//! The result is the *body* of `haproxy.cfg`. hafleet's own `global` section, the [`Prelude`], is added only when the
-//! file is written. This module does no I/O, and delegates template expansion to a [`TemplateEngine`].
+//! The result is the *body* of `haproxy.cfg`: everything except the [`Prelude`]. The prelude is an extra `global`
+//! section with hafleet's own settings, and is added only when the file is written.
+//!
+//! This module does no I/O, and delegates template expansion to a [`TemplateEngine`].
 
 mod access;
 mod acme;
@@ -186,7 +188,7 @@ pub fn render_on(
     render_with(spec, node, platform, &certificates, engine, previous)
 }
 
-/// Renders `spec` for `node` with the fleet's `certificates`. Reuses unchanged parts of the `previous` rendering.
+/// Renders `spec` for `node` with the fleet's `certificates`. Reuses what is unchanged from the `previous` rendering.
 pub fn render_with(
     spec: &Spec,
     node: &NodeContext,
@@ -202,8 +204,8 @@ pub fn render_with(
     let (mut rendered, file_registry) =
         render_body(spec, node, platform, certificates, engine, previous)?;
 
-    // Check the rules that users write in templates and raw text. Capture rules are an error if capture is disabled.
-    // ACME rules are required if the spec uses the HTTP-01 challenge.
+    // Users can write hafleet's own rules into templates and raw text, so check the rendered body. It must not contain
+    // capture rules if capture is disabled. It must contain the ACME rules if the spec uses the HTTP-01 challenge.
     if let Some(diagnostic) = capture::leftover_rules_error(spec, rendered.body_without_servers()) {
         return Err(Diagnostics::from(diagnostic).into());
     }
@@ -246,8 +248,8 @@ pub fn render_with(
     Ok(rendered)
 }
 
-/// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections. The
-/// returned `FileRegistry` records how the body uses the spec's `files`.
+/// Renders the body from the first source that the spec has: its `haproxy_cfg` text, its Jinja `template`, or its
+/// structured sections. The returned `FileRegistry` records how the body uses the spec's `files`.
 fn render_body(
     spec: &Spec,
     node: &NodeContext,
@@ -434,7 +436,8 @@ fn digest(body: &str, maps: &[RenderedMap], spec_files: &[RenderedSpecFile]) -> 
     Digest::of(input.as_bytes())
 }
 
-/// Returns the port for HTTPS redirects. Prefers 443, but uses the first TLS port if TLS is served only on other ports.
+/// Returns the port for HTTPS redirects. This is 443, unless the spec serves HTTPS only on other ports. In that case,
+/// it is the first of those ports.
 fn tls_port(spec: &Spec) -> u16 {
     const HTTPS_PORT: u16 = 443;
     let frontends = spec.frontends.iter();
@@ -450,8 +453,8 @@ fn tls_port(spec: &Spec) -> u16 {
     ports.first().copied().unwrap_or(HTTPS_PORT)
 }
 
-/// Rejects binds that conflict only on this node: one has `address: node`, and another has this node's IP address and
-/// the same port. HAProxy would accept both binds and split the connections between them.
+/// Rejects two binds that resolve to the same address and port on this node. For example, one bind has `address: node`,
+/// and the other has this node's IP address. HAProxy would accept both binds and split the connections between them.
 fn reject_duplicate_binds(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
     let mut bound = BTreeMap::new();
     for (index, frontend) in spec.frontends.iter().enumerate() {

@@ -1,10 +1,11 @@
 //! Withholds traffic from new servers until they have passed one health check.
 //!
-//! HAProxy considers a new server up before its first check. The agent therefore marks the server down. HAProxy would
-//! then require `rise` successful checks, so the agent marks the server up (*admits* it) after the first one. If the
-//! agent dies in between, HAProxy still brings the server up after `rise` checks.
+//! HAProxy considers a new server up before its first check, so the agent marks the server down. The server is then
+//! *pending*. HAProxy itself would bring the server up only after `rise` successful checks. To save time, the agent
+//! marks the server up (*admits* it) after the first successful check. If the agent dies while a server is pending,
+//! HAProxy still brings the server up after `rise` checks.
 //!
-//! A server is *pending* while it waits for that check. There are two special cases:
+//! There are two exceptions:
 //!
 //! - If no other server of the backend can take requests, a new server gets traffic immediately.
 //! - The servers of a new backend are not marked down. If the backend takes over existing routes, the agent waits for
@@ -120,7 +121,7 @@ impl PendingServers {
     }
 }
 
-/// The progress of a pending server, derived from its status.
+/// The progress of a pending server's health checks, derived from its status in `show stat`.
 enum CheckProgress {
     /// No check has passed yet.
     Pending,
@@ -143,10 +144,10 @@ impl CheckProgress {
     }
 }
 
-/// Returns the servers added by `steps` that must wait for their first check.
+/// Returns the new servers in `steps` that must get no traffic until they pass a health check.
 ///
-/// A server waits only if it has a health check and joins an existing backend. Another server of that backend must
-/// remain in service after `steps`.
+/// These are the servers that have a health check and join an existing backend. A server is exempt if no other server
+/// of its backend remains in service after `steps`.
 pub(super) async fn servers_to_hold(
     session: &mut Session,
     steps: &[Step],
@@ -201,10 +202,12 @@ fn usable_server_count(backend_stats: &Statistics, backend: &str) -> u64 {
     active + backup
 }
 
-/// Returns the new backends in `steps` that are published only after their servers have been checked.
+/// Returns the new backends in `steps` whose servers must be checked before the backend is published.
 ///
-/// Waiting delays the change. It is worthwhile only if existing routes may move to the backend, and if the backend has
-/// several servers, so that traffic can avoid a failing one.
+/// Waiting for the checks delays the change, so the agent waits only if both of these conditions hold:
+///
+/// - Requests of existing routes may move to the new backend.
+/// - The backend has several servers, so that traffic can avoid a server that fails its check.
 pub(super) fn backends_to_check(steps: &[Step]) -> BTreeSet<&str> {
     if !may_move_traffic(steps) {
         return BTreeSet::new();
@@ -291,8 +294,8 @@ fn server_taken_out_of_service(step: &Step) -> Option<&ServerRef> {
     }
 }
 
-/// Moves the new server `target` from maintenance to drain, and then marks it down. Draining keeps traffic away from
-/// the server between these two commands. The caller sets the server to ready afterwards.
+/// Marks the new server `target` as down. The server starts in maintenance, and is first moved to the drain state, in
+/// which it gets no traffic until it is marked down. The caller sets the server to ready afterwards.
 pub(super) async fn hold_back(
     session: &mut Session,
     target: &ServerRef,
@@ -334,7 +337,7 @@ fn show_backend_stats() -> Command {
     Command::with_type_mask("show stat -1", RowKind::Backend.mask())
 }
 
-/// Parses the output of any `show stat` command. `command` only labels the error.
+/// Parses the output of any `show stat` command. `command` is used only in the error message.
 fn parse_statistics(page: &str, command: &Command) -> Result<Statistics, RuntimeError> {
     Statistics::parse(page).map_err(|error| RuntimeError::Malformed {
         command: command.to_string(),
@@ -360,7 +363,7 @@ mod tests {
         let new_server = ServerRef::new("app", "new");
         let mut pending = PendingServers::default();
         pending.track([new_server.clone()]);
-        // The server stays pending until a check passes, and is then returned exactly once.
+        // The server stays pending until a check passes. `take_passed` then returns it exactly once.
         for status in ["DOWN", "DRAIN"] {
             assert_eq!(pending.take_passed("app", &stats_with_status(status)), []);
         }

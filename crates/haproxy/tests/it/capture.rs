@@ -103,9 +103,10 @@ fn records_describe_requests_without_credentials() {
             assert_eq!(&*next_record(&mut capture).await.host, "shop");
         }
 
-        // The planner does not report the lease's map entry as drift. The lease lasts while any subscriber remains.
+        // The lease's map entry is not part of the spec, but the planner must not try to revert it.
         let plan = proxy.plan(&render_spec(&proxy, &spec)).await.unwrap();
         assert_eq!((plan.change, plan.drift), (ApplyMethod::Nothing, vec![]));
+        // The lease lasts until the last subscriber is dropped.
         drop(second);
         assert!(lease_count(&home).await > 0);
         drop(capture);
@@ -125,7 +126,8 @@ fn capture_continues_across_reloads() {
         slow.write_all(b"GET /old HTTP/1.1\r\n").await.unwrap();
 
         apply(&mut proxy, &spec(app, 101), 2).await;
-        // Wait until the new process is capturing. Its first batch reports a `gap`: how long it ran without a lease.
+        // Wait until the new process is capturing. The first batch from that process has a nonzero `gap`, which is the
+        // time that the process ran without a lease.
         while capture.next().await.gap.is_zero() {}
         send("GET /new HTTP/1.1\r\nHost: a").await;
         assert_eq!(next_record(&mut capture).await.path, "/new");
@@ -153,11 +155,11 @@ fn slow_subscriber_counts_every_lost_record() {
         let (_home, mut proxy) = Home::with_proxy().await;
         apply(&mut proxy, &spec(spawn_app("ok").await, 100), 1).await;
         let mut stalled = start_capture(&proxy, Sampling::All).await;
-        let mut attentive = start_capture(&proxy, Sampling::All).await;
+        let mut reading = start_capture(&proxy, Sampling::All).await;
         // Each request produces a separate batch, so 50 requests overflow the stalled subscriber's queue.
         for _ in 0..50 {
             send("GET / HTTP/1.1\r\nHost: a").await;
-            next_record(&mut attentive).await;
+            next_record(&mut reading).await;
         }
         let (mut received, mut lost) = (0, 0);
         while received + lost < 50 {
@@ -173,7 +175,8 @@ fn slow_subscriber_counts_every_lost_record() {
 fn status_lists_frontends_without_capture_rules() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        // `field` is `haproxy_cfg` or `template`. Only the frontend `web` gets the `rules`.
+        // Builds a spec with a hand-written configuration in `field`, which is `haproxy_cfg` or `template`. `ring` is
+        // the section that HAProxy writes records to. Only the frontend `web` gets the capture `rules`.
         let spec = |field: &str, ring: &str, rules: &str| {
             let text = format!(
                 "{ring}\ndefaults\n mode http\n timeout client 9s\nfrontend web\n bind {WEB}\n{rules}\n http-request deny\n\
@@ -188,7 +191,8 @@ fn status_lists_frontends_without_capture_rules() {
         assert_eq!(status.state, CaptureState::NoRules);
         assert_eq!(status.uncovered_frontends, ["web", "other"]);
 
-        // Users paste a `ring` section and the rules into a hand-written configuration. The manual must show both.
+        // Users copy the `ring` section and the capture rules from the manual, so the manual must contain their exact
+        // text.
         let ring = CaptureLevel::Basic.ring_text();
         let rules = CaptureLevel::Basic.rules_text();
         let manual = include_str!("../../../../docs/src/spec.md");

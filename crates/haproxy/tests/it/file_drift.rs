@@ -1,8 +1,10 @@
-//! The loaded entries of the spec's maps and lists match their files, except for entries that traffic writes.
+//! The map and ACL entries in a running HAProxy match the spec's files. The exception is entries that HAProxy's own
+//! rules or Lua scripts write while they handle traffic.
 //!
-//! *Drift* is a change made directly through the Runtime API. Every call of `apply` checks for drift and reverts it.
-//! The specs put their lookup results in the response body. `served_by` returns that body, or the status code if the
-//! response is an error.
+//! *Drift* is a manual change through the Runtime API. Every call of `apply` checks for drift and reverts it.
+//!
+//! The test specs put their lookup results in the response body. `served_by` returns that body, or the status code if
+//! the response is an error.
 
 use std::net::SocketAddr;
 
@@ -47,7 +49,7 @@ async fn loaded_path(socket: &RuntimeSocket, name: &str) -> String {
 }
 
 #[test]
-fn manual_entries_are_reverted_and_never_override_a_file() {
+fn manual_map_and_acl_changes_are_reverted() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let large: String = (0..30_000)
@@ -97,8 +99,8 @@ fn manual_entries_are_reverted_and_never_override_a_file() {
             assert_eq!(repaired.pid, first.pid);
         }
 
-        // `plan_fast` does not check for drift, but a file update must still overwrite a manual entry. The first update
-        // sets `b` to `three`, and the second sets it to an empty value.
+        // Unlike `apply`, `plan_fast` does not check for drift. A file update must still overwrite a manual entry for
+        // the same key. The first update sets `b` to `three`, and the second sets `b` to an empty value.
         let path = loaded_path(&socket, "hosts.map").await;
         run_command(&socket, &format!("add map {path} b manual")).await;
         for (content, expected) in [("a one\nb three\n", "[three]"), ("a one\nb\n", "[]")] {
@@ -135,14 +137,16 @@ fn state_created_by_traffic_is_kept_and_causes_no_reload() {
         ];
         let first = apply(&mut proxy, &spec(&files, &lines), 1).await;
 
-        // Requests add the hosts `a` and `d`, and delete `b` and `c`. None of that is drift.
+        // These requests add entries for the hosts `a` and `d`, and delete the entries for `b` and `c`. Changes that
+        // traffic makes are not drift.
         for (host, path) in [("a", "/add"), ("d", "/add"), ("b", "/del"), ("c", "/del")] {
             served_by(web(), host, path).await;
         }
         let drift_check = apply(&mut proxy, &spec(&files, &lines), 1).await;
         assert_eq!(drift_check.change, ApplyMethod::Nothing, "{drift_check:?}");
 
-        // The update touches keys that traffic has modified: it changes `b`, removes `c` and adds `d`.
+        // Update the files for keys that traffic has modified: change `b`, remove `c` and add `d`. The files win for
+        // these keys, and `a` keeps the values that traffic wrote.
         files["rule.map"] = "b 2\nd 2\n".into();
         files["lua.map"] = "d 2\n".into();
         let applied = apply(&mut proxy, &spec(&files, &lines), 2).await;
@@ -186,7 +190,7 @@ fn filling_an_empty_list_invalidates_cached_misses() {
 fn only_files_that_lua_may_have_read_need_a_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        // The script reads `read.map` once, at startup, so a runtime update would leave it with the old value.
+        // The script reads `read.map` only at startup. Without a reload, the script would keep the old value.
         let script =
             "local text = io.open(os.getenv('HAFLEET_MAPS') .. '/files/read.map'):read('a')
             core.register_fetches('value', function() return text:match('a (%w+)') end)";

@@ -50,7 +50,7 @@ async fn admin_state(home: &Home, socket_number: u64, server: &str) -> AdminStat
 }
 
 #[test]
-fn reboot_restores_last_configuration_and_records_the_process() {
+fn last_configuration_is_restored_after_a_reboot() {
     sandboxed(async || {
         let home = Home::new();
         let app = spawn_app("a").await;
@@ -78,7 +78,7 @@ fn reboot_restores_last_configuration_and_records_the_process() {
         assert_eq!(restored.revision, Some(revision(7)));
         assert!(restored.omitted.is_empty());
         assert_eq!(home.config(), original, "the file is unchanged");
-        // The restore does not put servers back into service.
+        // Servers keep their admin state across the reboot.
         assert_eq!(admin_state(&home, 1, "one").await, AdminState::Maint);
         assert_eq!(admin_state(&home, 1, "two").await, AdminState::Drain);
         let unchanged = proxy.apply(&desired, revision(7)).await.unwrap();
@@ -198,7 +198,7 @@ fn apply_adds_omitted_binds_once_their_ports_are_free() {
         let unchanged = proxy.apply(&desired, revision(1)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
 
-        // A later change still omits port 8081. It also omits the new port 8082, which is in use too.
+        // Port 8081 is still in use, so a new spec is applied without it. The new port 8082 is in use and omitted too.
         let holder_8082 = TcpListener::bind(localhost(8082)).await.unwrap();
         let more_binds = spec(app, ", {port: 8081}, {port: 8082}, {port: 8083}");
         let reloaded = apply(&mut proxy, &more_binds, 2).await;
@@ -315,7 +315,7 @@ fn haproxy_is_adopted_after_data_directory_moves() {
 }
 
 #[test]
-fn copied_directory_does_not_steal_haproxy_from_running_agent() {
+fn agent_with_copied_directory_does_not_adopt_a_managed_haproxy() {
     sandboxed(async || {
         let home = Home::new();
         let (original_dir, copy_dir) = (home.path().join("one"), home.path().join("two"));
@@ -335,7 +335,8 @@ fn copied_directory_does_not_steal_haproxy_from_running_agent() {
             "the original agent still manages the process"
         );
 
-        // Once the original agent has exited, an agent in the copy adopts HAProxy and locks the original directory.
+        // Once the original agent has exited, an agent that uses the copied directory adopts HAProxy. That agent also
+        // locks the original directory.
         drop(copy);
         drop(proxy);
         let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();

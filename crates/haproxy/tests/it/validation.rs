@@ -5,7 +5,7 @@ use hafleet_model::spec::{Diagnostic, load};
 
 use crate::harness::{Home, apply_err, render_spec, sandboxed};
 
-/// Returns the errors that HAProxy reports for `spec`, and panics if it is valid.
+/// Returns the errors that HAProxy reports for `spec`. Panics if `spec` is valid.
 async fn check_errors(proxy: &Proxy, spec: &str) -> Vec<Diagnostic> {
     match proxy.check(&render_spec(proxy, spec)).await {
         Err(CheckError::Invalid(diagnostics)) => diagnostics.0,
@@ -13,8 +13,8 @@ async fn check_errors(proxy: &Proxy, spec: &str) -> Vec<Diagnostic> {
     }
 }
 
-/// Builds a spec with one frontend and one backend, and appends the given YAML fields to them. Each argument is empty
-/// or starts with a comma.
+/// Builds a spec with one frontend and one backend. Each argument has extra YAML fields for that section, and is either
+/// empty or starts with a comma, such as `", maxconn: 10"`.
 fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend_fields}}}\n\

@@ -117,8 +117,8 @@ fn service_with_certificate_is_added_to_tls_frontend() {
 #[test]
 fn conflicting_services_are_skipped() {
     let services = [
-        // `app` conflicts with the spec's backend, `own` with its route, and `port` with its frontend's port.
-        // `b` conflicts with `a`, which has the same port.
+        // The spec already has a backend named `app`, a route for the host and path of `own`, and a bind on port 80.
+        // `a` and `b` use the same port, so only `a` is added.
         http("app", Some("app.test"), None),
         http("own", Some("own.test"), Some("/x")),
         tcp("port", 80),
@@ -169,16 +169,16 @@ fn services_that_conflict_with_raw_config_are_skipped() {
 proptest! {
     #[test]
     fn result_is_independent_of_service_order(
-        parts in prop::collection::vec(("[a-c]", prop::option::of("[a-b][.]test"), prop::option::of("/[a-b]{0,2}/?")), 0..6)
-            .prop_flat_map(|parts| (Just(parts.clone()), Just(parts).prop_shuffle()))
+        inputs in prop::collection::vec(("[a-c]", prop::option::of("[a-b][.]test"), prop::option::of("/[a-b]{0,2}/?")), 0..6)
+            .prop_flat_map(|inputs| (Just(inputs.clone()), Just(inputs).prop_shuffle()))
     ) {
-        let merge = |parts: &[(String, Option<String>, Option<String>)]| {
-            let services = parts.iter().map(|(name, domain, path)| http(name, domain.as_deref(), path.as_deref()));
+        let merge = |inputs: &[(String, Option<String>, Option<String>)]| {
+            let services = inputs.iter().map(|(name, domain, path)| http(name, domain.as_deref(), path.as_deref()));
             let mut merged = spec();
             let skipped = add_services(&mut merged, &services.collect::<Vec<_>>());
             (merged, skipped)
         };
-        let (original, shuffled) = parts;
+        let (original, shuffled) = inputs;
         prop_assert_eq!(merge(&original), merge(&shuffled));
     }
 }

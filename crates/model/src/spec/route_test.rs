@@ -66,7 +66,8 @@ pub struct RequestTarget {
 }
 
 impl RouteTest {
-    /// The maximum number of tests in a spec. All tests run before each change, and must finish within about 2 s.
+    /// The maximum number of tests in a spec. The tests run before each change, so together they must finish within
+    /// about 2 s.
     pub const MAX_COUNT: usize = 10_000;
 
     pub fn for_url(url: impl Into<String>) -> Self {

@@ -83,13 +83,15 @@ proptest! {
     }
 }
 
-/// Generates a well-typed expression. Each byte of the iterator selects one *form*, which is a template for a
-/// subexpression. The expression may use a variable `x` of type int.
+/// A generator of well-typed expressions. It builds each subexpression from a template, called a *form*. Each byte from
+/// the iterator selects the next form. The expression may use a variable `x` of type int.
 struct Generator<I>(I);
 
 impl<I: Iterator<Item = u8>> Generator<I> {
-    /// Picks one of `forms`, and replaces its placeholders `$i`, `$b`, `$s` and `$l` with an int, bool, string and list
-    /// expression. Forms without placeholders must be listed first, because `depth` 0 picks only from those forms.
+    /// Picks one of `forms`, and replaces each of its placeholders with a generated expression: `$i` with an int, `$b`
+    /// with a bool, `$s` with a string and `$l` with a list.
+    ///
+    /// At `depth` 0, only forms without placeholders are picked. Those forms must come first in `forms`.
     fn expand(&mut self, depth: u32, forms: &[&str]) -> String {
         let choice = usize::from(self.0.next().unwrap_or_default());
         let leaf_count = forms.iter().take_while(|form| !form.contains('$')).count();
@@ -228,7 +230,7 @@ proptest! {
         let expected = cel::Value::resolve(&expression.root, &context);
         let mut evaluator = evaluate::Evaluator::new(&expression.dependencies, &gathered, &mut budget).unwrap();
         let actual = evaluator.eval(&expression.root);
-        // Error messages differ, so two errors count as equal.
+        // The two evaluators word their errors differently, so any two errors count as equal.
         prop_assert_eq!(actual.ok(), expected.ok(), "{}", source);
     }
 }

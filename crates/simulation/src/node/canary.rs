@@ -1,8 +1,8 @@
 //! Rollouts on a simulated node: the leader's API and control loop, and each node's choice between the spec and the
 //! candidate. A simulated spec is plain text. A candidate appends the line `try ID`, and an edit appends `edit ID`.
 //!
-//! The `injector` can enable a deliberate bug, to test that the simulation detects it. Without a bug, its predicates
-//! return `true` and `canary_inputs` returns its arguments unchanged.
+//! The `injector` can enable a deliberate bug, to test that the simulation detects that bug. When no bug is enabled,
+//! the injector's predicates all return `true`, and its `canary_inputs` changes nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,13 +50,13 @@ struct ObservedWave {
     since: Millis,
 }
 
-/// A spec that a client's command writes as its second step, after the overrides.
+/// A spec that is waiting to be written. A client's command first writes the overrides, and then this spec.
 #[derive(Debug)]
 struct PendingSpec {
     write_id: u64,
     body: Arc<str>,
     expect: Expect,
-    /// Whether this write waits until a quorum has stored the overrides. See `must_commit_overrides` for the reason.
+    /// Whether the spec may be written only after a quorum has stored the overrides. `execute_command` explains why.
     needs_commit: bool,
 }
 
@@ -64,7 +64,7 @@ struct PendingSpec {
 #[derive(Debug)]
 pub(crate) struct RunningCandidate {
     pub(crate) rollout_id: u64,
-    /// The candidate's text, or `None` if it is not based on `spec`.
+    /// The candidate's text. `None` if the candidate's patch does not apply to `spec`, the node's newest spec.
     pub(crate) text: Option<String>,
     pub(crate) spec: Arc<Document>,
 }
@@ -198,9 +198,10 @@ impl NodeProcess {
             needs_commit: is_replace,
         });
 
-        // `Replace` may restore the spec that a rolled-back rollout was based on. A node that missed the rollback would
-        // then resume that rollout. A quorum must therefore store the overrides, which record the rollback, before the
-        // spec is written. If no quorum has stored them yet, write the overrides again, even if they are unchanged.
+        // `Replace` may write a spec text that an earlier, rolled-back rollout was based on. A node that missed the
+        // rollback would see that text and run the old candidate again. To prevent this, a quorum must store the
+        // overrides, which record the rollback, before the spec is written. If no quorum has stored the overrides yet,
+        // write them again, even if they are unchanged.
         let must_commit_overrides = is_replace
             && injector.rolls_back_before_restore()
             && self
@@ -216,7 +217,7 @@ impl NodeProcess {
     /// Returns whether a quorum has stored `revision_id`, which must be this node's newest revision of the overrides.
     fn is_committed(&self, revision_id: RevisionId) -> bool {
         let kind = DocumentKind::Overrides;
-        // Both sets list nodes that have the revision: `holders` gossip it, and `stored_by` acknowledged the write.
+        // `holders` are the nodes whose gossip shows the revision. `stored_by` are the nodes that acknowledged it.
         let mut holders: BTreeSet<NodeId> = self.view.holders(kind, revision_id).cloned().collect();
         holders.insert(self.id.clone());
         let last_write = self.rollout_state.last_write.as_ref();
@@ -324,8 +325,8 @@ impl NodeProcess {
         }
     }
 
-    /// Returns the time at which this node started to observe the wave, or `None` if it does not observe the wave. Only
-    /// the leader observes waves, so a new leader starts the observation again.
+    /// Returns the time at which this node started to observe `wave`. Only the leader observes waves, so other nodes
+    /// get `None`. A new leader restarts the observation at `now`.
     fn start_or_continue_observation(
         &mut self,
         rollout_id: u64,
@@ -389,8 +390,8 @@ impl NodeProcess {
     }
 }
 
-/// Builds a rollout. With a `ttl`, the rollout is manual: it stays on the nodes in `canary_mask` until a client ends it
-/// or it expires. Without a `ttl`, the rollout advances in waves.
+/// Builds a rollout that starts on the nodes in `canary_mask`. Without a `ttl`, the rollout advances in waves. With a
+/// `ttl`, the rollout is manual: it stays on those nodes until a client ends it or the `ttl` expires.
 fn new_rollout(
     write_id: u64,
     spec: &str,

@@ -27,7 +27,7 @@ const HOSTS: [&str; 2] = ["www.example.com", "shop.example.com"];
 const NEW_AGENT_SECTION: &str = "[kubernetes.blue]\nkubeconfig = \"/dev/null\"";
 
 /// Returns a spec that uses no field added in 0.4.0. It has a VIP, an ACME certificate, a deny list and a rollout
-/// policy.
+/// policy. Responses carry `marker` in their `x-marker` header, which shows which spec a node runs.
 fn base_spec(acme: &AcmeFleet, marker: &str) -> String {
     let spec = acme.spec(&["names: [www.example.com]"]) + "  deny.txt: '192.0.2.1'\n";
     let access = "    access: [{deny_file: deny.txt}]\n    raw:\n";
@@ -36,7 +36,7 @@ fn base_spec(acme: &AcmeFleet, marker: &str) -> String {
     with_vip(&spec) + "rollout: {waves: [1, 100%], settle: 10m}\n"
 }
 
-/// Returns the mock CA as an entry of `issuers`.
+/// Returns the YAML entry for the mock ACME CA, for use in an `issuers` list.
 fn acme_issuer(acme: &AcmeFleet) -> String {
     let directory = acme.ca.directory_url();
     format!("{{name: first, directory: '{directory}', ca: first.pem}}")
@@ -80,8 +80,8 @@ fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) 
     let job = fleet.client_as("job", &[1]);
     let login = fleet.login_with_token(&job, "ci", &token, &[]);
     login.expect_code(0);
-    // Issue ordinary certificates to `eve` and `bob`, and revoke `eve`. Only that revocation can make 0.3.0 reject her,
-    // so she shows whether revocations survive the downgrade.
+    // Issue ordinary certificates to `eve` and `bob`, and revoke `eve`. 0.3.0 accepts ordinary certificates. If it
+    // rejects `eve`, her revocation must therefore have survived the downgrade.
     for user in ["eve", "bob"] {
         let out = fleet.ca().directory().with_file_name(user);
         run_ok(&format!(
@@ -105,7 +105,8 @@ fn edit_spec(directory: &Path, edit: impl FnOnce(&str) -> String) {
     fs::write(&path, edit(&fs::read_to_string(&path).unwrap())).unwrap();
 }
 
-/// Removes the fields added in 0.4.0 from `spec`, and adds the route, backend and certificate of the team's part.
+/// Converts `spec` for 0.3.0 by removing the fields added in 0.4.0. 0.3.0 has no parts, so the route, backend and
+/// certificate of the team's part move into the spec itself.
 fn convert_spec(acme: &AcmeFleet, spec: &str) -> String {
     let new_fields = ["teams:", "sign_in:", "traffic_capture:"];
     let is_old = |line: &&str| !new_fields.iter().any(|field| line.starts_with(field));

@@ -68,8 +68,8 @@ fn read_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)]) -> Vec<Va
     queries.iter().map(read).collect()
 }
 
-/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may have gained entries. For example, the
-/// leader adds a revision that assigns the fleet ID after an upgrade from 0.1.0.
+/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may have gained entries. For example,
+/// after an upgrade from 0.1.0, the history gains a revision in which the leader assigns the fleet ID.
 fn assert_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)], expected: &[Value]) {
     let actual = read_stored(binary, fleet, queries);
     for ((query, actual), expected) in queries.iter().zip(&actual).zip(expected) {
@@ -78,7 +78,7 @@ fn assert_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)], expecte
     }
 }
 
-/// Restarts the agents with `binary` one at a time, with the leader last. After each restart, waits until the agent has
+/// Restarts the agents one at a time with `binary`, and the leader last. After each restart, waits until the agent has
 /// configured its HAProxy, and then calls `check`.
 fn switch_agents(fleet: &Fleet, binary: &Path, check: impl Fn()) {
     let leader = fleet.wait_leader();
@@ -147,7 +147,8 @@ fn with_vip(spec: &str) -> String {
     spec.replacen("    binds:\n", &binds, 1) + &format!("addresses: [{{ip: {VIP}}}]\n")
 }
 
-/// Waits until [`VIP`] responds and only the node with the highest VRRP priority holds it. Returns that node's number.
+/// Waits until [`VIP`] responds and is held by exactly one node, the node with the highest VRRP priority. Returns that
+/// node's number.
 fn wait_vip_holder(fleet: &Fleet) -> usize {
     // The agent writes its node's priority to the file `place-<address>`, which keepalived tracks.
     let priority_of = |number: &usize| {

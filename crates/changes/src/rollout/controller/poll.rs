@@ -1,7 +1,7 @@
 //! Polls the HAProxy statistics of the canaries and of their *peers*: nodes on the old spec that serve as a comparison.
 //!
-//! The polls use the API of fleet-wide queries, in which a [`Part`] is one node's response. It is unrelated to a team's
-//! part of the spec.
+//! The polls use the API of fleet-wide queries. In that API, a [`Part`] is one node's response, not a team's part of
+//! the spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,8 +35,8 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    /// Selects the nodes to poll, starting with the first entries of `canaries`. Peers come only from the canaries'
-    /// zones if those zones have at least two peers. Otherwise they come from all zones.
+    /// Selects the first [`MAX_NODES`] of `canaries`, and as many peers at most. Prefers peers in the same zones as the
+    /// canaries. If those zones have fewer than two peers in total, selects peers from all zones.
     pub(super) fn new(
         view: &View,
         canaries: &[NodeId],
@@ -47,7 +47,8 @@ impl Poller {
         let peers = view.live().filter(|member| {
             let report = &member.report;
             let is_excluded = canaries.contains(&report.id) || drained.contains_key(&report.id);
-            // A witness has no HAProxy, and a local configuration replaces the fleet's spec.
+            // Two kinds of node do not run the fleet's spec: a witness, which has no HAProxy, and a node that has its
+            // own local configuration.
             let runs_fleet_spec = report.local_config.is_none() && !report.is_witness;
             runs_fleet_spec && !is_excluded
         });
@@ -97,8 +98,8 @@ impl Poller {
             }),
             ..pid_request()
         };
-        // Read the view before polling, because a node may switch to the candidate during the poll. With a later view,
-        // that node's counters from the old spec would be attributed to the candidate.
+        // Read the gossip view before polling. A node may switch to the candidate just after it responds. A view read
+        // afterwards would then attribute that node's counters to the candidate, although they are from the old spec.
         let view = rollouts.fleet.view();
         let nodes = || self.canaries.iter().chain(&self.peers);
         let responses =
@@ -134,7 +135,8 @@ pub(super) fn pid_request() -> PartRequest {
     }
 }
 
-/// Converts a node's poll `response` to an observation. The degraded backends come from the gossip report of `member`.
+/// Converts a node's poll `response` to an observation. The observation also lists the node's *degraded* backends,
+/// which have servers that are not up. That list comes from the gossip report of `member`.
 pub(super) fn observation(
     response: Result<Part, PartError>,
     member: Option<&Member>,
@@ -162,8 +164,8 @@ fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
     canary.is_some_and(|canary| canary.is_running && rollout.has_candidate(canary.candidate))
 }
 
-/// Returns the error if the node's HAProxy has rejected the candidate. A node reports errors of both local
-/// configurations and candidates in the field `local_config`.
+/// Returns the error if the node's HAProxy has rejected the candidate. The node reports that error in `local_config`,
+/// because candidates share that field with local configurations.
 fn rejection_error(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
     let canary = report.canary?;

@@ -255,7 +255,8 @@ fn format_variant(variant: &Variant, node_names: &str) -> String {
 /// One node's text and its diff against the base text.
 struct LineDiff<'t> {
     lines: Vec<&'t str>,
-    /// The changes, as pairs of line ranges. The first range is in the base text; the second, in `lines`, replaces it.
+    /// The changes, as `(old, new)` line ranges. The `old` range of the base text is replaced by the `new` range of
+    /// `lines`.
     changes: Vec<(Range<usize>, Range<usize>)>,
 }
 
@@ -297,11 +298,11 @@ fn join_lines(lines: &[&str], range: Range<usize>) -> String {
     lines.get(range).unwrap_or_default().concat()
 }
 
-/// Splits `text` into the units that the diff compares. Each unit is one non-blank line with the blank lines after it,
-/// so the diff ignores blank lines. The first unit also includes any blank lines before it.
+/// Splits `text` into the *lines* that the diff compares. Blank lines are not separate lines here, so that the diff
+/// ignores them. They stay attached to the preceding line, or to the first line if they are at the start of `text`.
 fn split_lines(text: &str) -> Vec<&str> {
     let mut lines = Vec::new();
-    // The byte range of the current unit.
+    // The byte range of the current line, including its attached blank lines.
     let (mut start, mut end) = (0, 0);
     let mut has_content = false;
     for line in text.split_inclusive('\n') {
@@ -353,7 +354,7 @@ fn most_common<'t>(texts: impl Iterator<Item = &'t String>) -> String {
         .unwrap_or_default()
 }
 
-/// Groups the nodes by the text that they have in place of `base_lines[range]`. Returns `(text, nodes)` per group.
+/// Groups the nodes by their version of the base text's lines in `range`. Returns `(text, nodes)` for each group.
 fn group_nodes_by_text(
     texts: &BTreeMap<String, String>,
     diffs: &BTreeMap<&str, LineDiff<'_>>,
@@ -547,7 +548,7 @@ mod tests {
         ];
         assert_eq!(listing, expected);
         assert!(merged.settle(2, "lb2"));
-        // Settling removed difference 2, so it cannot be settled again.
+        // Difference 2 no longer exists, so it cannot be settled again.
         assert!(!merged.settle(2, "lb2"));
         assert!(merged.settle(1, "lb1"));
         for node in ["lb1", "lb2"] {

@@ -1,8 +1,10 @@
 //! `hafleet restore`: loads a backup into a fleet.
 //!
 //! A restored fleet starts *on hold*: it leaves the original fleet's DNS records, VIPs, Elastic IPs and ACME renewals
-//! alone. The *take-over* ends the hold. A backup's secrets are encrypted in the `age` format. This command decrypts
-//! them locally, so the private key (the *age identity*) never leaves this machine.
+//! alone. The *take-over* (`--take-over`) ends the hold.
+//!
+//! A backup's secrets are encrypted in the `age` format. This command decrypts them locally, so the private key (the
+//! *age identity*) never leaves this machine.
 
 use std::path::{Path, PathBuf};
 
@@ -91,7 +93,7 @@ fn invalid_file(path: &Path, error: impl std::fmt::Display) -> Failure {
     Failure::invalid(format_args!("{}: {error}", path.display()))
 }
 
-/// Returns the body of the secrets document, or an empty string to restore no secrets.
+/// Returns the decrypted secrets document. Returns an empty string if no secrets are to be restored.
 fn decrypt_secrets(backup: &Backup, args: &RestoreArgs) -> Result<Confidential, Failure> {
     match (&backup.secrets, &args.key) {
         (Some(encrypted), Some(path)) => {

@@ -20,7 +20,8 @@ use hafleet_state::leader_term;
 use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
 
-/// How long a staging environment may delay an order. This is enough for DNS-01 records to propagate.
+/// How long to wait for the staging environment before ordering from production anyway. This is long enough for DNS-01
+/// records to propagate.
 const STAGING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An order task with everything that it needs to run in the background.
@@ -52,7 +53,10 @@ impl OrderJob {
     }
 
     /// Places a new order, runs its challenges and generates the certificate's key. [`Self::resume`] completes the
-    /// order in a later step. With `check_caa`, the order is placed only if the CAA records in DNS permit this CA.
+    /// order in a later step.
+    ///
+    /// `replaces` is the PEM of the certificate that the order renews. With `check_caa`, the order is placed only if
+    /// the CAA records in DNS permit this CA.
     async fn place(
         &self,
         replaces: Option<&Confidential>,
@@ -84,8 +88,8 @@ impl OrderJob {
 
     /// Runs the challenges against the CA's staging environment, and fails only if a challenge fails.
     ///
-    /// Other errors do not predict a failure in production. For example, staging may be down, or a CAA record may allow
-    /// only the production account.
+    /// All other errors are ignored, because they do not predict a failure in production. For example, staging may be
+    /// down, or a CAA record may allow only the production account.
     async fn validate_on_staging(&self, staging: &CaClient) -> Result<(), AcmeError> {
         let validation = async {
             let url = staging
@@ -123,8 +127,10 @@ impl OrderJob {
         }
     }
 
-    /// Advances the order at `url`. Without the certificate's `key`, the order is not finalized. Then removes the
-    /// order's DNS-01 challenge records, unless the order is still waiting for the CA, which may query those records.
+    /// Advances the order at `url`. The order is finalized only if the certificate's `key` is given.
+    ///
+    /// Afterwards, removes the order's DNS-01 challenge records. The records stay if the order is waiting for the CA,
+    /// because the CA may still query them.
     async fn advance(
         &self,
         client: &CaClient,

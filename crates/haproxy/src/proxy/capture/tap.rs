@@ -1,9 +1,9 @@
 //! A *tap* captures the live requests of one HAProxy process, and sends them to the *collector*, the task that publishes
 //! them to subscribers.
 //!
-//! HAProxy writes one *record* per request to an in-memory *ring*, but only while it has a *lease*. The lease is a map
-//! entry with an expiry time. Its value is the sampling rate: one in every `one_in` requests is captured. The tap reads
-//! the ring and renews the lease.
+//! HAProxy writes one *record* per request to an in-memory *ring*, but only while there is a valid *lease*. The lease
+//! is an entry in an HAProxy map. The entry's key is the period in which the lease is valid. The entry's value is the
+//! sampling rate: one in every `one_in` requests is captured. The tap reads the ring and renews the lease.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,7 +26,8 @@ use crate::runtime::{Command, CommandError, RuntimeError, RuntimeSocket, Session
 const LEASE_DURATION: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The delay after a read that returned little data. Without it, every record would wake the agent.
+/// The delay after a read that returned little data. Records accumulate during the delay, so that the agent does not
+/// wake up for each record.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) enum TapEvent {
@@ -58,9 +59,8 @@ pub(super) struct Tap {
     pub(super) socket: PathBuf,
     pub(super) one_in: watch::Receiver<u32>,
     pub(super) events: mpsc::Sender<TapEvent>,
-    /// The time until which requests are known to be captured. Normally this is the lease's expiry. The time from then
-    /// until the next renewal is a gap.
-    /// `None` means that the capture is just starting, so there is no gap to report.
+    /// The time until which requests are known to be captured, normally the lease's expiry. If the next renewal comes
+    /// after this time, the tap reports the difference as a gap. `None` until the capture has started.
     pub(super) covered_until: Option<Instant>,
 }
 
@@ -135,8 +135,8 @@ impl Tap {
 
     async fn forward(&self, lines: &[u8], is_first_read: bool) {
         let (records, lost) = parse_lines(lines);
-        // HAProxy reports dropped records only when it writes the next record. Ignore the drops in the first read,
-        // because they may belong to an earlier capture.
+        // HAProxy reports lost records only when it writes the next record. The losses in the first read may therefore
+        // be left over from an earlier capture, so ignore them.
         let lost = if is_first_read { 0 } else { lost };
         self.send(TapEvent::Records { records, lost }).await;
         if lines.len() < READ_SIZE / 2 {
@@ -144,7 +144,7 @@ impl Tap {
         }
     }
 
-    /// Returns the time of the next renewal.
+    /// Renews `lease`, and returns the time at which the next renewal is due.
     async fn renew(&mut self, lease: &mut Lease) -> Result<Instant, TapError> {
         let one_in = *self.one_in.borrow_and_update();
         lease.renew(one_in).await?;
@@ -152,8 +152,9 @@ impl Tap {
         Ok(Instant::now() + RENEWAL_INTERVAL)
     }
 
-    /// Reports a gap if `covered_until` has passed. Then sets `covered_until` to `lease_duration` from now. After an
-    /// error, `lease_duration` is zero, so that the next gap starts immediately.
+    /// Reports a gap if `covered_until` has passed. Then sets `covered_until` to `lease_duration` from now.
+    ///
+    /// After an error, the caller passes zero, so that the time until the next successful renewal counts as a gap.
     async fn report_gap(&mut self, lease_duration: Duration) {
         let now = Instant::now();
         let expiry = self.covered_until.replace(now + lease_duration);
@@ -178,8 +179,10 @@ impl Tap {
     }
 }
 
-/// The map entry that enables the capture rules. All renewals use one Runtime API session. A new session could not be
-/// opened after a reload, because the old process then accepts no new connections.
+/// The map entry that enables the capture rules.
+///
+/// All renewals share one Runtime API session. After a reload, the old process accepts no new connections, so only an
+/// existing session can renew its lease.
 struct Lease {
     session: Session,
     /// The map's ID, such as `#3`.
@@ -194,7 +197,7 @@ impl Lease {
         let map = maps.find(|map| map.path.ends_with(CAPTURE_MAP));
         let map = format!("#{}", map.ok_or(TapError::NoRules)?.id);
         let mut session = socket.session().await?;
-        // Remove the expired lease of an agent that was killed.
+        // An agent that was killed may have left its lease in the map.
         session
             .execute(&Command::new(&["clear", "map", &map])?)
             .await?;
@@ -209,7 +212,8 @@ impl Lease {
     async fn renew(&mut self, one_in: u32) -> Result<(), TapError> {
         let previous = self.key.take();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        // The lease has a start time as well as an end time. If the clock is set far back, the lease becomes invalid.
+        // The lease has a start time as well as an end time. Without the start time, setting the clock far back would
+        // extend the lease.
         let (from, to) = (now.saturating_sub(LEASE_DURATION), now + LEASE_DURATION);
         let key = format!("{}:{}", from.as_micros(), to.as_micros());
         let add = Command::new(&["add", "map", &self.map, &key, &one_in.to_string()])?;

@@ -1,8 +1,8 @@
 //! Single sign-on: the OpenID Connect providers whose tokens can be exchanged for short-lived user certificates.
 //!
-//! - [`permissions`] maps the claims of a verified token to a user name, a role and teams.
-//! - [`scope`] detects rules that admit more callers than their author intends.
-//! - [`changes`] describes the differences between two specs, for review.
+//! - [`permissions`] maps the OIDC claims of a verified token to a user name, a role and teams.
+//! - [`scope`] detects rules that admit more callers than their author intends. It is unrelated to OAuth scopes.
+//! - [`changes`] describes how the sign-in settings of two specs differ, for review.
 
 mod changes;
 mod permissions;
@@ -63,7 +63,8 @@ pub struct SignInProvider {
     /// The entry of `files` that contains the provider's JSON Web Key Set. By default, agents fetch the keys from the issuer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<String>,
-    /// The rules that admit callers. If several rules match, the caller gets their highest role and all of their teams.
+    /// The rules that admit callers. If several rules match, the caller gets the highest role among those rules, and
+    /// the teams of all of them.
     pub rules: Vec<SignInRule>,
 }
 

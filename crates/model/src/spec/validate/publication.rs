@@ -19,8 +19,9 @@ const MAX_TTL_SECS: u64 = 604_800;
 /// The maximum length of a health check path (Amazon Route 53 API Reference, `HealthCheckConfig`, `ResourcePath`).
 const MAX_PATH_LEN: usize = 255;
 
-/// The valid durations of a leader's lease on a name. A shorter lease could expire during one slow request. The upper
-/// limit exists because a leader without a quorum must wait for the previous leader's lease to expire.
+/// The valid durations of a *lease*, a leader's temporary right to write a name. A shorter lease could expire during
+/// one slow request. A longer lease would delay failover, because a new leader without a quorum must wait for the
+/// previous leader's lease to expire.
 const LEASE_TTL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(20)..=Duration::from_secs(600);
 
@@ -91,7 +92,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks a record that publishes VIPs. Routing and health checks do not apply, because VIPs fail over without DNS.
+    /// Validates a record that publishes VIPs, which the spec calls `moving` addresses. Such a record may not use a
+    /// routing policy or a health check, because VIPs fail over without DNS changes.
     fn check_vip_record(&mut self, path: &str, record: &PublishedName) {
         let is_simple = record.routing == Routing::Simple && record.health_check.is_none();
         if record.addresses.len() > 1 || !is_simple {
@@ -146,7 +148,8 @@ impl Validator<'_> {
             && is_publishable_name(zone)
             && !is_in_zone(name, zone)
         {
-            // This check needs a valid zone name, not a zone ID. `check_zone_and_provider` reports invalid zone names.
+            // This check is skipped if `zone` is a zone ID or an invalid name. `check_zone_and_provider` reports
+            // invalid zone names.
             let message =
                 format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
             self.error(path, message);

@@ -37,8 +37,8 @@ pub(crate) fn measure(rounds: u32, plan_rounds: u32) -> Vec<Measurement> {
     [added, planned, vec![agent_memory()]].concat()
 }
 
-/// Adds a server twice per round: at runtime, and with a reload. The existing servers have weight 0, so only the new
-/// server gets requests.
+/// Measures how long a new server takes to serve its first request. Each round measures this twice: through the Runtime
+/// API, and with a reload. The existing servers have weight 0, so only the new server gets requests.
 fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
     let testbed = Testbed::new();
     let _new_server =
@@ -78,7 +78,7 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
         "ms",
         20.0,
     );
-    // The result also fails if any addition that should have happened at runtime needed a reload.
+    // Regardless of the time, the measurement fails if a change with an unchanged marker caused a reload.
     result.ok &= reload_note.is_empty();
     Ok(vec![
         result.with_note(format!(
@@ -90,7 +90,8 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
     ])
 }
 
-/// Removes the new server and adds it again. The addition reloads HAProxy if the two markers differ.
+/// Applies a spec with `old_marker` and without the new server. Then applies a spec with `new_marker` and the new
+/// server, and returns the outcome of that second change. It reloads HAProxy if the two markers differ.
 fn remove_and_add_server(
     helper: &mut Helper,
     old_marker: &str,
