@@ -24,11 +24,11 @@ pub struct ElasticIpFleet {
 }
 
 impl ElasticIpFleet {
-    /// Starts a three-node fleet with `ip_count` Elastic IPs, which stay unassociated until a spec lists them. Every
-    /// instance gets `ip_count` secondary private addresses, because each Elastic IP needs its own private address.
+    /// Starts a three-node fleet with `ip_count` Elastic IPs. They stay unassociated until a spec lists them. Every
+    /// instance gets `ip_count` secondary private addresses, so that one instance can hold all the Elastic IPs.
     ///
     /// # Panics
-    /// Panics if moto, the AWS mock, is missing or the fleet does not form.
+    /// Panics if moto (the AWS mock) is not installed, or if the fleet does not form.
     pub fn start(ip_count: u32) -> Self {
         let fixture = Self::prepare(ip_count);
         fixture.start_agents();
@@ -175,6 +175,7 @@ impl ElasticIpFleet {
             .run(|| self.cloud.route53().add_zone(name));
     }
 
+    /// Injects `fault` into the AWS calls of node `number`.
     pub fn set_fault(&self, number: usize, fault: AwsFault) {
         self.proxies[number - 1].set_fault(fault);
     }
@@ -216,7 +217,7 @@ impl ElasticIpFleet {
         )
     }
 
-    /// Waits until node `number` reports the problem `id`, and the problem's cause contains the text `cause`.
+    /// Waits until the status of node `number` lists the problem `id`, with a cause that contains the text `cause`.
     /// If `cause` is `None`, waits until the problem has cleared instead.
     ///
     /// # Panics

@@ -1,4 +1,4 @@
-//! A lightweight machine that runs a real systemd as PID 1, with its own units, in a node's network namespace.
+//! Runs a real systemd as PID 1 of a *machine*: a lightweight container in the network namespace of a test node.
 //!
 //! The machine's root file system is an overlay on the host's root. The machine therefore has the host's programs, and
 //! its writes never reach the host.
@@ -35,8 +35,8 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// Boots a machine in `namespace`. The files in `<directory>/files` appear in the machine's root file system, and
-    /// `<directory>/files/units` contains its systemd units.
+    /// Boots a machine in `namespace`. The files in `<directory>/files` appear in the machine's root file system. The
+    /// machine loads its systemd units from `<directory>/files/units`.
     ///
     /// If this host cannot boot systemd, prints a skip notice and returns `None`, so that the test can return early.
     ///
@@ -83,7 +83,8 @@ impl Systemd {
             .stderr(log_file);
         let mut unshare = namespace.spawn(&mut command);
 
-        // `Err` makes `wait_for` poll again. `Ok(Err(_))` stops polling, because the boot script has exited.
+        // The closure returns `Ok(Ok(_))` once systemd has booted, and `Ok(Err(_))` if the boot script has exited. Any
+        // `Err(_)` makes `wait_for` poll again.
         let boot_result = wait_for("systemd boots", BOOT_TIMEOUT, || {
             if let Ok(Some(status)) = unshare.try_wait() {
                 return Ok(Err(format!("{status}: {}", read_log(&log))));
@@ -168,7 +169,7 @@ impl Drop for Systemd {
     }
 }
 
-/// Writes the empty targets that the machine boots into.
+/// Writes empty versions of the systemd [`TARGETS`], and the `machine.target` that the machine boots into.
 fn write_targets(units: &Path) {
     fs::create_dir_all(units).expect("unit directory should be created");
     for target in TARGETS {

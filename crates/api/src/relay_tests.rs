@@ -49,8 +49,10 @@ impl Service<Request<Body>> for MockService {
     }
 }
 
-/// Starts a server that accepts and logs every call, and returns the log and a channel to the server. Each response
-/// has a header with the subject for the audit log. That subject is `Größe`, to test non-ASCII text.
+/// Starts a server that accepts and logs every call. Returns the log and a channel to the server.
+///
+/// Each response has a header with the call's *subject*: the object that the audit log names as affected. The subject
+/// is `Größe`, to test non-ASCII text.
 async fn start_remote_agent() -> (RequestLog, Channel) {
     let requests = RequestLog::default();
     let log = Arc::clone(&requests);
@@ -91,7 +93,8 @@ async fn start_remote_agent() -> (RequestLog, Channel) {
 
 /// A locator that returns each of `leaders` in turn, and then repeats the last one.
 struct ScriptedLocator {
-    /// Each entry is a channel to a remote leader, `Ok(None)` for this node, or the reason why there is no leader.
+    /// Each entry is `Ok(Some(channel))` if another node leads, `Ok(None)` if this node leads, or `Err(reason)` if
+    /// there is no leader.
     leaders: Mutex<VecDeque<Result<Option<Channel>, &'static str>>>,
     /// The channel to the remote node lb2. This node is lb1.
     lb2: Option<Channel>,
@@ -186,7 +189,7 @@ async fn forwards_message_unchanged_and_copies_audit_details() {
         hafleet_model::DocumentKind::Spec,
         Some("1.2".parse::<Revision>().unwrap()),
     );
-    // Locally handled methods are not forwarded.
+    // `GetSpec` does not need the leader, so it is not forwarded.
     assert_eq!(fixture.call("GetSpec", &[]).await, Code::Ok);
     assert_eq!(
         (fixture.local_calls(), requests.lock().unwrap().len()),
@@ -243,7 +246,7 @@ async fn routes_call_to_named_node() {
         (fixture.local_calls(), requests.lock().unwrap().len()),
         (0, 2)
     );
-    // These stay local: no node ID, this node, an invalid ID, and an undecodable message.
+    // The call stays local if the message has no node ID, this node's ID or an invalid ID, or cannot be decoded.
     for message in [b"".as_slice(), b"\x0a\x03lb1", b"\x0a\x03l b", b"\xff"] {
         assert_eq!(fixture.call("GetNode", message).await, Code::Ok);
     }
@@ -295,7 +298,8 @@ async fn forwards_through_intermediary_during_partition() {
 
 #[tokio::test(start_paused = true)]
 async fn call_about_the_calling_node_never_uses_intermediary() {
-    // `AcceptLeave` acts on the node that calls the leader. Through an intermediary, it would act on the wrong node.
+    // `AcceptLeave` acts on the node that contacts the leader. If an intermediary forwarded the call, the leader would
+    // act on the intermediary instead.
     let (requests, channel) = start_remote_agent().await;
     let mut fixture = partitioned_fixture(channel);
     let status = fixture

@@ -1,7 +1,8 @@
 //! Updates the rollout record, which is a field of the overrides document. This module never writes the spec.
 //!
-//! A stored candidate is a patch against one spec text, its *base*. The candidate becomes inactive once the spec
-//! changes. If the base were written again, nodes would run the candidate again. This is called *reviving* it.
+//! A candidate is stored as a patch against one spec text, its *base*. When another spec replaces the base, the
+//! candidate becomes inactive, but may remain stored. Restoring the base would then make the canaries run the candidate
+//! again. This module prevents that, and calls it *reviving* the candidate.
 //!
 //! The *last wave* follows the promotion: the candidate has become the spec, but the leader still analyses the traffic.
 
@@ -23,7 +24,7 @@ use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 /// The outcome of the last wave. All variants except `Completed` record a rollback, with the `String` as its reason.
 #[derive(Debug, Clone)]
 pub(crate) enum RolloutEnding {
-    /// The spec remains in place, with this verdict for the last wave.
+    /// The promoted spec remains in place. The value is the verdict of the last wave.
     Completed(Conclusion),
     /// The analysis found a regression.
     Failed(String),
@@ -111,7 +112,7 @@ impl RolloutStore {
             .unwrap_or_default()
     }
 
-    /// Aborts `rollout` because `author` reapplied the committed spec. Returns a warning for the author.
+    /// Aborts `rollout`, and returns a warning for `author`. Called when `author` applies the committed spec again.
     pub(crate) async fn abort_for_current_spec(
         &self,
         rollout: &Rollout,
@@ -131,10 +132,11 @@ impl RolloutStore {
         Ok(Diagnostic::new("", canary_ended_message(rollout)))
     }
 
-    /// Ensures that writing `spec` cannot revive a candidate on any node. Returns a warning if `spec` ends a canary.
+    /// Ensures that writing `spec` cannot revive a candidate on any node. Returns a warning if `spec` ends a rollout.
     ///
-    /// If `spec` is the base of the stored candidate, that candidate is rolled back. If this node stores no candidate,
-    /// its overrides are replicated to a quorum, because another node may still store an old candidate.
+    /// - If `spec` is the base of the stored candidate, rolls that candidate back.
+    /// - If this node stores no candidate, replicates this node's overrides to a quorum. Another node may have missed
+    ///   the end of a rollout, and may still store its candidate.
     pub(crate) async fn prepare_spec_write(
         &self,
         spec: &str,
@@ -159,7 +161,7 @@ impl RolloutStore {
             self.roll_back_inactive_candidate(write_author).await?;
             return Ok(None);
         }
-        // Writing `spec` ends any running canary. Warn about that, unless `spec` is the canary's own candidate.
+        // Writing `spec` ends any active rollout. Warn about that, unless `spec` is the candidate of that rollout.
         let active = self.fleet.overrides.unexpired();
         Ok(current_digest.and_then(|current_digest| {
             let rollout = active.rollout_for(current_digest)?;
@@ -168,7 +170,7 @@ impl RolloutStore {
         }))
     }
 
-    /// Replicates the current overrides to a quorum, so that a node that missed the end of a canary cannot revive its
+    /// Replicates the current overrides to a quorum, so that a node that missed the end of a rollout cannot revive the
     /// candidate. A forced write skips this step.
     async fn ensure_quorum_has_overrides(&self, author: Author<'_>) -> Result<(), Failure> {
         if author.force {
@@ -209,11 +211,12 @@ impl RolloutStore {
         Ok(())
     }
 
-    /// Fails unless a quorum has stored the overrides that ended the most recent canary (invariant I16). `stored_by` is
-    /// the number of nodes that have stored those overrides.
+    /// Requires that a quorum has stored the overrides that ended the most recent rollout (invariant I16). `stored_by`
+    /// is the number of nodes that have stored those overrides.
     fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
         let view = self.fleet.view();
-        // Also succeed without leadership or a quorum. The subsequent spec write then fails with a more precise error.
+        // If this node is not the leader or has no quorum, the spec write that follows will fail anyway. Succeed here,
+        // because that write reports a more precise error.
         if is_committed || !view.leadership.is_leader() || !view.has_quorum() {
             return Ok(());
         }
@@ -336,8 +339,8 @@ impl RolloutStore {
     /// This is normally the verdict of the last wave. If the last wave is inconclusive, for example because its nodes
     /// are idle, the preceding wave's verdict (`plan.conclusion`) is used instead.
     ///
-    /// An *alarm* is a node's report of a suspected regression. If there is an alarm, the inconclusive verdict stands.
-    /// Alarms about the frontends and backends in `plan.accept` are ignored.
+    /// However, the verdict stays inconclusive if a node has raised an *alarm*, which reports a suspected regression.
+    /// Alarms about the frontends and backends in `plan.accept` do not count.
     fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         if last_wave.verdict == Verdict::Passed {
             return last_wave.clone();
@@ -373,7 +376,7 @@ pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), F
 
 pub(crate) fn canary_ended_message(rollout: &Rollout) -> String {
     let author = &rollout.provenance.author;
-    // A rollout lists no nodes while it is suspended or waits for its discovery sources.
+    // A rollout has no canaries while it waits for its discovery sources, or while it is suspended before a retry.
     match node_names(&rollout.nodes).as_str() {
         "" => format!("this ends the canary of {author}"),
         names => format!("this ends the canary of {author} on {names}"),

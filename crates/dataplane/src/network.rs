@@ -103,7 +103,8 @@ impl Networks {
     }
 
     /// Returns the interface on which this machine can hold `vip`, or `None` if the machine has no such interface.
-    /// Unless `vip` names an interface, this is the interface whose network contains the address.
+    ///
+    /// If `vip` names an interface, that interface is used. Otherwise the interface's network must contain the VIP.
     pub fn interface_for(&self, vip: &FloatingIp) -> Option<&str> {
         match &vip.interface {
             Some(name) => self
@@ -202,8 +203,8 @@ fn parse_if_inet6(table: &str) -> Vec<Ipv6Addr> {
 
 /// Returns whether `address` is assigned to this machine.
 ///
-/// A successful bind would prove nothing, because `ip_nonlocal_bind` lets any bind succeed. This function uses a route
-/// lookup instead: if a destination is local, the kernel also selects it as the source address.
+/// This function looks up the route to `address`. If `address` is local, the kernel also selects it as the source
+/// address. Binding to `address` would not work as a test, because `ip_nonlocal_bind` lets any bind succeed.
 pub fn has_address(address: IpAddr) -> bool {
     // Port 9 is the discard service, but any port would do.
     source_for(SocketAddr::new(address, 9)) == Some(address)

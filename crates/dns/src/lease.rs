@@ -23,8 +23,8 @@ pub struct Claimant {
 }
 
 impl Claimant {
-    /// Returns whether `ownership` belongs to this leader's fleet. A record without a CA fingerprint was written by an
-    /// older agent, so only its fleet name is compared.
+    /// Returns whether the claimant's fleet wrote `ownership`, by comparing the fleet name and the CA fingerprint.
+    /// Older agents write records without a fingerprint. For such a record, only the fleet name is compared.
     pub fn owns(&self, ownership: &Ownership) -> bool {
         let is_trusted = |fingerprint: &String| self.ca_fingerprints.contains(fingerprint);
         let is_same_ca = ownership.ca_fingerprint.as_ref().is_none_or(is_trusted);
@@ -39,7 +39,8 @@ pub enum Lease {
     Held,
     /// The name has no owner.
     Free,
-    /// The claimant has a higher term than the holder, and may take over. This needs a quorum or an expired lease.
+    /// The claimant may take over. It has a higher term than the holder, and either it has a quorum or the lease has
+    /// expired.
     Acquirable,
     /// The claimant has a higher term but no quorum. It must wait this long for the holder's lease to expire.
     Wait(Duration),
@@ -62,7 +63,8 @@ pub fn renewal_interval(lease_ttl: Duration) -> Duration {
     lease_ttl * 2 / 3
 }
 
-/// `unchanged_for` is how long the claimant has observed the same ownership record, on its own monotonic clock.
+/// Returns the state of a name's lease. `unchanged_for` is how long the claimant has observed the same ownership
+/// record, measured on the claimant's monotonic clock.
 pub fn evaluate_lease(
     claimant: &Claimant,
     ownership: Option<&Ownership>,

@@ -49,8 +49,8 @@ pub struct Credentials {
     files: IdentityFiles,
     /// The current certificate, key, CAs and CRLs, shared with all listeners and connections.
     live: Arc<LiveCredentials>,
-    /// The *fleet-wide* intermediate CA and its key. This CA issues certificates to both nodes and users. The other
-    /// kind, a per-node intermediate CA, issues them only to nodes (see [`crate::intermediate_ca`]).
+    /// The *fleet-wide* intermediate CA and its key. This CA issues certificates to both nodes and users. In contrast,
+    /// a per-node intermediate CA issues certificates only to nodes (see [`crate::intermediate_ca`]).
     intermediate_ca: Mutex<Option<Arc<IntermediateCa>>>,
 }
 
@@ -160,8 +160,10 @@ impl Credentials {
         }
     }
 
-    /// Replaces the fleet-wide intermediate CA. The new CA is trusted only if a root CA has signed it and the new CA is
-    /// not revoked. An intermediate CA in the local certificate's chain is trusted even without this call.
+    /// Replaces the fleet-wide intermediate CA. The new CA becomes trusted, provided that a root CA has signed it and
+    /// has not revoked it.
+    ///
+    /// An intermediate CA in this process's own certificate chain is trusted even without a call to this method.
     pub fn set_intermediate_ca(&self, intermediate: impl Into<Arc<IntermediateCa>>) {
         let intermediate = intermediate.into();
         self.live
@@ -183,8 +185,10 @@ impl Credentials {
         leaf.is_some_and(|leaf| certificate::is_signed_by_any(leaf, &[intermediate.certificate()]))
     }
 
-    /// Installs a CRL and closes the connections of revoked peers. Returns `false` if the CRL was ignored, because an
-    /// installed CRL from the same CA is at least as new and covers all of its entries.
+    /// Installs a CRL, closes the connections of revoked peers, and returns `true`.
+    ///
+    /// Ignores a redundant CRL, and returns `false`. A CRL is redundant if an installed CRL from the same CA is at
+    /// least as new and covers all of its entries.
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
@@ -346,8 +350,10 @@ impl Credentials {
         verified.map_err(|rejection| format!("{rejection}; {}", rejection.remedy()))
     }
 
-    /// Issues a short-lived substitute for a user certificate that has expired but passes every other check. Returns
-    /// `None` for a temporary certificate from a sign-in, or if this node has no fleet-wide intermediate CA.
+    /// Issues a short-lived substitute for a user certificate that has expired but passes every other check.
+    ///
+    /// Certificates from single sign-on get no substitute. Also returns `None` if this node has no fleet-wide
+    /// intermediate CA.
     fn substitute_for_expired(&self, leaf: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
         let details = certificate::parse_der(leaf).ok()?;
         if details.not_after > Timestamp::now() {
@@ -359,7 +365,8 @@ impl Credentials {
             .ok()?;
         let intermediate = self.intermediate_ca.lock();
         let request = IssueRequest {
-            // Revocation cutoffs are compared with `held_since`. Copy it, so that they also cover the substitute.
+            // Revoking a user invalidates the certificates whose `held_since` time is before a cutoff. Copy that time,
+            // so that any revocation of the original certificate's holder also applies to the substitute.
             held_since: Some(details.held_since),
             ..IssueRequest::renewal_of(&details, SUBSTITUTE_VALIDITY).ok()?
         };

@@ -1,11 +1,11 @@
 //! Certificate verification during the TLS handshake.
 //!
-//! Both sides check, in this order, that the peer's certificate:
+//! Client and server run these checks on each other's certificate, in order:
 //!
-//! 1. chains to a trusted CA, is currently valid and has the right key usage;
-//! 2. has a SPIFFE ID (a `spiffe://` URI that identifies the holder) that names this fleet;
-//! 3. is not revoked;
-//! 4. is not a user certificate signed by a *per-node* intermediate CA. Such a CA may certify only nodes.
+//! 1. The certificate chains to a trusted CA, is currently valid and has the right key usage.
+//! 2. Its SPIFFE ID names this fleet. A SPIFFE ID is a `spiffe://` URI that identifies the holder.
+//! 3. It is not revoked.
+//! 4. If a *per-node* intermediate CA signed it, it belongs to a node. Such a CA may not certify users.
 //!
 //! A client also checks the server's identity against an [`ExpectedPeer`]. Host names are not checked, because a load
 //! balancer's address can change while its identity does not.
@@ -211,8 +211,8 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Do not list the accepted CAs. A client with a certificate from another CA would then send no certificate. It
-        // would get a "certificate required" alert instead of the real reason, "unknown CA".
+        // Send no list of accepted CAs, because a client withholds its certificate if its CA is not on the list. Such a
+        // client would get a "certificate required" alert instead of the real reason, "unknown CA".
         &[]
     }
 
@@ -241,7 +241,7 @@ impl ServerVerifier {
         Self { live, expected }
     }
 
-    /// Checks the SPIFFE ID, revocation and the issuer (checks 2 to 4 above), and that the server is the expected node.
+    /// Runs checks 2 to 4 from the module documentation, and checks that the server is the expected node.
     fn check_identity(
         &self,
         certificate: &CertificateDer<'_>,

@@ -3,8 +3,8 @@
 //!
 //! The cache holds only each object's [`Projection`], the type parameter `P`: the few fields that discovery needs.
 //!
-//! `kube::runtime::watcher` is not used, because it reconnects silently and its lists have no time limit. A frozen API
-//! server would look like an idle one.
+//! `kube::runtime::watcher` is not used, because it reconnects silently and its lists have no time limit. With that
+//! watcher, a frozen API server would look like a server that has no changes to report.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -39,10 +39,10 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from
 /// The HTTP status for a resource version that the API server no longer has.
 const GONE: u16 = 410;
 
-/// The objects of a collection, by name.
+/// The cached objects of a [`Collection`], by name.
 pub(crate) type Objects<P> = BTreeMap<String, P>;
 
-/// All objects, or the reason why they are unknown. `None` until the first attempt has finished.
+/// All objects, or the error that prevents reading them. `None` until the reflector first succeeds or fails.
 pub(crate) type Cache<P> = Option<Result<Objects<P>, SourceError>>;
 
 /// A running reflector, which stops when it is dropped.
@@ -112,13 +112,13 @@ impl<P: Projection> Collection<P> {
         backoff: &mut Backoff,
     ) -> Result<(), SourceError> {
         let (objects, mut version) = self.list().await?;
-        let mut unpublished_list = Some(objects);
+        let mut uncached_list = Some(objects);
         loop {
             let started_at = Instant::now();
             let events = self.open_watch(&version, WATCH_SECONDS).await?;
-            // Publish the list only once a watch has opened. If the credentials allow `list` but not `watch`, the cache
-            // would otherwise alternate between the list and an error.
-            if let Some(objects) = unpublished_list.take() {
+            // Store the list in the cache only after a watch has opened. The credentials may allow `list` but not
+            // `watch`. Storing the list earlier would then make the cache alternate between the list and an error.
+            if let Some(objects) = uncached_list.take() {
                 cache.send_replace(Some(Ok(objects)));
             }
             let watching = apply_events(events, cache, &mut version);

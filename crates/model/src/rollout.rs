@@ -2,8 +2,10 @@
 //!
 //! During a rollout, the spec document keeps the current spec. A [`Rollout`] in the overrides describes the *candidate*
 //! spec, the *canary* nodes that run it, and its deadline. Each node derives what to run from its documents and its
-//! clock alone ([`desired_config`]). An *automatic* rollout advances according to a [`RolloutPlan`]. A *manual canary*
-//! has no plan, and only a user can promote it.
+//! clock alone ([`desired_config`]).
+//!
+//! An *automatic* rollout advances according to a [`RolloutPlan`]. A rollout without a plan is a *manual canary*,
+//! and only a user can promote its candidate.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -81,8 +83,9 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate. Each applies to a different spec text. A rollout starts with one patch,
-    /// and an edit of the spec can add a second (see [`Self::with_edit`]). Empty if [`Self::skipped_canary`] is true.
+    /// The patches that produce the candidate. A rollout starts with one patch, for the current spec. After an edit of
+    /// the spec, there is one patch for the old text and one for the new text (see [`Self::with_edit`]). Empty if
+    /// [`Self::skipped_canary`] is true.
     #[serde(rename = "changes")]
     pub patches: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
@@ -119,7 +122,7 @@ pub struct RolloutPlan {
     /// only so that the revision's traffic is monitored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
-    /// The result of the wave after which the rollout was paused or the candidate was promoted.
+    /// The result of the wave that led to the pause or to the promotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conclusion: Option<Conclusion>,
 }
@@ -192,8 +195,8 @@ impl RolloutPlan {
         }
     }
 
-    /// Returns the time from a call of [`Rollout::renew`] until the rollout expires. This TTL is shorter after a
-    /// promotion, because the promoted spec is analysed only for the minimum time.
+    /// Returns how far ahead [`Rollout::renew`] sets the deadline. The deadline must leave time for a wave's analysis.
+    /// After a promotion, the TTL is shorter, because the promoted spec is analysed only for the minimum time.
     fn ttl(&self) -> Duration {
         let min_analysis_time = self.rules.settle;
         let max_analysis_time = min_analysis_time.max(self.rules.patience);
@@ -276,8 +279,8 @@ impl Rollout {
         self.patches.iter().find(|patch| patch.base == spec_digest)
     }
 
-    /// Returns the rollout as it is after an edit. The edit turned `old_spec` into `new_spec`, and `candidate` is the
-    /// edited candidate. The patch for `old_spec` is kept for nodes that do not have `new_spec` yet (invariant I19).
+    /// Returns the rollout after an edit that turned `old_spec` into `new_spec`. `candidate` is the candidate with the
+    /// same edit applied. The patch for `old_spec` is kept for nodes that do not have `new_spec` yet (invariant I19).
     pub fn with_edit(&self, (old_spec, new_spec): (&str, &str), candidate: &str) -> Self {
         let old_patch = self.patch_for(Digest::of(old_spec.as_bytes())).cloned();
         let new_patch = SpecPatch::between(new_spec, candidate);

@@ -8,15 +8,17 @@ use serde::Serialize;
 
 use crate::overview::{NodeView, Overview};
 
-/// The minimum time between two stored [`Sample`]s of a node. The older of the last two samples is the *baseline*.
-/// Rates cover the time since the baseline: one to two windows, or less while there is only one sample.
+/// The minimum time between two stored [`Sample`]s of a node.
+///
+/// The last two samples are kept, and the older one is the *baseline*. Rates cover the time since the baseline, which
+/// is normally 10 to 20 s. While a node has only one sample, that sample is the baseline.
 const WINDOW: Duration = Duration::from_secs(10);
 /// The age at which samples and response times are discarded as stale.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// HAProxy's timers, such as `rtime`, are arithmetic means until this many responses have been counted. After that,
-/// they are exponential moving averages.
+/// HAProxy's average times, such as `rtime`, are arithmetic means for up to this many responses. Beyond that, they are
+/// exponential moving averages.
 const AVERAGED_RESPONSES: f64 = 512.0;
-/// A server is slow if it exceeds the median response time of its backend by both this factor and this margin.
+/// A server is slow if its response time exceeds its backend's median both by this factor and by [`SLOW_MARGIN_MS`].
 const SLOW_FACTOR: f64 = 3.0;
 const SLOW_MARGIN_MS: f64 = 100.0;
 
@@ -163,10 +165,11 @@ impl Counters {
     }
 }
 
-/// Returns how much (0 to 1) the first `old_count` responses contribute to HAProxy's average of all `total_count`.
+/// Returns the weight, from 0 to 1, that the old responses have in HAProxy's current average. The average covers
+/// `total_count` responses, of which the first `old_count` are old.
 fn history_weight(old_count: u64, total_count: u64) -> f64 {
     let (old, total, limit) = (old_count as f64, total_count as f64, AVERAGED_RESPONSES);
-    // Up to the limit, all responses weigh the same. Each response beyond it shrinks the weight of all earlier ones.
+    // The first `limit` responses have equal weight. Each later response reduces the weight of all earlier responses.
     let decay = (1.0 - 1.0 / limit).powf(total.max(limit) - old.max(limit));
     decay * old.min(limit) / total.min(limit)
 }
@@ -260,7 +263,7 @@ fn measure_node(node: &mut NodeView, baseline: Option<&Sample>, now: Instant) {
         total.add(server.performance);
     }
     for backend in &mut node.backends {
-        // Use the servers' response times, because a backend's own timers include requests that reached no server.
+        // Use the servers' response times, because a backend's own averages include requests that reached no server.
         let servers = server_totals.remove(backend.name.as_str());
         let servers = servers.unwrap_or_default();
         backend.performance = Performance {
@@ -278,8 +281,8 @@ mod tests {
     use super::*;
     use crate::overview::ServerView;
 
-    /// Returns the performance of one server after the last of `polls`. The server reports that it has been idle since
-    /// time 0, and HAProxy reports an uptime of 2 s.
+    /// Returns the performance of one server after the last of `polls`. In every poll, HAProxy reports an uptime of
+    /// 2 s, and reports that the server received its last request at time 0.
     ///
     /// Each poll is (time in seconds, process ID, responses, errors, HAProxy's average response time in ms).
     fn measure(polls: &[(u64, u64, u64, u64, u64)]) -> Performance {

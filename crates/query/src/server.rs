@@ -22,8 +22,8 @@ pub enum ServerState {
     Maintenance,
     /// `no check`: receives traffic, but has no health check configured.
     Unchecked,
-    /// `UP` or `DOWN`, but the first health check has not completed yet. A new server normally waits for that check. It
-    /// receives traffic earlier only if no other server was serving when it was added.
+    /// `UP` or `DOWN`, but the first health check has not completed yet. A new server normally receives no traffic
+    /// until that check passes. The exception is a server that was added while no other server was serving.
     Untested,
     /// A status that HAProxy 2.4 to 3.2 do not use.
     Unknown,
@@ -113,7 +113,7 @@ impl ServerState {
         }
     }
 
-    /// Returns whether the server was deliberately taken out of service, rather than by a failed health check.
+    /// Returns whether the server is out of service on purpose, rather than because a health check failed.
     pub fn is_deliberate(self) -> bool {
         matches!(self, Self::Draining | Self::Stopping | Self::Maintenance)
     }

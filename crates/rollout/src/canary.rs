@@ -1,11 +1,13 @@
-//! The analysis of one wave of a rollout. *Canaries* are the nodes of the wave, and *peers* are the nodes that still
-//! run the old spec. The new spec is the candidate. A canary's *baseline* is its traffic before the change. A canary
-//! raises an *alarm* if a metric is clearly worse than in the baseline.
+//! The analysis of one wave of a rollout. *Canaries* are the nodes of the wave, which run the new spec (the candidate).
+//! *Peers* are the nodes that still run the old spec. A canary's *baseline* is its traffic before the change. A canary
+//! raises an *alarm* if a metric is clearly worse than in its baseline.
 //!
 //! A before-and-after comparison cannot tell a bad spec from a coincidence, such as a scanner or an application outage.
 //! An alarm therefore only *suspends* the wave. The canaries return to the old spec and record a fresh baseline. Then
-//! they retry the new spec. Each run of the new spec is an *attempt*. The wave fails if the alarm returns. An alarm's
-//! *detection time* is the time from the start of the attempt to the alarm.
+//! they retry the new spec. If the alarm recurs, it is *confirmed*, and the wave fails.
+//!
+//! Each run of the new spec is an *attempt*. An alarm's *detection time* is the time from the start of the attempt to
+//! the alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,19 +24,20 @@ use crate::metric::Metric;
 use crate::process::{Observation, ProcessCheck};
 use crate::scope::Scope;
 
-/// A suspension lasts as long as the alarm's detection time, clamped to these two limits.
+/// The fresh baseline must cover as much time as the alarm's detection time, clamped to these two limits.
 const MIN_SUSPENSION_SECONDS: f64 = 10.0;
 const MAX_SUSPENSION_SECONDS: f64 = 60.0;
 /// The time that nodes get to return to the old spec. Traffic during this time is left out of the fresh baseline.
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// The *confirmation window* is the time after a retry in which a new alarm confirms an earlier alarm. This is its
-/// minimum length.
+/// The minimum length of the *confirmation window*. That window starts at a retry. An alarm that recurs within the
+/// window is confirmed.
 const MIN_CONFIRMATION_SECONDS: f64 = 30.0;
-/// The confirmation window is this multiple of the earlier alarm's detection time, capped at the analysis deadline.
+/// The confirmation window lasts this many times as long as the first alarm's detection time. For example, an alarm
+/// after 20 s gives a window of 60 s. The window is capped at the maximum duration of the analysis.
 const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
-/// The wave fails at this many alarms, even if none confirms another.
+/// The wave fails after this many alarms, even if no alarm was confirmed.
 const MAX_ALARMS: usize = 4;
 /// How long servers must be down on a canary before it raises an alarm. The delay gives the peers time to notice the
 /// same failure, which would show that the new spec is not the cause.
@@ -63,7 +66,9 @@ pub struct CanaryProgress {
     pub assessment: Assessment,
     /// The reason for the suspension, if the wave is suspended.
     pub suspension: Option<String>,
+    /// The canaries' combined traffic in this attempt.
     pub canaries: Counts,
+    /// The peers' combined traffic in this attempt.
     pub peers: Counts,
 }
 
@@ -80,7 +85,7 @@ struct CanaryNode {
     started_at: Option<Duration>,
     /// The traffic on the old spec during a suspension. It becomes the fresh baseline for the next attempt.
     suspended_traffic: Interval,
-    /// A backend that has most of its servers down on this node but not on the peers, with the time when that began.
+    /// A backend whose servers are mostly down on this node but not on the peers, and the time when they went down.
     servers_down: Option<(Duration, DegradedBackend)>,
 }
 
@@ -107,11 +112,12 @@ struct Suspension {
     required_seconds: f64,
 }
 
-/// An alarm that suspended the wave. A new alarm confirms this alarm if both involve the same proxy (frontend or
-/// backend), and if the new alarm's detection time is at most `window_seconds`.
+/// An alarm that suspended the wave. A later alarm confirms it if that alarm involves the same proxy (frontend or
+/// backend) and occurs within the confirmation window.
 #[derive(Debug)]
 struct PastAlarm {
     proxies: BTreeSet<ProxyId>,
+    /// The length of the confirmation window.
     window_seconds: f64,
 }
 
@@ -224,8 +230,9 @@ impl Canary {
         };
         let interval = node.sampler.advance(now, sample);
         let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
-        // Drop the interval in which the node switched specs, because its counters mix both specs. Keep the interval if
-        // the switch was a reload (`is_partial`), because the counters then cover only the new HAProxy process.
+        // `interval` is the traffic since the previous poll. If the node switched specs in that time, the counters mix
+        // both specs, so drop the interval. A switch by reload (`is_partial`) is an exception, because the counters
+        // then cover only the new HAProxy process.
         let interval =
             interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
         if let Some(suspension) = &self.suspension {
@@ -307,7 +314,7 @@ impl Canary {
         Some(CanaryAction::Suspend(reason))
     }
 
-    /// Returns an alarm from the first canary that raises any. Prefers an alarm about down servers to a traffic alarm.
+    /// Returns the alarm of the first canary that has one. Down servers take precedence over an alarm about traffic.
     fn find_alarm(&self, now: Duration) -> Option<RaisedAlarm> {
         self.nodes.iter().find_map(|(id, node)| {
             let mut suspects = Vec::from_iter(node.servers_alarm(now));
@@ -427,8 +434,8 @@ impl Canary {
 
 /// Returns the counts of all frontends, including the failures of their backends.
 ///
-/// In the result, `unanswered` is the number of failed TCP connections. A connection has failed if a frontend could not
-/// route it, or if it closed at a backend without any data for the client.
+/// In the result, `unanswered` is the number of failed TCP connections. A connection has failed if the frontend could
+/// not route it, or if the backend closed it without sending any data to the client.
 fn client_totals(interval: &Interval) -> Counts {
     let mut totals = interval.frontend_total();
     let backends = interval.backend_total();

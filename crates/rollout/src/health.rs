@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::counters::{Counts, Ratio};
 use crate::metric::{DEFAULT_FACTOR, Metric, PRIOR_ERROR_FRACTION, Score};
 
-/// The length of the *window*: the recent traffic that the checks evaluate.
+/// The length of the *window*: the period of recent traffic that the checks evaluate.
 const WINDOW: Duration = Duration::from_secs(60);
 /// The window grows up to this length if [`WINDOW`] holds fewer than [`MIN_WINDOW_REQUESTS`] requests.
 const LONG_WINDOW: Duration = Duration::from_secs(300);
@@ -22,18 +22,19 @@ const MIN_WINDOW_REQUESTS: u64 = 50;
 const INCIDENT_SCORE: f64 = 15.0;
 /// Above this many requests, both counts in [`Detector::usual`] are halved, so that old traffic weighs less.
 const MAX_USUAL_REQUESTS: u64 = 50_000;
-/// Determines how many of the newest requests the recovery check evaluates. That count is this number divided by the
-/// incident's failure rate. For example, an incident with 10% failures needs 120 requests.
+/// Determines how many of the newest requests are needed to detect a recovery. The required count is this number
+/// divided by the incident's failure rate. For example, an incident with 10% failures needs 120 requests.
 const RECOVERY_FAILURES: f64 = 12.0;
 
-/// Connection failures are *steady* if they occur in this many intervals, span at least [`STEADY_TIME`], and make up 1%
-/// of all attempts.
+/// Connection failures are *steady* if they occur in at least this many [`ProxyInterval`]s, span at least
+/// [`STEADY_TIME`], and make up at least 1% of all connection attempts.
 const STEADY_FAILURES: usize = 5;
 /// Health checks remove a dead server within this time, so a dead server causes no steady failures.
 const STEADY_TIME: Duration = Duration::from_secs(25);
 /// The number of requests between two response time samples. HAProxy's moving average covers about this many requests.
 const REQUESTS_PER_SAMPLE: u64 = 512;
-/// The reported range of response times covers this many samples. A few slow responses distort only one or two samples.
+/// The node reports the lowest and highest of this many response time samples. A few slow responses distort only one
+/// or two samples, so they do not raise the lowest sample.
 const RESPONSE_TIME_SAMPLES: usize = 4;
 
 /// The traffic of one proxy between two readings of HAProxy's statistics.
@@ -53,7 +54,7 @@ pub struct Incident {
     pub(crate) since_ms: i64,
     /// The revision that changed the proxy shortly before the incident began, if any.
     pub(crate) change: Option<Revision>,
-    /// The requests in the detector's window, as of the latest failure.
+    /// The numbers of failed and total requests in the detector's window, as of the latest failure.
     pub(crate) requests: Ratio,
     /// If true, the failures are 5xx responses from a server or from HAProxy. If false, they are unanswered requests.
     #[serde(default, rename = "counts_responses")]
@@ -74,7 +75,7 @@ pub(crate) struct Detector {
     pub(crate) usual: Ratio,
     pub(crate) incident: Option<Incident>,
     score: Score,
-    /// The intervals with requests since the score left zero, oldest first.
+    /// The recent intervals that had requests, oldest first. Cleared whenever the score is zero.
     window: VecDeque<WindowEntry>,
 }
 
@@ -134,8 +135,8 @@ impl Detector {
     /// Adds the latest interval's `ratio` to the score, and opens an incident if both the score and the fraction of
     /// failed requests are high.
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
-        // *Odds* are failures per success. The *evidence* is the amount to add to the score. It is positive if the
-        // interval's odds are far above the tolerated odds.
+        // *Odds* are failures per success. The tolerated odds are a multiple of the usual odds, plus a margin. The
+        // *evidence* is the change to the score. It is positive if the interval's odds far exceed the tolerated odds.
         let tolerated_odds = DEFAULT_FACTOR * self.usual_odds(policy) + Metric::Errors.slack();
         let evidence = ratio.evidence(tolerated_odds);
         self.score.add(evidence, seconds);
@@ -178,6 +179,7 @@ impl Detector {
         if policy.is_frontend {
             return self.usual.odds();
         }
+        // The *prior* is the fixed value that is assumed while the usual odds are unknown.
         let prior_odds = Metric::Errors.prior();
         if policy.counts_5xx && !self.knows_usual_ratio() {
             return prior_odds;
@@ -198,7 +200,7 @@ impl Detector {
         has_dropped || is_near_usual
     }
 
-    /// Sums the newest intervals until they hold enough requests for the recovery check (see [`RECOVERY_FAILURES`]).
+    /// Sums the newest intervals until they hold enough requests to detect a recovery (see [`RECOVERY_FAILURES`]).
     /// Returns `None` if the window has too few requests.
     fn newest_requests(&self, incident_rate: f64) -> Option<Ratio> {
         let mut recent = Ratio::default();
@@ -225,8 +227,9 @@ impl Detector {
                 ..Self::default()
             };
         } else if is_still_failing {
-            // After an agent restart, the window starts empty. Keep the incident's stored counts until the window has
-            // enough failures or is nearly full.
+            // Update the incident's counts from the window. After an agent restart, the window starts empty and would
+            // understate the incident. The update therefore waits until the window has enough failures or is
+            // nearly full.
             let total = self.total();
             let has_enough_failures =
                 total.failed >= incident.requests.failed.min(MIN_WINDOW_REQUESTS);
@@ -287,7 +290,7 @@ impl Reachability {
             }
         }
         let since_ms = self.steady_failures_since();
-        // While failures stay steady, keep their original start, which may have left the window.
+        // While failures stay steady, keep the time of the first failure, even after it has left the window.
         self.failing_since_ms = since_ms.map(|since| self.failing_since_ms.unwrap_or(since));
     }
 

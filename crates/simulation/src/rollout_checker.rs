@@ -1,7 +1,8 @@
-//! Checks the rollout invariants, I15 to I19.
+//! Checks the rollout invariants, I15 to I19 in ARCHITECTURE.md.
 //!
 //! A simulated spec is plain text. A rollout's candidate adds the line `try ID` to the spec, and an edit adds the line
-//! `edit ID`. A rollout that has no `plan` of waves is a manual canary, which waits for an operator.
+//! `edit ID`. A rollout with a `plan` of waves is *automatic*. A rollout without a plan is a *manual canary*, which
+//! waits for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ struct ObservedRollout {
     /// The highest wave seen so far.
     wave: usize,
     wave_first_seen_at: Millis,
-    /// Whether the rollout advances automatically and no client has requested its promotion.
+    /// Whether the rollout is automatic. Becomes `false` when a client requests the promotion.
     is_automatic: bool,
 }
 
@@ -42,7 +43,8 @@ pub(crate) struct RolloutChecker {
     /// When each rollout was rolled back, replaced or promoted.
     ended_at: BTreeMap<u64, Millis>,
     faults_end_at: Millis,
-    /// The highest revisions that any leader had when it acknowledged a *committed* write, which a quorum stored.
+    /// The highest revisions that any leader has had when it acknowledged a *committed* write. A write is committed
+    /// once a quorum has stored it.
     committed_heads: Option<Heads>,
 }
 
@@ -70,7 +72,7 @@ impl RolloutChecker {
         }
     }
 
-    /// Records a client's command just before `process` executes it, along with the rollout that is active there.
+    /// Records a client's command, and the rollout that is active on `process`, just before `process` runs the command.
     pub(crate) fn record_command(
         &mut self,
         write_id: u64,
@@ -154,8 +156,8 @@ impl RolloutChecker {
         local.spec >= committed.spec && local.overrides >= committed.overrides
     }
 
-    /// Checks I17 for a promotion. The new spec must keep every line of the old spec. If the rollout is automatic, its
-    /// last wave must have run for `OBSERVATION_PERIOD`.
+    /// Checks I17 if the change from `before` to `after` is a promotion. The new spec must keep every line of the old
+    /// spec. If the rollout is automatic, its last canary wave must have run for `OBSERVATION_PERIOD`.
     fn check_promotion(&self, before: &str, after: &str, now: Millis) -> CheckResult {
         let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
         let added_lines = after.lines().filter(|line| !has_line(before, line));
@@ -225,8 +227,9 @@ impl RolloutChecker {
             ));
         }
 
-        // After a rollout ends, a node must stop running the candidate once it has the committed spec and overrides,
-        // and in any case within `PROPAGATION_LIMIT`. If faults are still in effect, that limit starts when they end.
+        // After a rollout ends, a node must stop running the candidate as soon as it has the committed spec and
+        // overrides. Even without them, it must stop within `PROPAGATION_LIMIT`. That period starts when both the
+        // rollout and the injected faults have ended.
         let is_up_to_date = self.has_committed_heads(process);
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;

@@ -2,8 +2,9 @@
 //!
 //! During a fault, each HAProxy receives requests at a constant rate, and a background thread keeps applying specs.
 //! Each apply is a *write*. Each spec sets a unique *marker* header, so a response shows which spec the node serves.
-//! Afterwards the fleet must *settle*: it accepts a write, all nodes serve that spec, and all agree on one leader. The
-//! [`FaultReport`] lists the impact of the fault and any violated guarantees.
+//!
+//! After the fault, the fleet must *settle*: it accepts a write, all nodes serve that spec, and all nodes agree on one
+//! leader. The [`FaultReport`] lists the impact of the fault and any violated guarantees.
 
 mod report;
 mod writes;
@@ -116,8 +117,8 @@ impl FaultRunner {
         }
     }
 
-    /// Applies a new spec through the nodes `numbers`, retrying until it is accepted, and returns its revision.
-    /// `arguments` are passed to `hafleet apply`.
+    /// Applies a new spec, retrying until the fleet accepts it, and returns its revision. `numbers` selects the nodes
+    /// that `hafleet apply` may connect to, and `arguments` are extra arguments for that command.
     ///
     /// # Panics
     /// Panics on timeout.
@@ -190,8 +191,8 @@ impl FaultRunner {
                     continue;
                 }
             };
-            // Another write may still be in flight and supersede `write`. This wait then times out, and the outer loop
-            // makes a new write.
+            // Wait for the fleet to settle on `write`. A delayed earlier write may still supersede `write`. In that
+            // case the inner loop times out, and the outer loop makes a new write.
             let written_at = Instant::now();
             while written_at.elapsed() < PROPAGATION_TIMEOUT {
                 match self.unsettled_reason(&write) {
@@ -249,8 +250,8 @@ impl FaultRunner {
             && apply.revision == revision
     }
 
-    /// Returns the lost writes. An acknowledged write is lost if some node lists it neither in its history nor as a
-    /// conflict. Waits up to [`FLEET_TIMEOUT`] for replication to catch up.
+    /// Returns the lost writes. Every node must list each acknowledged write, either in its history or as a conflict.
+    /// A write is lost if a node still does not list it after [`FLEET_TIMEOUT`].
     fn poll_lost_writes(&self) -> Vec<String> {
         let start = Instant::now();
         loop {

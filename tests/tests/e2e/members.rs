@@ -1,8 +1,8 @@
 //! Tests fleet membership: how nodes leave, are removed and rejoin. Also tests agent panics.
 //!
 //! - A *witness* is a node that counts towards the quorum, but runs no HAProxy.
-//! - A *seed* is a peer address in `agent.toml`. Until a node has been part of a quorum, it counts each seed that it
-//!   has never reached as a member. Its status lists those seeds in `unmet_seeds`.
+//! - A *seed* is a peer address in `agent.toml`. A new node assumes that every seed is a member, even a seed that it
+//!   has never reached. Its status lists such seeds in `unmet_seeds`. The assumption ends once the node is in a quorum.
 //! - `majority` in a status is the quorum size.
 //! - `node leave` removes a live node from the fleet, and `node forget` removes a dead node.
 
@@ -263,8 +263,8 @@ fn partitioned_nodes_reunite_after_forgetting_each_other() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // Just after the partition heals, the follower may still reject this leader's writes, so the command may report a
-    // missing quorum. Even then, the leader stores the dismissal and replicates it later.
+    // Just after the partition heals, the follower may still reject this leader's writes. The command then reports a
+    // missing quorum, but the leader still stores the dismissal and replicates it later.
     assert!(
         matches!(dismissed.code, Some(0 | EXIT_REFUSED)),
         "{dismissed}"
@@ -346,7 +346,8 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 
-    // Make the witness the leader by restarting the other nodes. It has no HAProxy, so those nodes validate its specs.
+    // Make the witness the leader by restarting nodes 1 and 2. The witness has no HAProxy, so it asks those nodes to
+    // validate each new spec.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     fleet.wait_leader_among(&[3]);
@@ -383,9 +384,10 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
 
 #[test]
 #[ignore = "needs root"]
-fn dead_node_is_removed_after_retention_only_with_a_quorum() {
+fn removal_of_long_dead_node_requires_a_quorum() {
     let fleet = Fleet::builder()
         .settings(|settings| {
+            // The retention is how long a dead node remains a member before it is removed automatically.
             let name = "HAFLEET_AGENT_MEMBER_RETENTION".to_owned();
             settings.environment.insert(name, "3s".to_owned());
         })
@@ -438,7 +440,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     for number in fleet.node_numbers() {
         let address = fleet.node(number).address();
         metadata.set_value(address, "placement/region", "eu-west-1");
-        // Node 3 gets its instance ID only later, so that its agent has to retry the metadata request.
+        // The mock metadata service provides node 3's instance ID only later, so that node 3 has to retry its request.
         if number < 3 {
             metadata.set_value(address, "instance-id", &instances[number - 1]);
         }
@@ -490,7 +492,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
 
 #[test]
 #[ignore = "needs root"]
-fn fleet_reforms_after_a_full_restart_with_or_without_seeds() {
+fn fleet_recovers_from_a_full_restart_with_or_without_seeds() {
     let (mut fleet, _) = Fleet::start_serving();
     let revision = fleet.apply_and_wait(1, &fleet.spec("second"));
     for has_seeds in [true, false] {

@@ -1,4 +1,5 @@
-//! Canaries under agent crashes and partitions. Each scenario runs once, or twenty times in `make test-rollouts`.
+//! Manual canaries under agent crashes and partitions. `apply --nodes` starts such a rollout, in which one node (the
+//! *canary*) runs a candidate spec. Each scenario runs for one round, or for twenty rounds in `make test-rollouts`.
 
 use std::time::{Duration, Instant};
 
@@ -56,8 +57,8 @@ fn ensure_follower(fleet: &Fleet, number: usize) {
     fleet.wait_formed();
 }
 
-/// Node 4 runs the binary in `HAFLEET_PREVIOUS`, if that is set. If that binary does not support canaries, node 4 must
-/// not be the leader when a canary starts or ends.
+/// If the variable `HAFLEET_PREVIOUS` names an older binary, node 4 runs that binary. The older binary may not support
+/// rollouts. In that case, the test ensures that node 4 is not the leader when a rollout starts or ends.
 #[test]
 #[ignore = "needs root"]
 fn canary_loses_no_requests_under_crashes_and_partitions() {
@@ -129,13 +130,12 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
-        // Another admin, bob, replaces the spec and thereby ends the canary. The test finally checks that none of these
-        // writes became a conflict.
+        // Another admin, bob, replaces the spec and thereby ends the rollout.
         let next = format!("next-{round}");
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        // The warning names ada, the default user, who started the canary. Release 0.3.0 words it differently.
+        // bob gets a warning that names ada, the user who started the rollout. Release 0.3.0 has different wording.
         let names_author = applied.stderr.contains("the canary of ada (admin)")
             || (fleet.wait_leader() == old_version_node
                 && applied.stderr.contains("what ada (admin) tried"));
@@ -145,13 +145,14 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         eprintln!("round {round} finished");
     }
     load.stop_expecting_no_errors();
+    // No write became a conflict.
     let history = fleet.client().run(&["spec", "history", "--output", "json"]);
     let history: v1::ListSpecHistoryResponse = history.expect_code(0).json();
     assert_eq!(history.conflicts, Vec::new());
 }
 
-/// A two-node fleet has no quorum without the canary node, so no leader can roll back. The canary node must instead
-/// drop the candidate by itself when its own clock passes the deadline.
+/// A two-node fleet has no quorum without the canary, so the leader cannot roll back. Instead, the canary must return
+/// to the current spec when its own clock passes the rollout's deadline.
 #[test]
 #[ignore = "needs root"]
 fn two_node_fleet_survives_losing_its_canary() {

@@ -1,8 +1,8 @@
 //! Tracks the connection to each CA, and the backoffs that apply to all certificates at a CA.
 //!
-//! This module handles the failures that do not depend on a certificate's names, such as an outage of the CA or a rate
-//! limit on the account. The fleet then retries once per CA instead of once per certificate. These failures do not
-//! count against any certificate.
+//! Some failures affect every certificate, such as an outage of the CA or a rate limit on the account. After such a
+//! failure, the fleet retries once per CA instead of once per certificate. The failure does not increase the backoff of
+//! any individual certificate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::{AcmeError, AcmeErrorKind, CaSettings, Registration};
 /// The bounds of the retry delay that the fleet computes. A longer `Retry-After` from the CA takes precedence.
 const MIN_DELAY: SignedDuration = SignedDuration::from_secs(10);
 const MAX_DELAY: SignedDuration = SignedDuration::from_hours(1);
-/// If a CA sends `Retry-After`, the fleet's own delay stays at [`MIN_DELAY`] for this many consecutive failures. After
-/// that the delay grows, because each failure causes a write of the secrets document.
+/// If a CA sends `Retry-After`, the computed delay stays at [`MIN_DELAY`] for this many consecutive failures. The delay
+/// then grows. Each failure causes a write of the secrets document, and a longer delay limits the number of writes.
 const MAX_FAILURES_AT_MIN_DELAY: u32 = 3;
 
 /// A CA, together with the settings and the account through which the fleet uses it.
@@ -30,7 +30,8 @@ pub struct Ca {
     /// A digest of the settings and the account. Changing either one results in a new connection.
     pub id: String,
     pub settings: CaSettings,
-    /// A digest of the account alone. It is the key for account rate limits, which persist when the settings change.
+    /// A digest of the account alone. Account-wide backoffs are stored under this ID, so that they outlast a change of
+    /// the settings.
     account_id: String,
 }
 
@@ -93,7 +94,8 @@ enum State {
 struct Connection {
     ca: Arc<Ca>,
     state: State,
-    /// Whether to connect. Always true for a production CA. [`Connections::require`] sets it for a staging environment.
+    /// Whether the fleet should connect to this CA. Always true for a production CA. For a staging environment, it is
+    /// false until [`Connections::require`] is called.
     is_needed: bool,
 }
 
@@ -157,7 +159,7 @@ impl Connections {
         }
     }
 
-    /// Drops each backoff that has expired and belongs to a CA or account that the spec no longer uses.
+    /// Drops the expired backoffs of CAs and accounts that the spec no longer uses.
     fn prune_backoffs(&mut self, now: Timestamp) {
         let is_in_use = |key: &String| {
             self.by_id
@@ -244,10 +246,11 @@ impl Connections {
         }
     }
 
-    /// Updates the CA's backoff and connection state after an order task. `error` is `None` if the task succeeded.
+    /// Updates the CA's backoff and connection state after a step of an order. `error` is `None` if the step succeeded.
     pub(super) fn record_order(&mut self, ca: &Ca, error: Option<&AcmeError>, now: Timestamp) {
         use AcmeErrorKind::{AccountDeactivated, AccountUnknown, Unreachable};
-        // No task starts during a backoff. A result that arrives then is outdated, and must not change the backoff.
+        // A result that arrives during a backoff comes from a step that started before the backoff. Such a result is
+        // outdated, and must not change the backoff.
         let backoff = self.backoffs.get(&ca.account_id);
         let is_backing_off = backoff.is_some_and(|backoff| backoff.ends_at() > now);
         if !is_backing_off {
@@ -262,7 +265,8 @@ impl Connections {
                 }
             }
         }
-        // Reconnecting shows whether the problem affects the whole CA, and registers a lost account again.
+        // Reconnecting shows whether the problem affects the whole CA. It also registers the account again, in case the
+        // CA no longer accepts the account.
         let needs_reconnect = error.is_some_and(|error| {
             matches!(
                 error.kind,

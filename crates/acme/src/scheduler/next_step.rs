@@ -4,7 +4,8 @@
 //! *pending* order has been placed but not completed. A *preflight check* tests whether a challenge would succeed.
 //!
 //! CAs rate-limit failed validations. Three precautions avoid such failures: the preflight check, a check of the CAA
-//! records, and a trial order in the CA's staging environment. They can raise false alarms, so some orders bypass them:
+//! records, and a trial order in the CA's staging environment. These precautions can wrongly predict a failure, so two
+//! kinds of orders mostly bypass them:
 //!
 //! - A renewal is *urgent* when at most a third of the certificate's lifetime is left. It skips the CAA check and
 //!   staging, and a failing preflight check delays it by only a few seconds. It still waits for backoffs.
@@ -21,20 +22,22 @@ use super::connections::{Connections, Issuer};
 use super::task::{OrderStep, OrderTask, Task};
 use crate::renewal_schedule::FAILURES_AT_MAX_DELAY;
 
-/// How long a failing preflight or CAA check delays an order. After that, the order is placed anyway, because the CA
-/// may see different DNS records or network paths than this node.
+/// How long a failing preflight or CAA check delays an order. After this grace period, the order is placed anyway,
+/// because the CA may see different DNS records or network paths than this node.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
 /// The grace period for an urgent or expedited order. It is just long enough for HAProxy to apply a new spec or
 /// account key, which the preflight check may need in order to pass.
 const SHORT_PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(5);
-/// After the grace period, CAA records are ignored until this many orders have failed at the CA.
+/// After [`GRACE_PERIOD`], orders skip the CAA check until this many orders have failed at the CA.
 const MAX_ORDERS_DESPITE_CAA: u32 = 2;
 /// A pending order is abandoned after this many consecutive failures to reach its CA, if another CA is available.
 pub(super) const FAILURES_BEFORE_FALLBACK: u32 = 2;
 
 impl ManagedCertificate {
-    /// Returns whether to run a preflight check now. A due certificate is checked once. The check is repeated only if
-    /// it failed, or if the CA's validation failed. Checks continue during a backoff, so that a fix is noticed.
+    /// Returns whether to run a preflight check now.
+    ///
+    /// The first check runs when the certificate is due for an order. Further checks run only after a failed check or a
+    /// failed validation by the CA. They continue during a backoff, so that the scheduler notices a fix.
     pub(super) fn needs_preflight(&self, now: Timestamp) -> bool {
         let is_idle = self.running.is_none()
             && self.progress.pending.is_none()
@@ -75,8 +78,8 @@ impl ManagedCertificate {
         })
     }
 
-    /// Marks an order task as running, and remembers the current preflight outcome. If the order fails and the outcome
-    /// later improves, `record_preflight` ends the backoff early.
+    /// Marks an order task as running, and records the current preflight outcome. If the order fails, later outcomes
+    /// are compared with the recorded outcome. An improvement makes `record_preflight` end the backoff early.
     pub(super) fn start_order(&mut self, now: Timestamp) {
         self.queued_at = None;
         self.running = Some(RunningOrder {
@@ -103,7 +106,8 @@ impl ManagedCertificate {
             && next_choice.is_some_and(|issuer| issuer.directory() != pending.directory)
     }
 
-    /// Returns the step that polls the `pending` order, once its key is stored and a poll is due.
+    /// Returns the step that polls the `pending` order. Returns `None` until the order's private key has been stored in
+    /// the secrets and a poll is due.
     fn resume_step(&self, pending: &PendingOrder, now: Timestamp) -> Option<(&Issuer, OrderStep)> {
         if !self.is_key_stored || self.poll_time().is_some_and(|at| at > now) {
             return None;
@@ -171,9 +175,11 @@ impl ManagedCertificate {
         failing_since.is_some_and(|since| now.duration_since(since) >= GRACE_PERIOD)
     }
 
-    /// Returns whether to check CAA records before ordering. After the grace period, a few orders skip the check, in
-    /// case the CA sees different records. If those orders fail, the check resumes. The check notices a DNS fix
-    /// quickly, whereas each failed order causes a longer backoff.
+    /// Returns whether to check CAA records before ordering.
+    ///
+    /// After the grace period, a few orders skip the check, in case the CA sees different records. If those orders
+    /// fail, the check is used again. It is a faster way to detect a DNS fix than further orders, because each failed
+    /// order lengthens the backoff.
     fn should_check_caa(&self, issuer: &Issuer, now: Timestamp) -> bool {
         let backoff = self.progress.backoffs.get(issuer.directory());
         let should_ignore_caa = self.is_grace_period_over(now)
@@ -181,8 +187,9 @@ impl ManagedCertificate {
         !should_ignore_caa && !self.is_urgent(now) && !self.skips_caa_check
     }
 
-    /// Returns whether to try the CA's staging environment first, because validation is likely to fail. Staging is
-    /// unnecessary once the backoff has grown to a day: one failed validation per day is within any rate limit.
+    /// Returns whether to try the CA's staging environment first. Staging is used if validation is likely to fail.
+    ///
+    /// Staging is skipped once the backoff has grown to a day. One failed validation per day is within any rate limit.
     fn should_try_staging(&self, issuer: &Issuer, now: Timestamp) -> bool {
         let backoff = self.progress.backoffs.get(issuer.directory());
         let is_likely_to_fail = self.preflight.failure().is_some() || self.has_failed_validation();
@@ -233,7 +240,10 @@ impl ManagedCertificate {
     }
 
     /// Lifts the backoffs at a user's request. A CA's `Retry-After` is still honoured, unless every CA would then be
-    /// blocked. With `revoke`, also marks the key of a pending order or unstored certificate as compromised.
+    /// blocked.
+    ///
+    /// With `revoke`, also marks keys as compromised: the key of a pending order, and the key of a certificate that has
+    /// been issued but not yet stored.
     pub(super) fn expedite(&mut self, connections: &mut Connections, revoke: bool, now: Timestamp) {
         self.is_expedited = true;
         // A user who renews despite a reported CAA failure overrides that check.

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 
 use super::backends::ATTRIBUTION_WINDOW_MS;
 
-/// Clocks differ, so a change still counts as a possible cause if its timestamp is up to this long after the failure.
+/// The tolerance for clock skew. A change counts as a possible cause even if its timestamp is up to this long after the
+/// start of the failure.
 pub(super) const MAX_CLOCK_SKEW_MS: i64 = 1_000;
 const MAX_REVISIONS_SEARCHED: usize = 8;
 /// Results are cached because every status request repeats the same searches.
@@ -26,7 +27,7 @@ type CacheEntry = (CacheKey, Option<BackendChange>);
 #[derive(Clone)]
 pub(crate) struct BackendChange {
     pub(crate) header: Header,
-    /// The part that defines the backend, if the revision changed that part.
+    /// The team's part that defines the backend. Set only if the revision changed that part.
     pub(crate) part: Option<PartId>,
 }
 
@@ -98,7 +99,7 @@ impl ChangeHistory {
         None
     }
 
-    /// Assumes that the backend has changed if either document cannot be parsed.
+    /// Returns whether the change from `before` to `after` affects `backend`, or `true` if a spec cannot be parsed.
     fn may_have_changed(&self, backend: &str, before: &Document, after: &Document) -> bool {
         match (self.specs.read(before), self.specs.read(after)) {
             (Ok(before), Ok(after)) => has_changed(backend, &before.spec, &after.spec),
@@ -185,7 +186,7 @@ backends:
     }
 
     #[test]
-    fn changes_are_detected_in_native_haproxy_cfg() {
+    fn changes_are_detected_in_verbatim_haproxy_cfg() {
         let changed = |from: &str, to: &str| {
             let text = "defaults\n timeout connect 1s\nbackend site\n server s :1\nbackend api\n server s :2\n";
             let spec = |text: &str| Spec {

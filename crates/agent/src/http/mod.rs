@@ -59,6 +59,7 @@ pub(crate) struct HttpHandles {
     pub(crate) local: LocalNode,
     pub(crate) status: StatusSource,
     pub(crate) blocklist: BlocklistHandle,
+    /// The certificates that the local HAProxy has loaded.
     pub(crate) served: LoadedCertificatesSender,
     pub(crate) discovery: DiscoveryHandle,
     pub(crate) dns: DnsHandle,
@@ -130,7 +131,7 @@ async fn authenticate(
     }
 }
 
-/// Authentication of `/metrics` and `/sd`. The methods return `None` if the client may proceed.
+/// Authentication of `/metrics` and `/sd` (service discovery). The methods return `None` if the client may proceed.
 impl HttpConfig {
     fn rejection_reason(&self, client: &HttpPeer, headers: &HeaderMap) -> Option<&'static str> {
         let has_client_certificate = client.caller.is_some();
@@ -146,8 +147,9 @@ impl HttpConfig {
             };
             return self.token_rejection_reason(Digest::of(token.trim().as_bytes()));
         }
-        // A client on loopback may omit credentials if no tokens are configured. A browser may not, because a web page
-        // could send the request: an `Origin` header suggests CSRF, and a non-loopback `Host` suggests DNS rebinding.
+        // A client may omit credentials if both it and the listener are on loopback, and no tokens are configured.
+        // Browsers always need credentials, because any web page can make a browser send this request. An `Origin`
+        // header suggests CSRF, and a non-loopback `Host` header suggests DNS rebinding.
         let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
         let may_omit_credentials = is_local && !is_browser && self.tokens.is_empty();
@@ -282,7 +284,7 @@ mod tests {
                 .is_some()
         );
 
-        // With a token file, every client needs the token, even a local one.
+        // With a token file, even a local client must authenticate.
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("token");
         std::fs::write(&file, "0123456789abcdef0123456789abcdef\n").unwrap();

@@ -8,7 +8,8 @@ use MetricType::{Counter, Gauge};
 /// A column of `show stat` and the metrics derived from it.
 pub(super) struct Column {
     pub(super) name: &'static str,
-    /// The metric name for each row kind in [`KINDS`], or `None` if rows of that kind lack the column.
+    /// One metric name per kind of row, in the order of [`KINDS`]: frontend, backend, server and listener. An entry is
+    /// `None` if the column is not exported for that kind of row.
     pub(super) metrics: [Option<&'static str>; KINDS.len()],
     pub(super) kind: MetricType,
     /// Whether the value must be converted from milliseconds to seconds.

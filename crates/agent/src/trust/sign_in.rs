@@ -1,7 +1,8 @@
-//! Single sign-on: exchanges OpenID Connect ID tokens for temporary user certificates, on the join port.
+//! Single sign-on: exchanges OpenID Connect ID tokens for temporary user certificates. The service runs on the *join
+//! port*, the listener for callers that have no certificate yet.
 //!
-//! A sign-in reads only this node's copy of the committed spec, never a canary's candidate, and writes only the audit
-//! log. It therefore needs neither a leader nor a quorum.
+//! A sign-in needs neither a leader nor a quorum, because it writes only the audit log. It reads this node's copy of
+//! the committed spec, and never the candidate of a rollout.
 //!
 //! Here, an *issuer* is the URL of an identity provider, and *claims* are the fields of its tokens. A request with
 //! `explain` is a dry run: it reports the claims and the resulting permissions or denial, but issues no certificate.
@@ -24,8 +25,8 @@ use tonic::{Code, Request, Response, Status};
 
 use super::joins::{Enrollment, remote_address, serial_of, timestamped};
 
-/// The delay before each rejection. It slows a flood of invalid tokens, because a connection handles one request at a
-/// time. A rate limit per address is not used, because it would lock out valid callers behind the same NAT gateway.
+/// The delay before each rejection. A connection handles one request at a time, so the delay slows a flood of invalid
+/// tokens. A rate limit per IP address would instead lock out valid callers behind the same NAT gateway.
 const REJECTION_DELAY: Duration = Duration::from_millis(200);
 /// The claims that identify a GitHub Actions run, a GitLab job and a Kubernetes pod, respectively.
 const RUN_CLAIMS: [&str; 3] = ["run_id", "job_id", "/kubernetes.io/pod/name"];
@@ -68,8 +69,8 @@ impl SignInError {
 pub(crate) struct SignInService {
     enrollment: Arc<Enrollment>,
     specs: SpecCache,
-    /// A copy of the newest spec that has only the `sign_in` section and its files. Unauthenticated requests read this
-    /// copy, so that they never contend for the spec cache.
+    /// The newest spec, reduced to the `sign_in` section and the files that this section refers to. Unauthenticated
+    /// requests read this copy, so that they never contend for the lock in `specs`.
     settings: Mutex<Arc<Spec>>,
     keys: KeyCache,
 }
@@ -168,8 +169,10 @@ impl SignInService {
         }
     }
 
-    /// Verifies the request's token, and returns its claims and issue time. The provider's public keys come from the
-    /// spec file that `provider.keys` names. If that field is unset, they are fetched from the issuer.
+    /// Verifies the request's token, and returns its claims and issue time.
+    ///
+    /// The provider's public keys are normally fetched from the issuer. If `provider.keys` names a file that is
+    /// attached to the spec, the keys are read from that file instead.
     async fn verify(
         &self,
         settings: &Spec,
@@ -201,7 +204,7 @@ impl SignInService {
         let name = name.map_err(|error| SignInError::Internal(error.to_string()))?;
         let revocations = self.enrollment.credentials.revocations();
         let revoked_before = revocations.revoked_before(&Holder::User(name.clone()));
-        // Both times have a resolution of one second. Reject equal times, because the token may be the earlier one.
+        // Both times have a resolution of one second. If they are equal, the token may predate the revocation.
         if revoked_before.is_some_and(|cutoff| issued_at <= cutoff) {
             return Err(SignInError::Revoked(name));
         }
@@ -332,8 +335,8 @@ impl wire::sign_in_server::SignIn for SignInService {
         match &result {
             Ok(_) if request.explain => {}
             Ok(_) => audit.record(record),
-            // Audit every failure as unauthenticated, because only those records are rate-limited. A valid token is no
-            // exception, because anyone can get one from a public provider such as GitHub.
+            // The audit log rate-limits only unauthenticated records, so record every failure as unauthenticated. This
+            // includes failures with a valid token, because anyone can get a token from a public provider like GitHub.
             Err(_) => {
                 audit.record_unauthenticated(remote.ip(), record);
                 tokio::time::sleep(REJECTION_DELAY).await;

@@ -4,8 +4,8 @@
 //!
 //! | Field | Meaning |
 //! |---|---|
-//! | `accept` | The frontends and backends that the analysis ignores |
-//! | `lasting` | The duration of a manual canary |
+//! | `accept` | The frontends and backends that the traffic analysis ignores |
+//! | `lasting` | The duration of a manual canary (see [`start`]) |
 //! | `next` | The earliest start of the next wave |
 //! | `taken_back` | The last rollback |
 //! | `waits` | The reason why the next wave is delayed |
@@ -94,8 +94,8 @@ pub async fn get(
     request: Request<v1::GetRolloutRequest>,
 ) -> RpcResult<v1::GetRolloutResponse> {
     let request = request.into_inner();
-    // Read the rollout first, and then the overrides, which record its outcome. If the rollout ends between the two
-    // reads, the response then still shows either the rollout or its outcome.
+    // The overrides record the outcome of a rollout, so read them last. In the opposite order, a rollout could end
+    // between the two reads, and the response would show neither the rollout nor its outcome.
     let canary_rollout = rollouts.fleet.rollout();
     let promoted_rollout = rollouts.fleet.promoted_rollout();
     let overrides = rollouts.fleet.overrides.newest();
@@ -113,20 +113,21 @@ pub async fn get(
         ..v1::GetRolloutResponse::default()
     };
 
-    // If no canary is running, report any rollout that is in its last wave. That wave starts with the promotion.
+    // If no canary is running, a rollout may still be in its last wave. In that wave, the candidate has already been
+    // promoted, and the nodes monitor it for a limited time.
     let Some((rollout, candidate_text)) = canary_rollout else {
         let view = rollouts.fleet.view();
         response.rollout = promoted_rollout.map(|rollout| rollout_message(&view, &rollout));
         return Ok(Response::new(response));
     };
 
-    // Add the progress of the current wave. Ignore the controller's status if it is still about an earlier rollout.
+    // The rollout controller's status has the progress of the current wave. Ignore a status about an earlier rollout.
     let status = rollouts.status.borrow().clone();
     let status = status.filter(|status| status.candidate_digest == rollout.submitted_digest);
     let mut rollout = Rollout::clone(&rollout);
     if let Some(status) = &status {
-        // Use the controller's list of canaries. Before the controller retries a suspect candidate, it returns the
-        // canaries to the current spec by emptying the stored list.
+        // Report the controller's list of canaries, because the list in the overrides may be empty. The controller
+        // empties that list before it retries a suspect candidate, so that the canaries briefly run the current spec.
         rollout.nodes.clone_from(&status.nodes);
     }
 

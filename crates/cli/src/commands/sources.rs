@@ -1,14 +1,15 @@
 //! `hafleet source list` and `hafleet source approve`: shows the state of service discovery, and approves server
 //! removals.
 //!
-//! If a source suddenly reports far fewer servers, their removal stays *pending* until enough polls confirm it or a
+//! If a discovery source suddenly omits many servers, their removal stays *pending* until enough polls confirm it or a
 //! user approves it. Some protobuf fields have unclear names, which are kept for compatibility:
 //!
 //! - `held`: a backend's pending removal
 //! - `going`: the servers whose removal is pending
 //! - `gone`: the servers whose removal was approved
 //! - `seen` and `needed`: the number of polls that have confirmed the removal, and the number required
-//! - `waiting`: the reason why a backend's servers differ from its sources' results
+//! - `waiting`: the reason why a backend does not yet have the servers that its sources report
+//! - `left_out`: the entries of a source that discovery skipped
 
 use hafleet_api::v1;
 use jiff::Timestamp;
@@ -32,8 +33,8 @@ pub(crate) async fn run(
             printer.print(&list, |list| format_sources(list, Timestamp::now()))
         }
         Some(SourcesCommand::Approve { backend, consent }) => {
-            // The agent rejects the approval if the pending removal no longer matches `confirmed_servers`. With
-            // `--yes`, that list is empty, which tells the agent to approve any pending removal.
+            // `confirmed_servers` lists the servers that the user saw in the prompt. The agent rejects the approval if
+            // the pending removal has changed since. With `--yes`, the list is empty, which approves any removal.
             let confirmed_servers = if consent.yes {
                 Vec::new()
             } else {
@@ -144,7 +145,7 @@ fn source_row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> 
     ]
 }
 
-/// Formats the numbers of added, removed and altered servers, and the age of the change: `+1 -3 60 s ago`.
+/// Formats the numbers of added, removed and altered servers, and the age of the change. Example: `+1 -3 60 s ago`.
 fn format_change(change: &v1::SourceChange, now: Timestamp) -> String {
     let age = change.at.as_ref().map(|time| format_age(time, now));
     let counts = [

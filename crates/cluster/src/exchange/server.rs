@@ -1,7 +1,11 @@
 //! The server side of the peer protocol, with which agents gossip and replicate documents.
 //!
-//! In the protocol's messages, `stamp` is a revision ID and `origin` is a fleet ID. `text` is an attachment (a file
-//! that the spec refers to), and `lacking` lists the attachments that this node is missing.
+//! Some names in the protocol's messages differ from the terms in the code:
+//!
+//! - `stamp` is a revision ID.
+//! - `origin` is a fleet ID.
+//! - `text` is an *attachment*: a file that the spec refers to.
+//! - `lacking` lists the attachments that this node is missing.
 //!
 //! Even an authenticated peer may be faulty. Every message is validated before use, and no message
 //! may cause a panic (invariant I6).
@@ -28,10 +32,10 @@ use crate::proto::peer_server::Peer;
 use crate::proto::store_part::Content;
 use crate::storage::offload;
 
-/// The maximum length of a key ID or public key, in bytes.
+/// The maximum length of the key ID and of the public key in a `share_key` request, in bytes.
 const MAX_KEY_FIELD_LEN: usize = 256;
 
-/// How long `who_leads` waits for a membership refresh to release the lock.
+/// How long `who_leads` waits for the lock on `PeerService::membership`.
 const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 enum StoreResult {
@@ -119,7 +123,8 @@ impl Peer for PeerService {
         require_node_caller(&request)?;
         let membership = Arc::clone(&self.membership);
         let lookup = self.run_handler(move |_| {
-            // A membership refresh holds this lock. A timeout means that the refresh is stuck, such as on a hung disk.
+            // This lock is held while the membership is being updated. A timeout means that the update is stuck, for
+            // example on a hung disk.
             let membership = membership
                 .try_lock_for(MEMBERSHIP_LOCK_TIMEOUT)
                 .ok_or(HandlerError::Stalled)?;
@@ -142,7 +147,7 @@ impl Peer for PeerService {
             .await
     }
 
-    /// Like `store_document`, but the revision is followed by the missing attachments.
+    /// Like `store_document`, but the request is a stream: first the revision, then the attachments that were missing.
     async fn store_whole(
         &self,
         request: Request<Streaming<proto::StorePart>>,
@@ -172,7 +177,7 @@ impl Peer for PeerService {
         self.store(leader, document, attachments).await
     }
 
-    /// Returns the requested revision, or the newest if the request names none, with the IDs of its ancestors.
+    /// Returns a revision of a document and the IDs of its ancestors. The revision defaults to the newest.
     async fn fetch_document(
         &self,
         request: Request<proto::FetchDocumentRequest>,
@@ -218,8 +223,8 @@ impl Peer for PeerService {
         }))
     }
 
-    /// Sends the caller an encryption key of the secrets document. In the request, `key` is the ID of that key, and
-    /// `recipient` is a public key. The response is *sealed*: encrypted so that only `recipient`'s owner can read it.
+    /// Sends the caller one of the keys that encrypt the secrets document. The request's `key` field is the ID of the
+    /// desired key. The response is *sealed*, which means encrypted to the public key in the `recipient` field.
     async fn share_key(
         &self,
         request: Request<proto::ShareKeyRequest>,

@@ -1,4 +1,6 @@
-//! Tests of membership and leader election. *Seeds* are the peer addresses in a node's configuration.
+//! Tests of membership and leader election.
+//!
+//! *Seeds* are the peer addresses in a node's configuration. A new node counts each unreached seed as a dead member.
 
 use std::time::Duration;
 
@@ -71,7 +73,7 @@ async fn stopping_leader_rejects_writes_while_handover_is_pending() {
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let leader = fleet.node(&leader);
     leader.write("one").await;
-    // Frozen followers cannot take over, so the leader's handover stays pending.
+    // A stopping leader hands leadership over to a follower. Freeze the followers, so that the handover stays pending.
     let mut freeze_guards = Vec::new();
     for follower in &followers {
         freeze_guards.push(fleet.node(follower).freeze().await);
@@ -141,7 +143,7 @@ async fn node_that_lost_its_store_rejoins_with_the_same_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
+async fn new_node_rejects_writes_until_a_majority_of_seeds_is_live() {
     let mut fleet = Fleet::stopped(3).await;
     let ids = fleet.ids();
     fleet.start(&ids[0]).await;
@@ -166,7 +168,7 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
     first.wait_until_elected().await;
     assert!(!first.view().has_quorum());
 
-    // With a second node, most seeds are live and writes succeed.
+    // With a second node, two of the three seeds are live, and writes succeed.
     fleet.start(&ids[1]).await;
     for node in fleet.nodes() {
         node.wait_until("two of three nodes are live", |node| {

@@ -1,11 +1,12 @@
 //! Serves `WatchTraffic` by merging the traffic streams of all nodes.
 //!
 //! One *reader* task per node drains that node's stream into a bounded queue, even if the caller stops reading. An
-//! unread stream would exhaust the HTTP/2 flow-control window of the connection to that node, and gossip shares that
-//! connection.
+//! unread stream would exhaust the HTTP/2 flow-control window of the connection to that node. That would stall gossip,
+//! which uses the same connection.
 //!
-//! Captured requests are forwarded as they arrive. Once per second, the stream also sends a *report*: an update with
-//! the nodes' status and, if requested, the ranking of the most frequent clients, paths or hosts.
+//! The caller receives *updates*, which carry the newly captured requests and the status of each node. Once per second,
+//! an update is due even without new requests. That update is called a *report*. If the caller asked for a ranking of
+//! the most frequent clients, paths or hosts, each report includes it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -32,7 +33,7 @@ use super::{FLUSH_INTERVAL, REPORT_INTERVAL};
 const DEFAULT_ROWS: usize = 20;
 /// How long the first update waits for all nodes to respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time without an update after which a node counts as missing.
+/// A node that sends nothing for this long counts as unreachable.
 const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a node has rejected the call. It is long because each rejection adds to that node's audit log.
@@ -46,7 +47,7 @@ pub(super) struct FleetWatch<A> {
     client: InProcessClient<A>,
     access: Access,
     readers: BTreeMap<NodeId, AbortOnDropHandle<()>>,
-    /// `None` until the first update.
+    /// When the next report is due. `None` until the first update.
     next_report: Option<Instant>,
 }
 
@@ -68,13 +69,14 @@ struct Inbox {
 struct NodeState {
     /// The last status from the current connection, or the reason why there is no connection.
     reported: v1::CaptureStatus,
-    /// The losses that `reported` does not include: losses on earlier connections, the time spent reconnecting, and
-    /// requests that `Inbox::queue` dropped.
+    /// The losses (see [`add_losses`]) that `reported` does not include. These are the losses on earlier connections,
+    /// the time spent reconnecting, and the requests that `Inbox::queue` dropped.
     other_losses: v1::CaptureStatus,
     /// The node's latest counts for the ranking.
     summary: Option<v1::TrafficSummary>,
+    /// When the node last sent a message.
     last_update_at: Option<Instant>,
-    /// The time of the last update before the connection broke.
+    /// The value of `last_update_at` when the connection broke. Used to measure the gap in the capture.
     interrupted_at: Option<Instant>,
 }
 
@@ -116,7 +118,7 @@ impl<A: Admin> FleetWatch<A> {
             if is_report_due {
                 self.access.refresh()?;
                 self.follow_membership();
-                // The loop may notice the due time up to one `FLUSH_INTERVAL` late, so subtract that interval.
+                // This loop wakes only every `FLUSH_INTERVAL`. Set the due time one interval early to compensate.
                 self.next_report = Some(now + REPORT_INTERVAL - FLUSH_INTERVAL);
             }
             let mut inbox = self.context.inbox.lock();
@@ -223,7 +225,7 @@ impl Context {
         }
     }
 
-    /// Opens the stream of node `id`, and moves its updates to the inbox until the stream fails.
+    /// Opens the stream of node `id`, and moves its messages to the inbox until the stream fails.
     async fn read_stream<A: Admin>(
         &self,
         client: &mut InProcessClient<A>,

@@ -1,9 +1,9 @@
 //! Counts one node's most frequent *keys* (clients, paths or hosts) over the last minute, in bounded memory.
 //!
 //! The minute consists of six 10 s *slices*. Each slice uses the Space-Saving algorithm (Metwally et al., 2005), but
-//! evicts half of its keys at a time. An evicted key loses its count. If the key is added again, its true count is
-//! between its fields `requests` and `requests + max_uncounted`. The error is at most `2 / KEYS_PER_SLICE` of all
-//! requests.
+//! evicts half of its keys at a time. An evicted key loses its count, so the counts are estimates. A key's true count
+//! is between `requests` and `requests + max_uncounted`. `max_uncounted` is at most the total number of requests times
+//! `2 / KEYS_PER_SLICE`.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -29,6 +29,7 @@ struct Slice {
     keys: HashMap<String, v1::TrafficCounts>,
     /// An upper bound on the request count of any key that is not in `keys`.
     max_unlisted: u64,
+    /// Whether any request was sampled. A sampled request stands for `one_in` real requests.
     is_sampled: bool,
 }
 
@@ -185,7 +186,8 @@ mod tests {
     #[test]
     fn ranking_weights_requests_by_their_sampling_rate() {
         let start = Instant::now();
-        // Two nodes each capture one sampled request. One represents 98 fast successes, and the other 2 slow failures.
+        // Two nodes each capture one sampled request. The first request stands for 98 fast successes, and the second
+        // for 2 slow failures.
         let [busy, slow] = [request(200, 10.0, 98), request(503, 2000.0, 2)].map(|request| {
             let mut top = TopKeys::new(start);
             top.add("key".to_owned(), &request);

@@ -1,12 +1,14 @@
 //! Scripted tests of the DNS publisher, and the harness that the other simulation tests share.
 //!
 //! - A *round* is one reconciliation of the DNS records by the publisher.
-//! - `publication_input(leader, term)` describes the nodes n1 to n3 (192.0.2.1 to .3) and three DNS names: `www.test`,
-//!   its alias `shop.test`, and `each.test`.
-//! - In the log from `take_calls`, `records` reads the zone, `change` writes it, and `status` polls for propagation.
+//! - `publication_input(leader, term)` returns the input of a round. The input has three healthy nodes, n1 to n3
+//!   (192.0.2.1 to 192.0.2.3), and three DNS names: `www.test`, its alias `shop.test`, and `each.test`.
+//! - `take_calls` returns and clears the log of calls to the DNS provider. In that log, `records` is a read of the
+//!   zone, `change` is a write, and `status` is a poll of a write's propagation.
 //! - Each name has an *ownership record*, which identifies the last writer and counts writes in `sequence`. The last
 //!   writer holds a *lease* on the name, and renews the lease by rewriting that record.
-//! - A *foreign* record set belongs to another program. To *release* a name is to delete all its records.
+//! - A *foreign* record set belongs to another program. To *release* a name is to delete all its records. To *adopt* a
+//!   name is to let the publisher take it over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +106,7 @@ pub(crate) fn with_dead_node(mut input: PublicationInput, node_id: &str) -> Publ
 }
 
 #[tokio::test(start_paused = true)]
-async fn publishing_and_failover_take_one_write_each() {
+async fn publishing_and_failover_need_one_write_each() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     let round = harness.round(&input).await;
@@ -122,13 +124,14 @@ async fn publishing_and_failover_take_one_write_each() {
     harness.round(&input).await;
     assert_eq!(harness.client.take_calls(), [""; 0]);
 
-    // A node failure takes one write, with no read before it.
+    // A node failure causes one write, with no read before it.
     harness.round(&with_dead_node(input.clone(), "n3")).await;
     assert_eq!(harness.client.take_calls(), ["change", "records"]);
     assert_eq!(harness.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
     advance(Duration::from_secs(2)).await;
     let round = harness.round(&with_dead_node(input, "n3")).await;
-    // Both writes are polled for propagation. The first write is still polled as the latest write to `shop.test`.
+    // The publisher polls the latest write to each name. The second write did not change `shop.test`, so the first
+    // write is polled too.
     assert_eq!(harness.client.take_calls(), ["status", "status"]);
     let change = status_of(&round, "www.test").last_change.unwrap();
     assert!(change.in_sync_at.is_some());
@@ -214,7 +217,7 @@ async fn rejected_record_does_not_block_other_names() {
     assert!(status_of(&round, "w4.test").held_back[0].contains("w4.test A has an invalid value"));
     let calls = harness.client.take_calls();
     assert!(calls.len() <= 13, "{calls:?}");
-    // The rejected records are not retried yet, but the lease of `w4.test` is renewed along with the other leases.
+    // In the next 100 s, the publisher does not retry the rejected records, but still renews the lease of `w4.test`.
     harness.run_for(&input, Duration::from_secs(100)).await;
     let mut calls = harness.client.take_calls();
     calls.retain(|call| *call != "status");
@@ -316,7 +319,8 @@ async fn leader_without_quorum_waits_for_lease_expiry() {
         advance(round.next_round_in).await;
     }
     let waited = stopped_at.elapsed().as_secs();
-    // The lease lasts 60 s. Allow ±20 s for the age of the last renewal, and for the delay between reads.
+    // The lease lasts 60 s. Allow ±20 s, because the last renewal precedes `stopped_at`, and because the new leader
+    // reads the zone only periodically.
     assert!((40..=80).contains(&waited), "{waited}");
 }
 
@@ -343,7 +347,7 @@ async fn names_removed_from_the_spec_are_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn zone_name_and_id_refer_to_the_same_zone() {
+async fn zone_can_be_specified_by_name_or_id() {
     let mut harness = Harness::new();
     let mut input = publication_input("a", 1);
     input.publication.records = vec![
@@ -356,7 +360,7 @@ async fn zone_name_and_id_refer_to_the_same_zone() {
     harness.run_for(&input, Duration::from_secs(200)).await;
     assert_eq!(harness.zone.values("a.test").len(), 3);
     assert_eq!(harness.zone.values("b.test").len(), 3);
-    // The publisher treats "Z1" and the zone's name as one zone, so the two DNS names share reads and lease renewals.
+    // "Z1" is the ID of the zone that `a.test` specifies by name. The two DNS names therefore share their API calls.
     assert!(harness.client.take_calls().len() < 16);
 }
 

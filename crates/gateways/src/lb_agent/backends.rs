@@ -37,7 +37,7 @@ pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
 pub(crate) struct Instance {
     pub(crate) instance_id: String,
     pub(crate) state: String,
-    /// The last health check result, or each node's view if the nodes disagree.
+    /// The last health check result. If the nodes disagree, lists each node's status and check result instead.
     pub(crate) description: String,
 }
 
@@ -48,7 +48,7 @@ pub enum StateFormat {
     /// HAProxy's status, such as `UP` or `DOWN 1/2`.
     #[default]
     Haproxy,
-    /// ELB's states, such as `InService` or `OutOfService`. The description starts with HAProxy's status.
+    /// ELB's states, such as `InService` or `OutOfService`. HAProxy's status then appears in the `description` field.
     Elb,
 }
 
@@ -85,7 +85,8 @@ impl From<ServerState> for ElbState {
     }
 }
 
-/// Returns the servers of `backend` in HAProxy's order. Merges `gathered.parts`, which holds one response per node.
+/// Returns the servers of `backend` in HAProxy's order, merged across nodes. Each entry of `gathered.parts` is one
+/// node's response to [`stats_request`]; it is unrelated to a team's parts.
 pub(crate) fn instances(
     backend: &str,
     gathered: &GatheredParts,

@@ -1,8 +1,8 @@
 //! Emulates the HTTP API of lb-agent. That tool was a sidecar for a single HAProxy: clients used it to upload a new
 //! haproxy.cfg and to read the server states of one backend. This listener serves the same requests for a whole fleet.
 //!
-//! - `auth` authenticates callers, and `users` lists the local users who may make changes.
-//! - `backends` maps server states and merges them across nodes.
+//! - `auth` authenticates callers, and `users` lists the Unix users who may make changes without credentials.
+//! - `backends` converts HAProxy's server states to lb-agent's format, and merges them across nodes.
 //! - `response` defines the JSON responses and the HTTP status of each error.
 //!
 //! Requests are authorized by the same table as gRPC calls ([`hafleet_api::access`]) and recorded in the same audit
@@ -49,15 +49,15 @@ const MAX_CONCURRENT_RELOADS: usize = 4;
 /// Length at which error messages truncate a query parameter.
 const MAX_QUOTED_CHARS: usize = 80;
 
-/// The operations that the agent provides to the lb-agent listener.
+/// The operations that the hafleet agent provides to this listener.
 #[async_trait]
 pub trait LbAgent: Send + Sync + 'static {
     /// Applies a posted configuration to the fleet or to this node, and waits until the local HAProxy runs it. Returns
     /// the new spec revision, or `None` for a node-local configuration.
     ///
     /// # Errors
-    /// Fails if the configuration is rejected or cannot be applied. If the call still changed anything, the error
-    /// message says so.
+    /// Fails if the configuration is rejected or cannot be applied. A failed call may already have made a change, and
+    /// the error message then reports that change.
     async fn configure(&self, posted: PostedConfig) -> Result<Option<Revision>, Failure>;
 
     /// Queries the nodes in `scope` for the server statistics of `backend`. [`stats_request`] builds the query.
@@ -113,7 +113,7 @@ pub async fn serve(
     hafleet_api::http::serve(incoming, router, stop).await;
 }
 
-/// Builds the routes. `auth_config` is separate from `settings` so that tests can supply their own.
+/// Builds the routes. `auth_config` normally derives from `settings`, but is a parameter so that tests can override it.
 fn router(
     agent: Arc<dyn LbAgent>,
     gate: Gate,
@@ -282,8 +282,8 @@ impl ListenerState {
                 "it is empty; send the whole haproxy.cfg",
             ));
         }
-        // Detect uploads with `curl --data`, which strips newlines and so corrupts the configuration. Such an upload is
-        // a single line with this content type.
+        // Reject uploads made with `curl --data`, because that option strips newlines and corrupts the configuration.
+        // Such an upload is a single line with the content type of a form.
         let form_content_type = "application/x-www-form-urlencoded";
         let is_form = headers
             .get(header::CONTENT_TYPE)

@@ -182,7 +182,7 @@ impl From<Failure> for RequestError {
         if let Failure::InvalidSpec(diagnostics) = &failure {
             return Self::new(StatusCode::BAD_REQUEST, format_diagnostics(&diagnostics.0));
         }
-        // This failure persists until a user resolves it. Respond with 409, because a 503 would invite retries.
+        // `HasOwnConfiguration` persists until a user resolves it. Respond with 409, because 503 would invite retries.
         if matches!(failure, Failure::HasOwnConfiguration { .. }) {
             return Self::new(StatusCode::CONFLICT, failure.to_string());
         }
@@ -197,8 +197,10 @@ impl From<Failure> for RequestError {
     }
 }
 
-/// Formats validation errors, but omits the field path `haproxy_cfg`. That is the spec field in which the agent stores
-/// the posted file, so it means nothing to the caller. HAProxy's messages already refer to the file's line numbers.
+/// Formats validation errors for the caller, who posted a haproxy.cfg.
+///
+/// The agent stores that file in the spec field `haproxy_cfg`. The caller does not know that field, so its path is
+/// omitted. HAProxy's messages already refer to the file's line numbers.
 fn format_diagnostics(diagnostics: &[Diagnostic]) -> String {
     let lines = diagnostics
         .iter()

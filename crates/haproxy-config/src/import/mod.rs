@@ -2,8 +2,8 @@
 //! format has such fields. Everything else is kept as raw text.
 //!
 //! The conversion is verified: the spec is rendered again, and the two configurations are compared semantically
-//! ([`normalize`]). A section that differs is kept as raw text. If differences remain, the whole file is stored
-//! unchanged in the spec's `haproxy_cfg` field.
+//! ([`normalize`]). A section that differs is kept as raw text. If the configurations still differ after that, the
+//! whole file is stored unchanged in the spec's `haproxy_cfg` field.
 
 mod bind;
 mod draft;
@@ -28,7 +28,8 @@ use normalize::NormalizedConfig;
 pub struct Import {
     /// The spec, without fields that have their default value.
     pub spec: Value,
-    /// Notes for the user. They explain why a frontend, backend or server stayed raw, and list dropped bind names.
+    /// Notes for the user. They explain why a frontend, backend or server was kept as raw text. They also list the
+    /// `name` options that the conversion dropped from `bind` lines.
     pub notes: Vec<ImportNote>,
 }
 
@@ -63,8 +64,8 @@ impl TlsContext<'_> {
     }
 }
 
-/// Converts the configuration `text` to a spec. Paths in the certificate directory of `node` become certificate names.
-/// This function does not validate `text` with HAProxy.
+/// Converts the configuration `text` to a spec. The spec refers to each file in the certificate directory of `node` by
+/// its file name alone. This function does not validate `text` with HAProxy.
 pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Import {
     let sections = sections(text);
     let global = sections.iter().filter(|section| section.kind() == "global");
@@ -88,7 +89,8 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
         );
     }
 
-    // Render the draft and compare it with the original. Make each differing section raw, and repeat until all match.
+    // `draft` is the conversion in progress. Render it, and compare the result with the original. Keep each differing
+    // section as raw text, and repeat until all sections match.
     loop {
         let (spec, mut notes) = draft.to_spec();
         let body = render_body(&spec, node, engine);
@@ -137,7 +139,7 @@ fn sections_with_errors(spec: &Value, diagnostics: &Diagnostics) -> Vec<(Section
 }
 
 /// Returns the frontend or backend that contains the field at `path`, such as `backends[2].servers`. Returns an empty
-/// name if the field is in neither.
+/// name if the field belongs to no frontend or backend.
 fn section_at_path(spec: &Value, path: &str) -> SectionName {
     let (list, rest) = path.split_once('[').unwrap_or_default();
     let index = rest
@@ -182,8 +184,8 @@ fn enables_consistent_hashing<W: AsRef<str>>(words: &[W]) -> bool {
     words.next() == Some("hash-type") && words.next() == Some("consistent")
 }
 
-/// Splits `line` into words. A line with `$` may use environment variables, so it must stay raw. Such a line is
-/// returned as a single word, which matches no keyword.
+/// Splits `line` into words, unless it contains `$`. Such a line may use environment variables, so it must stay raw
+/// text. It is returned as a single word, so that it matches no keyword and is not converted.
 fn split_literal(line: &str) -> Vec<String> {
     if line.contains('$') {
         return vec![line.trim().to_owned()];

@@ -1,8 +1,10 @@
 //! The files and environment variables that HAProxy may read when it evaluates a spec for a user who is not an admin.
 //!
-//! Such a user cannot add or change *verbatim* lines (raw HAProxy syntax), so those lines come from the stored spec.
-//! The sandbox gets the files and variables that those lines refer to. Each file with a private key is replaced with a
-//! *throwaway* file: a valid substitute without a real secret.
+//! HAProxy then runs in a restricted sandbox, which may read the files and variables that the *verbatim* lines (raw
+//! HAProxy syntax) refer to. The user cannot add or change verbatim lines, and therefore cannot widen this access.
+//!
+//! Each file with a private key is hidden from the sandbox. The configuration instead names a *throwaway* file: a valid
+//! substitute without a real secret.
 //!
 //! This [`Grant`] is unrelated to a team's grant of hosts and networks.
 
@@ -23,7 +25,7 @@ const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 /// The depth to which a `lua-prepend-path` directory is searched for modules.
 const MAX_MODULE_DEPTH: usize = 4;
 
-/// The files and environment variables that a restricted sandbox gets.
+/// The files and environment variables that HAProxy may read in a restricted sandbox.
 #[derive(Debug, Default)]
 pub(crate) struct Grant {
     pub(super) files: BTreeSet<PathBuf>,
@@ -40,6 +42,7 @@ pub(crate) struct Grant {
 }
 
 enum FileVisibility {
+    /// The file has secrets, so the sandbox cannot read it.
     Hidden,
     /// The file has no secrets or does not exist. Its path is not replaced, so HAProxy reads it or reports it missing.
     NotHidden,
@@ -122,7 +125,8 @@ impl Grant {
         Ok(replaced.replace("ocsp-update on", "ocsp-update off"))
     }
 
-    /// If `file` contains secrets, hides it and returns a throwaway substitute. A CA file without secrets is granted.
+    /// If `file` contains secrets, hides it and returns the path of a throwaway substitute. Returns `None` if the
+    /// configuration keeps the original path. Also grants access to `file` if it is a CA file without secrets.
     fn hide_and_substitute(
         &mut self,
         file: &NamedFile<'_>,

@@ -30,9 +30,9 @@ use super::trace::HttpVersion;
 const DEFAULT_IPV4_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const DEFAULT_IPV6_CLIENT: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 /// The start of Linux's ephemeral port range. Each request gets its own source port, which identifies its log entry.
-/// The ports above this one suffice for `RouteTest::MAX_COUNT` routing tests with two requests each.
+/// Enough ports remain for the maximum number of routing tests (`RouteTest::MAX_COUNT`), with two requests each.
 const FIRST_SOURCE_PORT: u16 = 32_768;
-/// This is generous, because a rule such as `tarpit` may delay a response by several seconds.
+/// The timeout is long, because a rule such as `tarpit` may delay a response by several seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_TCP_BYTES: u64 = 1 << 16;
 const MAX_BODY_BYTES: usize = 1 << 20;
@@ -46,7 +46,7 @@ pub(super) type ResponseHead = (u16, HeaderMap);
 pub(super) struct ClientRequest<'a> {
     test: &'a RouteTest,
     pub(super) target: RequestTarget,
-    /// The index of the bind in the dry run, and of its Unix socket in [`Client`].
+    /// The index of `bind` in `DryRun::binds`. The bind's Unix socket has the same index in `Client::sockets`.
     pub(super) socket: usize,
     pub(super) bind: &'a DryRunBind,
     source: IpAddr,
@@ -156,8 +156,9 @@ impl Client {
         }
     }
 
-    /// Sends `request` with the HTTP `version`. Falls back to HTTP/1.1 if the bind does not offer HTTP/2. Fails only on
-    /// a timeout, because a closed connection is a valid outcome.
+    /// Sends `request` with the HTTP `version`. Falls back to HTTP/1.1 if the bind does not offer HTTP/2.
+    ///
+    /// Only a timeout is an error. If HAProxy closes the connection, the result is an exchange without a response.
     pub(super) async fn send(
         &self,
         request: &ClientRequest<'_>,
@@ -267,8 +268,8 @@ async fn send_http2(
             .extensions_mut()
             .insert(hyper::ext::Protocol::from_static("websocket"));
     }
-    // Test requests have no body, but a test may set a non-zero `Content-Length`. The stream then stays open, because
-    // ending it before the announced body would be a protocol error.
+    // Test requests have no body, but a test may set a non-zero `Content-Length`. In that case, keep the HTTP/2 stream
+    // open. Ending the stream without the announced bytes would be a protocol error.
     let announces_body = message
         .headers()
         .get(CONTENT_LENGTH)

@@ -1,8 +1,8 @@
 //! Applies the blocklist to the running HAProxy, independently of all other changes. Neither a reload in progress nor a
 //! rejected spec delays a block.
 //!
-//! The blocklist is an HAProxy map that every configuration refers to. The map in the running process is updated first,
-//! and then the map file, which later processes load.
+//! The blocklist is an HAProxy map, which the configuration's deny rules look up. A change updates the map in the
+//! running process first. It then updates the map file, which later processes load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -98,7 +98,7 @@ impl Blocker {
         Self { inspector }
     }
 
-    /// Returns the *active* process, which is the HAProxy that accepts new connections. It may have exited meanwhile.
+    /// Returns the *active* process: the HAProxy that accepts new connections. Does not check that it is still running.
     pub fn process(&self) -> Option<ProcessId> {
         let active = self.inspector.watch_active();
         active.borrow().as_ref().map(|current| current.process)
@@ -117,7 +117,8 @@ impl Blocker {
         }
     }
 
-    /// Replaces the blocklist of the active process and all future processes. A block affects a client's next request.
+    /// Replaces the blocklist of the active process and all future processes. A newly blocked client is rejected from
+    /// its next request on.
     ///
     /// # Errors
     /// Fails if the running process or the map file could not be updated.

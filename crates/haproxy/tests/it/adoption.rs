@@ -1,5 +1,8 @@
-//! HAProxy outlives its agent, and a restarted agent adopts it. Dropping a `Proxy` and opening another simulates that
-//! restart. The last argument of `apply` is the revision of the spec.
+//! HAProxy outlives its agent, and a restarted agent adopts it. The tests simulate that restart by dropping a `Proxy`
+//! and opening another.
+//!
+//! `Home` is the agent's directory. The file `applied.json` in it records the running process and its configuration.
+//! The last argument of `apply` is the revision of the spec.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -67,7 +70,7 @@ fn restarted_agent_adopts_running_haproxy() {
 }
 
 #[test]
-fn server_from_interrupted_apply_is_reused_if_unchanged() {
+fn server_added_by_interrupted_apply_is_reused_if_unchanged() {
     sandboxed(async || {
         let (a, b) = (spawn_app("a").await, spawn_app("b").await);
         let with_second_server = |fields: &str| {
@@ -77,13 +80,15 @@ fn server_from_interrupted_apply_is_reused_if_unchanged() {
             );
             spec(a, 10).replace("servers: [", &format!("servers: [{server}, "))
         };
+        // HAProxy will already have the server `two`. It is reused if the next spec defines it identically.
         for (fields, expected) in [
             ("", ApplyMethod::Nothing),
             (", backup: true", ApplyMethod::Reload),
         ] {
             let (home, mut proxy) = Home::with_proxy().await;
             apply(&mut proxy, &spec(a, 10), 1).await;
-            // Simulate an agent that dies after adding the server but before recording it: restore the old state file.
+            // Simulate an agent that dies after it has added the server to HAProxy, but before it has recorded that
+            // change. To do so, apply the change and then restore the old `applied.json`.
             let state_path = home.path().join("applied.json");
             let old_state = std::fs::read(&state_path).unwrap();
             apply(&mut proxy, &with_second_server(""), 2).await;
@@ -230,7 +235,7 @@ fn foreign_process_is_never_signalled() {
         drop(proxy);
         assert!(!is_running(first.pid));
 
-        // Case 1: a stale PID file names an unrelated process. The agent starts and stops HAProxy.
+        // Case 1: a stale PID file names an unrelated process. Starting and stopping HAProxy must not signal it.
         let mut foreign = Command::new("sleep").arg("60").spawn().unwrap();
         let foreign_started = hafleet_haproxy::ProcessId::of(foreign.id())
             .unwrap()

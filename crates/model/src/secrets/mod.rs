@@ -71,7 +71,7 @@ pub enum SecretsError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Secrets {
     certificates: BTreeMap<CertificateName, Confidential>,
-    /// Indexed by access key ID. IDs have the type `CertificateName`, because they share a namespace with certificates.
+    /// The access keys by ID. An ID is stored as a certificate name (see above), so its type is `CertificateName`.
     access_keys: BTreeMap<CertificateName, AccessKey>,
     intermediate_ca: Option<IntermediateCaKey>,
     acme: Option<AcmeAccount>,
@@ -106,7 +106,7 @@ impl Secrets {
             serde_json::from_str(body).map_err(|error| redact_error(&error))?;
         let mut secrets = Self::default();
         for (name, entry) in body.certificates {
-            // `pem` may also hold another kind of secret, encoded as JSON. Anything else is a certificate.
+            // `pem` holds either a certificate, or another kind of secret that is encoded as JSON. Try the JSON first.
             if let Some(key) = AccessKey::parse(&entry.pem) {
                 secrets.access_keys.insert(CertificateName::new(name)?, key);
                 continue;
@@ -290,8 +290,8 @@ fn redact_error(error: &serde_json::Error) -> SecretsError {
 
 /// The certificate and key of the fleet's intermediate CA, both as base64-encoded DER.
 ///
-/// PEM is avoided on purpose: older agents treat this entry as a TLS certificate, and would write any PEM to a file
-/// that HAProxy can read.
+/// The format must not be PEM. Older agents mistake this entry for a TLS certificate. If it were PEM, they would write
+/// the CA's key to a file that HAProxy can read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IntermediateCaKey {
     pub certificate: String,

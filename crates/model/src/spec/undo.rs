@@ -15,8 +15,8 @@ pub struct SpecItems(BTreeMap<Key, Value>);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     path: String,
-    /// Set only for an *unnamed* item, such as a route or a line of text. All unnamed items of a list or text have the
-    /// same `path`, so the digest tells them apart.
+    /// Set only for an *unnamed* item: a line of text, or a list entry without a `name` field, such as a route. All
+    /// unnamed items of a list or text have the same `path`, so the digest tells them apart.
     content_digest: Option<Digest>,
 }
 
@@ -85,7 +85,8 @@ impl SpecItems {
     /// Returns the paths at which `self`, the proposed spec, undoes an earlier revision. That revision changed the spec
     /// from `before` to `after`.
     ///
-    /// A path is omitted if the fleet's `current` spec has already undone the change, or if a parent path is listed.
+    /// A path is omitted if the fleet's `current` spec has already undone the change, or if the result also contains a
+    /// parent of that path.
     pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
         let edited_again = self.paths_edited_again(before, after);
         let mut paths = Vec::new();
@@ -106,11 +107,11 @@ impl SpecItems {
         without_repeated_or_nested(paths)
     }
 
-    /// Returns the paths of the unnamed items that are in `before`, but in neither `after` nor the proposed spec.
+    /// Returns the paths of the unnamed items that the revision removed and that the proposed spec does not restore.
     ///
     /// Editing an unnamed item changes its key, so the edit looks like a removal plus an addition. Suppose that the
-    /// revision changed route A to B, and the proposed spec has C instead. The absence of B looks like an undone
-    /// addition. But A is absent too, so the proposed spec edits the route again and undoes nothing.
+    /// revision changed route A to B, and the proposed spec changes B to C. The proposed spec lacks B, so it seems to
+    /// undo the addition of B. However, it does not restore A, so it counts as a further edit and not as an undo.
     fn paths_edited_again<'a>(&self, before: &'a Self, after: &Self) -> BTreeSet<&'a str> {
         before
             .0
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn undo_is_detected_even_if_the_item_has_changed_again() {
+    fn undo_is_detected_even_if_a_later_revision_changed_the_item() {
         let [first, second, third] =
             ["5s", "6s", "7s"].map(|timeout| items(&["a.test"], &[], timeout));
         assert_eq!(

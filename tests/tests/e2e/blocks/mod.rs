@@ -48,7 +48,7 @@ fn list_blocks(fleet: &Fleet) -> v1::ListBlocksResponse {
 
 #[test]
 #[ignore = "needs root"]
-fn block_applies_to_all_nodes_and_prevents_lockout() {
+fn block_applies_to_all_nodes_and_lockouts_are_rejected() {
     let (fleet, _) = Fleet::start_serving();
     let attacker = fleet.add_external_host(1);
     let stopped = fleet.wait_follower();
@@ -60,7 +60,8 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
 
-    // Stop one agent. A block then applies to the other nodes, and prints a warning. Other clients are still served.
+    // Stop one agent. `block` then applies to the other nodes, and warns about the stopped node. Clients that are not
+    // blocked are still served.
     fleet.kill_agent(stopped);
     // Wait until the leader considers the stopped node dead. Until then, `block` would fail instead of warning.
     let leader = fleet.wait_leader();
@@ -223,7 +224,8 @@ fn exact_removal_keeps_and_lists_overlapping_blocks() {
 fn unenforced_blocks_are_reported_until_the_rule_is_added() {
     let fleet = Fleet::builder().nodes(1).start();
     let attacker = fleet.add_external_host(1);
-    // This spec is a verbatim haproxy.cfg, so hafleet adds no rule for blocks. The user must supply it as `rule`.
+    // This spec is a verbatim haproxy.cfg, so hafleet does not add the HAProxy rule that rejects blocked clients. The
+    // user has to write that rule, and the parameter `rule` inserts it.
     let spec = |rule: &str| {
         let address = fleet.node(1).traffic_address();
         format!(
@@ -272,7 +274,7 @@ fn broken_feed_keeps_the_previous_deny_list() {
         fleet.client().run(&[&args[..], options].concat())
     };
 
-    // A feed is a deny list that a job downloads regularly. This one has 21 networks and one invalid line.
+    // A *feed* is a deny list that a job downloads regularly. This feed has 21 networks and one invalid line.
     let networks = |count: u8| (0..count).map(|last| format!("192.0.2.{last}\n"));
     let feed = format!("; header comment\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
@@ -394,9 +396,9 @@ fn move_leadership_to_one_of(fleet: &Fleet, numbers: &[usize]) {
     }
 }
 
-/// If `HAFLEET_PREVIOUS` is set, node 1 runs the old binary that it names. Node 1 has the lowest ID, so it wins
-/// elections. If the old binary does not support blocks, no block can be added while node 1 leads. Nodes 2 and 3 must
-/// still enforce the existing blocks.
+/// If the variable `HAFLEET_PREVIOUS` names an older binary, node 1 runs that binary. The older binary may not support
+/// blocks. In that case, no block can be added while node 1 leads, but nodes 2 and 3 must still enforce the existing
+/// blocks.
 #[test]
 #[ignore = "needs root"]
 fn blocks_survive_a_leader_of_the_previous_version() {
@@ -425,8 +427,9 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     assert_eq!(blocked.stderr.contains(warning), lacks_blocks, "{blocked}");
     assert_blocked(&fleet, &attacker, enforcing_nodes);
 
+    // Node 1 has the lowest ID, so it wins the next election.
     move_leadership_to_one_of(&fleet, &[1]);
-    // The block survives the old leader's writes to the spec and the overrides.
+    // The block survives node 1's writes to the spec and the overrides.
     fleet.apply_and_wait(2, &fleet.spec("second"));
     for args in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
         fleet.client().run(&args).expect_code(0);
@@ -438,9 +441,10 @@ fn blocks_survive_a_leader_of_the_previous_version() {
         Some(if lacks_blocks { EXIT_REFUSED } else { 0 }),
         "{output}"
     );
-    // The block's owner is not `waf`, so the block must remain. A leader that predates `--owner` must reject the call.
-    let remove_own = ["block", "remove", ATTACKER, "--owner", "waf"];
-    let output = fleet.client_for(2).run(&remove_own);
+    // `--owner waf` removes only the blocks that `waf` owns, so this block must remain. A leader that does not know
+    // `--owner` must reject the call, rather than ignore the option.
+    let remove_if_owned_by_waf = ["block", "remove", ATTACKER, "--owner", "waf"];
+    let output = fleet.client_for(2).run(&remove_if_owned_by_waf);
     assert!(
         output.code == Some(0) || output.stderr.contains("upgrade it first"),
         "{output}"

@@ -1,6 +1,7 @@
 //! Sign-in with the ID tokens of CI jobs, the rejection of invalid tokens, and changes to the spec's sign-in rules.
 //!
-//! The provider `ci` has one rule, which admits tokens with the `project_id` 42 that [`job_claims`] returns.
+//! An *issuer* is the server that signs tokens, and a *provider* is the spec's entry for an issuer. The provider `ci`
+//! has one rule, which admits tokens whose `project_id` is 42. [`job_claims`] returns claims with that ID.
 
 use std::fs;
 
@@ -19,8 +20,8 @@ use crate::{EXIT_INVALID, EXIT_REFUSED};
 const GITHUB: &str = "https://token.actions.githubusercontent.com";
 const GITLAB: &str = "https://gitlab.com";
 
-/// Returns a spec with the real issuer URLs of GitHub and GitLab. Both providers use the public key of the fake
-/// `issuer`. The spec embeds that key, so the agent fetches no keys.
+/// Returns a spec with providers for GitHub and GitLab. They have the real issuer URLs, but trust the public key of the
+/// fake `issuer`. The spec embeds that key, so the agent fetches no keys.
 fn spec_with_github_and_gitlab(
     fleet: &Fleet,
     issuer: &FakeIssuer,
@@ -125,7 +126,7 @@ fn invalid_tokens_are_rejected_with_the_reason() {
         let company = issuer.entry("company", json!({"client_id": CLIENT_ID, "rules": rules}));
         vec![ci_provider(issuer), company]
     });
-    // The provider also publishes keys that hafleet cannot use. hafleet must skip them and still find the signing key.
+    // The issuer also publishes keys that hafleet cannot use. hafleet must skip them and still find the signing key.
     let encryption_key = json!({"use": "enc", "alg": "RSA-OAEP"});
     issuer.state().other_keys = vec![
         json!({"kty": "AKP", "alg": "ML-DSA-44", "kid": "future", "pub": "AAAA"}),
@@ -179,7 +180,7 @@ fn invalid_tokens_are_rejected_with_the_reason() {
     }
     assert!(!job.identity.as_ref().unwrap().join("cert.pem").exists());
 
-    // A token is accepted if the provider's clock is slightly fast, and if the token has an additional audience.
+    // A token is accepted even if the issuer's clock is slightly fast and the token has an additional audience.
     let soon = Timestamp::now().as_second() + 15;
     let from_fast_clock = token(json!({"iat": soon, "nbf": soon, "aud": ["other", AUDIENCE]}));
     login("ci", &from_fast_clock).expect_code(0);
@@ -192,14 +193,15 @@ fn login_keeps_admin_issued_identity_and_verifies_the_node() {
     let admin = fleet.client();
     let token = issuer.token(job_claims());
 
+    // `login` does not overwrite a certificate and key that an admin issued.
     let read_key = || fs::read(admin.identity.as_ref().unwrap().join("key.pem")).unwrap();
     let key = read_key();
     let login = fleet.login_with_token(&admin, "ci", &token, &[]);
     login.expect_failure(EXIT_INVALID, &["not created by `hafleet login`"]);
     assert_eq!(read_key(), key);
 
-    // `login` sends the token only to a node that it has verified with the root CA in `--ca`. A node that received the
-    // token would fetch `/keys` from the issuer.
+    // `login` sends the token only to a node that it has verified with the root CA in `--ca`. A node fetches `/keys`
+    // from the issuer when it receives a token, so the number of fetches shows whether the token was sent.
     let foreign = hafleet_tests::ca::TestCa::create("shop", fleet.scratch().directory("foreign"));
     let foreign_ca = foreign.issue_user("eve", "viewer").join("ca.pem");
     let token_file = fleet.scratch().file("token", &token);
@@ -216,7 +218,7 @@ fn login_keeps_admin_issued_identity_and_verifies_the_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn rule_changes_are_shown_by_plan_apply_and_rollback() {
+fn plan_apply_and_rollback_commands_show_rule_changes() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
     let (admin, job) = (fleet.client(), fleet.client_as("job", &[1]));
     let login = || fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[]);
@@ -266,6 +268,7 @@ fn sign_in_rules_of_a_candidate_apply_only_after_promotion() {
     let other_project = json!({"rules": [{"claims": {"project_id": 43}}]});
     let provider = merge(ci_provider(&issuer), other_project);
     let spec = fleet.spec_with_sign_in(&[provider], issuer.ca_pem());
+    // Only n2 runs the candidate, which admits project 43. The `x-marker` header shows when n2 has applied it.
     let candidate = spec.replace("x-marker first", "x-marker second");
     fleet
         .client()

@@ -1,7 +1,7 @@
 //! The gRPC client of `hafleet login`. It calls the `SignIn` service of the first node that can handle the request.
 //!
-//! A node has two ports. The user has no client certificate yet, so sign-ins go to the *join port*. Later commands use
-//! the agent's main port. After a sign-in, this module also selects which addresses to save for both ports.
+//! A node has two ports. Sign-ins go to the *join port*, because the user has no client certificate yet. Later commands
+//! use the agent's *main port*. After a sign-in, this module also selects the addresses to save for each port.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ pub(super) struct FleetClient {
 }
 
 impl FleetClient {
-    /// Takes the node addresses and root CAs from the options. Falls back to those that the previous sign-in saved.
+    /// Reads the node addresses and root CAs from the command line. Each defaults to what the previous sign-in saved.
     pub(super) fn new(
         args: &LoginArgs,
         target: &Target,
@@ -83,8 +83,10 @@ impl FleetClient {
         self.call(request, call).await
     }
 
-    /// Sends `message` to each node in turn, until a node accepts or rejects it. Connections are not reused between
-    /// calls, because the agent would close an idle connection while the user signs in with the provider.
+    /// Sends `message` to each node in turn, until a node succeeds or rejects the user's token.
+    ///
+    /// Each call opens a new connection. The user signs in with the OIDC provider between two calls, and the agent
+    /// would close an idle connection during that time.
     async fn call<T: Clone, R>(
         &mut self,
         message: T,
@@ -140,9 +142,10 @@ impl FleetClient {
         unique(preferred.into_iter().chain(listed_nodes(response).cloned()))
     }
 
-    /// Returns the entries of `self.addresses` that are worth saving: the address that responded, and all host names.
-    /// Behind NAT, these entries may work even if the node addresses in the sign-in response do not. The remaining
-    /// entries are dropped, so that the IP addresses of removed nodes do not accumulate.
+    /// Returns the entries of `self.addresses` to save: the entry that responded, and every entry with a host name.
+    ///
+    /// The sign-in response lists the nodes' own IP addresses, which may be unreachable from outside a NAT. The saved
+    /// entries may still work in that case. Other IP addresses are not saved, so that removed nodes do not accumulate.
     fn preferred_addresses(&self) -> impl Iterator<Item = &String> {
         let is_name = |address: &&String| address.parse::<SocketAddr>().is_err();
         let names = self.addresses.iter().filter(is_name);

@@ -57,7 +57,8 @@ pub async fn order(
         Err(not_managed(name))?;
     }
     let renewal = acme.renew(ordered.clone(), request.revoke, author.clone());
-    // The fleet cannot revoke a certificate that a user uploaded. `unrevoked` lists such certificates.
+    // With `revoke`, the fleet also revokes the replaced certificates. It cannot revoke a certificate that a user
+    // uploaded, so `unrevoked` lists those certificates.
     let unrevoked = renewal.await.map_err(|error| match error {
         RenewError::NotLeading => leader_not_ready(),
         RenewError::UnknownCertificate(name) => not_managed(&name),
@@ -191,8 +192,9 @@ fn parse_binding(
     Ok(binding)
 }
 
-/// Stores the account key and the external account binding, and returns whether the secrets changed. An `imported` key
-/// replaces the current key. The `generated` key is used only if there is neither a current nor an imported key.
+/// Stores the account key and the external account binding, and returns whether the secrets changed.
+///
+/// The account key is the first of these that exists: the `imported` key, the current key, or the `generated` key.
 fn put_account(
     secrets: &mut Secrets,
     imported: Option<&AcmeAccount>,
@@ -202,7 +204,7 @@ fn put_account(
 ) -> Result<bool, Failure> {
     let mut account = secrets.acme().unwrap_or(generated).clone();
     if let Some(imported) = imported.filter(|imported| imported.thumbprint != account.thumbprint) {
-        // The accounts at the CAs are tied to the old key, so forget them. Keep only the external account bindings.
+        // The account at each CA belongs to the replaced key, so forget the accounts. Keep only their bindings.
         account
             .registrations
             .retain(|_, registration| registration.binding.is_some());

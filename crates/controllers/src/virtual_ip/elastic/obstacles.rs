@@ -1,8 +1,10 @@
 //! Explains why an Elastic IP is unreachable, and what would prevent a failover. The module performs no I/O.
 //!
-//! A *target* is a secondary private IP with which an Elastic IP (`address`) can be associated. The *holder* is the
-//! node that currently has the Elastic IP. A *dry run* is an EC2 call that only tests the permission for a move. A node
-//! is *configured* for a target if its operating system has that IP and HAProxy listens on it.
+//! - In the code, `address` is an Elastic IP. Its *holder* is the node that it is currently associated with.
+//! - A *target* is a secondary private IP with which an Elastic IP can be associated.
+//! - A node is *configured* for a target if the node's operating system has that IP and HAProxy listens on it.
+//! - A *dry run* is an EC2 call that only tests the permission to move an Elastic IP.
+//! - The *snapshot* is the state that the leader last read from EC2.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -67,7 +69,7 @@ impl<'a> Planner<'a> {
             Some((id.to_string(), reason))
         });
         let mut obstacles: Vec<_> = missing_addresses.chain(node_obstacles).collect();
-        // `hafleet status` shows only one reason, so a warning about a skipped check must not hide a real obstacle.
+        // Warn about skipped checks only if there is no real obstacle, because `hafleet status` shows only one reason.
         if obstacles.is_empty() {
             let skipped = live().filter_map(|(id, node)| Some((id, self.skipped_check(node)?)));
             obstacles.extend(skipped.map(|(id, reason)| (id.to_string(), reason)));
@@ -119,8 +121,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Reports that `node` has no public IP of its own, but only if other nodes have one. That difference suggests that
-    /// `node` has lost its public IP.
+    /// Reports that `node` has probably lost its public IP. That is assumed if `node` has no public IP of its own, but
+    /// another node does.
     fn lost_public_ip(&self, node: &Node) -> Option<String> {
         let mut nodes = self.nodes.values();
         let has_lost_public_ip = self.has_public_ip(node) == Some(false)
@@ -196,7 +198,7 @@ impl<'a> Planner<'a> {
     /// that the targets are in the right network border group.
     fn skipped_check(&self, node: &'a Node) -> Option<String> {
         if !self.checks_listeners {
-            // The planner skips this check if HAProxy listens on no target of any node. Report the missing listener.
+            // The listener check is skipped if HAProxy listens on no target anywhere in the fleet. Report that cause.
             return self.targets(node).next().map(missing_listener);
         }
         let Some(Err(denial)) = &self.snapshot.border_groups else {

@@ -1,8 +1,10 @@
-//! Detects *foreign* routers, which are outside the fleet but use the same virtual router ID (VRID) as one of its VIPs.
+//! Detects *foreign* routers: VRRP routers outside the fleet that use the virtual router ID (VRID) of one of its VIPs.
 //!
-//! Before 2.3.3, keepalived ignores a foreign router's advertisements. Later versions yield to that router, and no
-//! node then holds the VIP. keepalived's log differs between versions, and does not show when a conflict ends.
-//! `hafleet agent vrrp` therefore reads the advertisements itself.
+//! Before version 2.3.3, keepalived ignores a foreign router's advertisements. Later versions yield to that router, so
+//! that no node holds the VIP.
+//!
+//! `hafleet agent vrrp` detects such conflicts by reading the advertisements itself. keepalived's log is not suitable,
+//! because it differs between versions and does not show when a conflict ends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,8 +23,8 @@ const VRRP_PROTOCOL: NonZeroU32 = NonZeroU32::new(112).unwrap();
 const V2_ADVERTISEMENT: u8 = 0x21;
 const V3_ADVERTISEMENT: u8 = 0x31;
 
-/// A conflict is reported only after this time. When the spec replaces a VIP, the fleet's own nodes briefly advertise
-/// different addresses under the same VRID.
+/// How long a conflict must last before it is reported. Short conflicts are normal: when the spec replaces a VIP, the
+/// fleet's own nodes briefly advertise different addresses under the same VRID.
 const MIN_CONFLICT_DURATION: Duration = Duration::from_secs(2);
 /// Bounds the work that a flood of packets can cause.
 const MAX_PACKETS_PER_POLL: usize = 1_000;
@@ -116,7 +118,8 @@ pub(super) fn poll_all(detectors: &mut [IdConflictDetector]) -> BTreeMap<IpAddr,
 /// same VRID, but a different VRRP version or different addresses (RFC 9568, section 5.2; RFC 3768, section 5.1).
 fn conflicting_interval(router: &VirtualRouter, packet: &[u8]) -> Option<Duration> {
     let (message, vip) = match router.address {
-        // A raw IPv4 socket also returns the IP header, so skip it. The low four bits give its length in 32-bit words.
+        // A raw IPv4 socket also returns the IP header, so skip it. The low four bits of the header's first byte give
+        // its length in 32-bit words.
         IpAddr::V4(vip) => (
             packet.get(usize::from(packet.first()? & 0x0f) * 4..)?,
             vip.octets().to_vec(),
@@ -160,7 +163,7 @@ mod tests {
         };
         let interval_ms = |version_and_type: u8, id: u8, interval: u8, address: [u8; 4]| {
             let header = [version_and_type, id, 100, 1, 0, interval, 0, 0];
-            // A 20-byte IPv4 header precedes the 8-byte VRRP header. A packet that ends within the headers is ignored.
+            // A 20-byte IPv4 header precedes the 8-byte VRRP header. A packet shorter than these 28 bytes is ignored.
             let packet = [&[0x45][..], &[0; 19], &header, &address].concat();
             for length in 0..28 {
                 assert_eq!(conflicting_interval(&router, &packet[..length]), None);

@@ -1,8 +1,10 @@
 //! Tests of the Kubernetes source: selection of pods and Nodes, shared watches, credentials, and API server faults.
 //!
 //! `Fake` is a fake API server for the cluster `blue`. It starts with the Service `shop/web`, whose port `http` (80)
-//! has the NodePort 30080. A *slice* is an EndpointSlice of that Service. If `state.failure` is `(text, status)`, every
-//! request that contains `text` in its URL or headers fails with that HTTP status.
+//! has the NodePort 30080. A *slice* is an EndpointSlice of that Service.
+//!
+//! Tests inject faults by setting `state.failure` to `(text, status)`. The fake then responds with that HTTP status to
+//! every request whose URL or headers contain `text`.
 
 use hafleet_discovery::kubernetes::KubernetesQuery;
 use hafleet_discovery::{SourceError, SourceResponse};
@@ -57,7 +59,7 @@ async fn slices_are_merged_into_pods_with_zones_and_readiness() {
         8080,
         &json!([pod("new", "192.0.2.1", "n1", &json!({}))]),
     );
-    // An endpoint without a pod is named after its address.
+    // If an endpoint refers to no pod, its server is named after its address.
     fake.put_slice("c", 9090, &json!([{"addresses": ["192.0.2.5"]}]));
     // The pod `new` also has an IPv6 address, but must appear only once.
     fake.put_slice(
@@ -195,7 +197,7 @@ async fn failed_page_or_missing_permission_is_an_error() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 
-    // The last failure above is still set, so only watch requests fail. The access check must detect even that.
+    // The last failure above is still in effect: lists succeed, but watches fail. `check_access` must detect that.
     assert!(
         fake.client()
             .check_access(&Fake::query(Via::Pods))
@@ -247,7 +249,7 @@ async fn access_check_rereads_the_kubeconfig_and_leaks_no_secrets() {
 }
 
 #[tokio::test]
-async fn sources_share_watches_and_detect_frozen_watches() {
+async fn sources_share_watches_and_detect_a_frozen_api_server() {
     let fake = Fake::start().await.unwrap();
     let client = fake.client();
     let mut watchers = ["web", "api", "admin"].map(|service| {
@@ -263,7 +265,7 @@ async fn sources_share_watches_and_detect_frozen_watches() {
     // One watch each for Services, EndpointSlices and Nodes, regardless of the number of sources.
     assert_eq!(fake.state.borrow().watches.len(), 3);
 
-    // Frozen watches stay open but send nothing, so only a timeout can detect them.
+    // A frozen API server keeps the watches open but sends nothing, so only a timeout can detect the fault.
     fake.state.send_modify(|state| state.is_frozen = true);
     let error = watchers[0].wait_for_error().await.to_string();
     assert!(

@@ -1,7 +1,8 @@
 //! The iptables rules that drop or queue SYNs during a reload.
 //!
-//! The `recent` module keeps *lists* of timestamped addresses (iptables-extensions(8)). The rules match only while
-//! their list has a fresh entry. *Arming* writes that entry through `/proc/net/xt_recent`, which takes microseconds.
+//! The iptables module `recent` keeps *lists* of timestamped addresses (iptables-extensions(8)). Each rule refers to a
+//! list, and matches only while that list has a fresh entry. To *arm* the rules is to write that entry through
+//! `/proc/net/xt_recent`, which takes only microseconds.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -28,7 +29,8 @@ struct Family {
     program: &'static str,
     /// Distinguishes the IPv4 and IPv6 lists, which share a directory.
     suffix: &'static str,
-    /// The all-zero address. It is the list's only entry, and also the mask, so that the entry matches every packet.
+    /// The all-zero address, which is the list's only entry. The rules also use it as a mask, which turns every
+    /// packet's address into zero. The entry therefore matches every packet.
     zero_address: &'static str,
 }
 
@@ -57,7 +59,8 @@ impl RecentRules {
         sockets: &[SocketAddr],
     ) -> Result<Self, FirewallError> {
         if !Self::remove(programs, chain).await {
-            // `remove` does not report why it failed. Creating the chain should fail too, and yields iptables' message.
+            // `remove` does not report why it failed. Try to create the chain, which should fail for the same reason
+            // and return the error message from iptables.
             let [ipv4, _] = both_families(programs);
             ipv4.run(&["-N", chain]).await?;
         }
@@ -216,9 +219,10 @@ impl Family {
     }
 }
 
-/// Returns whether the error means that the rule or chain does not exist, which iptables reports with exit status
-/// 1 or 2. A higher status means that iptables could not check. A missing program also counts as not found, because it
-/// cannot have left rules.
+/// Returns whether `error` shows that the rule or chain does not exist.
+///
+/// iptables exits with status 1 or 2 in that case. A higher status means that iptables could not check. If iptables is
+/// not installed, the result is also `true`, because no rule can have been added.
 fn is_not_found(error: &FirewallError) -> bool {
     match error {
         FirewallError::Failed { status, .. } => matches!(status, Some(1 | 2)),
@@ -232,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn destination_matches_address_families_of_socket() {
+    fn socket_gets_a_rule_in_each_address_family_it_accepts() {
         let [ipv4, ipv6] = both_families(["iptables", "ip6tables"]);
         let wildcard_v6: SocketAddr = "[::]:80".parse().unwrap();
         let specific_v4: SocketAddr = "192.0.2.1:81".parse().unwrap();

@@ -1,5 +1,5 @@
-//! Validation of the `load_balancers` section, which defines emulated AWS ELBs. Conflicts between load balancers, other
-//! than duplicate names, are checked by the ELB gateway.
+//! Validation of the `load_balancers` section, which defines emulated AWS ELBs. This module checks each load balancer
+//! separately, and checks that the names are unique. The ELB gateway checks for other conflicts between load balancers.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::spec::load_balancer::{
 };
 use crate::spec::{Diagnostic, LoadBalancer, Spec};
 
-/// The maximum length of a free-form text, such as a tag or a policy name, that ELB API clients store and read back.
+/// The maximum length of *metadata*: free-form text that ELB API clients store, such as a tag or a policy name.
 const MAX_METADATA_BYTES: usize = 1024;
 
 /// Validates `balancer` independently of any spec. Paths in the result are relative to `balancer`, such as `name`.

@@ -1,4 +1,4 @@
-//! The benchmark's web shop: its application, its spec, and the traffic of its clients.
+//! The simulated web shop for the rollout benchmark: its backend servers, its spec, and the traffic of its clients.
 
 use std::fmt::Write as _;
 use std::process::{Child, Command, Stdio};
@@ -12,13 +12,13 @@ use rand::rngs::StdRng;
 
 use super::clients::{Clients, Request, SLOTS_PER_SECOND, TLS_HOST_NAME};
 
-/// The fraction of requests for each service. Service `n` has the host `s<n>.test` and the backend `s<n>`. The
-/// remaining 8% go through the TCP frontend to [`SERVICE_BEHIND_TCP`].
+/// The fraction of all requests that each service receives through the HTTP frontend. Service `n` has the host
+/// `s<n>.test` and the backend `s<n>`. The fractions add up to 92%. The other 8% of requests use the TCP frontend.
 const TRAFFIC_FRACTIONS: [f64; 5] = [0.15, 0.50, 0.15, 0.10, 0.02];
 const SERVICES: u16 = TRAFFIC_FRACTIONS.len() as u16;
 const REQUESTS_PER_SECOND_PER_NODE: u32 = 100;
 const TCP_PORT: u16 = 8082;
-/// The service whose server handles the connections to [`TCP_PORT`].
+/// The service that receives the requests sent through the TCP frontend.
 const SERVICE_BEHIND_TCP: usize = 3;
 /// The number of servers per service.
 pub(super) const SERVERS: u16 = 8;
@@ -28,7 +28,7 @@ const SERVER_DELAY_MS: u32 = 100;
 
 pub(super) const HTTP_PORT: u16 = 8080;
 const TLS_PORT: u16 = 8443;
-/// The port that returns the *marker*, a label that identifies the node's current spec.
+/// The port on which each load balancer responds with the *marker*, a label that identifies the spec that it runs.
 pub(super) const MARKER_PORT: u16 = 8081;
 /// The response header that carries the marker.
 pub(super) const MARKER: &str = "x-marker";
@@ -65,8 +65,8 @@ impl Application {
             // Each service listens on ten ports, and its backend uses the first `SERVERS` of them. The TCP backend uses
             // port 8139, the last port of `SERVICE_BEHIND_TCP`.
             let (first, last) = (port(service, 0), port(service, 9));
-            // The paths `/broken` and `/missing` always fail. The rules on headers fail a request only after the
-            // benchmark has applied one of the faulty specs in `super::changes`.
+            // The paths `/broken` and `/missing` always fail. The `req.hdr` conditions match no normal request. They
+            // match only after the benchmark has applied one of the faulty specs in `super::changes`.
             write!(
                 text,
                 "frontend s{service}\n  bind {address}:{first}-{last}{tls}\n  \
@@ -158,7 +158,7 @@ backends:
     text
 }
 
-/// Picks a service with the probabilities in [`TRAFFIC_FRACTIONS`]. `None` selects the TCP frontend.
+/// Picks a service with the probabilities in [`TRAFFIC_FRACTIONS`]. Returns `None` for a request to the TCP frontend.
 fn draw_http_service(rng: &mut StdRng) -> Option<usize> {
     let mut drawn = rng.random::<f64>();
     for (service, fraction) in TRAFFIC_FRACTIONS.iter().enumerate() {
