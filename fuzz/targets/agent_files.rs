@@ -32,8 +32,8 @@ mod netrc;
 
 use identity::{ProcessId, all_processes};
 
-// The three modules above are private to their crates, so they are included by path. They import other private items,
-// which the following stubs replace. The last stub is `mod files`.
+// The modules `applied`, `identity` and `netrc` are private to their crates, so they are included by path. They use
+// other private items. Everything from here to the end of `mod files` is a stub for one of those items.
 
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct ListeningSocket {
@@ -122,9 +122,10 @@ fuzz_target!(|input: &[u8]| -> Corpus {
     })
 });
 
-/// Parses `content` as the file `name`. Rejects the input if the name is unknown.
+/// Parses `content` as the file `name`. If the name is unknown, tells the fuzzer to keep the input out of its corpus.
 ///
-/// The `fuzzing::*` functions contain their own assertions. Where a result is discarded, only panics are detected.
+/// The `fuzzing::*` functions contain their own assertions. For the two key files, the parser's result is ignored, so
+/// only a panic fails the test.
 fn parse_file(name: &str, content: &[u8], directory: &Path) -> Corpus {
     let path = directory.join("file");
     let write_input = || write_private(&path, content).expect("failed to write the input");

@@ -12,8 +12,8 @@ const INSTANCE_ID: &str = "instance-id";
 
 /// A query for running instances.
 ///
-/// An instance must match every non-empty field, and at least one entry of each list. Values support EC2's wildcards
-/// `*` and `?`.
+/// An instance must match every non-empty field. If a field lists several values, such as security groups, one matching
+/// value suffices. However, all `tags` and all `filters` must match. Values support EC2's wildcards `*` and `?`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InstanceQuery {
     /// Security group IDs (`sg-…`) and names, which may be mixed.
@@ -25,7 +25,8 @@ pub struct InstanceQuery {
     pub filters: BTreeMap<String, BTreeSet<String>>,
     /// The regions to query. If empty, the region comes from the settings or the environment.
     pub regions: BTreeSet<String>,
-    /// The ARNs of the roles to assume, one query each. If empty, the client's own credentials are used.
+    /// The ARNs of the IAM roles to assume. The query runs once per role. If empty, the client's own credentials are
+    /// used.
     pub roles: BTreeSet<String>,
 }
 
@@ -112,8 +113,8 @@ impl InstanceQuery {
         queries.collect()
     }
 
-    /// Returns one set of filters per call, to find the instances `ids` in any state. EC2's `InstanceId` parameter is
-    /// not used, because one unknown ID in it fails the whole call.
+    /// Returns the filters of the calls that find the instances `ids`, whether they are running or not. EC2's
+    /// `InstanceId` parameter is not used, because one unknown ID in that parameter fails the whole call.
     pub fn any_state_filters(ids: &BTreeSet<String>) -> Vec<Filters> {
         let ids: Vec<_> = ids.iter().cloned().collect();
         let calls = ids.chunks(MAX_FILTER_VALUES);

@@ -1,7 +1,7 @@
 //! The steps of `hafleet apply`. Also defines [`Changes`], which bundles the services that change the spec.
 //!
-//! A rollout first runs the new spec, its *candidate*, on canary nodes. Its *last wave* commits the candidate as the
-//! fleet's spec, and then monitors the traffic so that the change can still be rolled back.
+//! A rollout first runs the new spec (the *candidate*) on canary nodes. The rollout's *last wave* commits the candidate
+//! as the fleet's spec, and then monitors the traffic so that the change can still be rolled back.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub struct Changes {
     pub(crate) validator: Validator,
     pub(crate) writer: Arc<SpecWriter>,
     pub rollouts: Rollouts,
-    /// Limits concurrent validations for callers who may not apply specs.
+    /// Limits concurrent validations for callers who lack the permission to apply specs.
     pub permits: Permits,
 }
 
@@ -93,7 +93,7 @@ impl Changes {
             status: watch::Sender::default(),
             outcomes: RolloutOutcomes::default(),
         };
-        // Allow only one validation at a time, because each may use 1 GiB of memory.
+        // Callers who need a permit get only one validation at a time, because a validation may use 1 GiB of memory.
         let permits = Permits::new(1, "spec validations");
         Self {
             fleet: fleet(),
@@ -105,7 +105,8 @@ impl Changes {
         }
     }
 
-    /// Validates the spec `text` for use as this node's local configuration. Other HAProxy versions are not checked.
+    /// Validates `text` as a *local configuration*, which replaces the fleet's spec on this node only. Therefore, the
+    /// HAProxy versions of other nodes are not checked.
     pub async fn check_local_config(&self, text: &str) -> Result<(), Failure> {
         let origin = SpecOrigin::Proposed(SpecPermission::Apply);
         let rendered = self.local.renderer.read(text, origin)?;
@@ -117,14 +118,14 @@ impl Changes {
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
     ///
-    /// To commit, this calls [`SpecWriter::replace`], which, like every spec change, ends in [`SpecWriter::commit`].
-    /// A commit makes up to four writes. Their order matters, because the leader may fail midway:
+    /// This method commits through [`SpecWriter::replace`], which calls [`SpecWriter::commit`]. All other spec changes
+    /// call `commit` too. A commit makes up to four writes. Their order matters, because the leader may fail midway:
     ///
     /// 1. **Overrides.** If they contain a candidate, one of two things may happen:
-    ///    - The candidate of an earlier rollout is rolled back if it is based on the text that is being committed.
-    ///      This keeps the commit from reactivating that candidate (invariant I16).
-    ///    - If the change is an *edit*, such as `hafleet file put`, it is also applied to the running candidate. Both
-    ///      versions of the candidate are stored, so that canaries never miss an edit (I19).
+    ///    - A candidate is active only while the spec has the text on which the candidate is based. If the commit
+    ///      restores that text, it would reactivate an old candidate. That candidate is rolled back (invariant I16).
+    ///    - An *edit*, such as `hafleet file put`, is also applied to the running candidate. The overrides keep both
+    ///      the unedited and the edited candidate, so that canaries never miss an edit (I19).
     /// 2. **Endpoints.** If the new spec replaces static servers with discovery, those servers are copied to the
     ///    endpoints, so that no backend becomes empty.
     /// 3. **Spec.** This write is the commit.
@@ -154,8 +155,9 @@ impl Changes {
         let text = resolved.text.as_str();
         let line_shift = resolved.line_shift;
 
-        // If the caller gave a base revision, check whether the proposal undoes other users' later changes. A
-        // concurrent write would invalidate that check, so by default the commit expects the now-current revision.
+        // If the caller gave a base revision, `check_undo` checks whether the proposal undoes other users' later
+        // changes. A concurrent write would invalidate that check. The commit therefore expects the revision that is
+        // current now, unless the caller has specified an expected revision.
         let undo_checked_revision = proposal
             .base_revision
             .and(self.fleet.specs.document())
@@ -164,7 +166,7 @@ impl Changes {
         let mut warnings =
             check_undo(&self.fleet, text, author, proposal.base_revision, None).await?;
 
-        // Start a rollout if the proposal needs one, and return `Staged`. The rollout's controller commits later.
+        // Builds the result for a proposal that is a rollout's candidate. The rollout controller commits it later.
         let staged_response = |current: &Document,
                                rollout: &Rollout,
                                written: Option<WriteReceipt>,
@@ -178,6 +180,7 @@ impl Changes {
                 overrides_revision,
             })
         };
+        // Start a rollout if the proposal needs one.
         let last_wave_plan = match rollouts.delivery(text, &intent, proposal.options).await? {
             Delivery::InProgress(current, rollout) => {
                 return staged_response(&current, &rollout, None, warnings);

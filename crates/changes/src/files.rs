@@ -59,7 +59,7 @@ impl SpecFiles {
     }
 
     /// Runs [`Self::resolve`] for a spec that a caller submitted, on another thread and with the spec parsing timeout.
-    /// The teams' parts come from `contents[PARTS_KEY]` if that entry exists, and otherwise from the newest spec.
+    /// The teams' parts come from `contents[PARTS_KEY]` if that key exists, and otherwise from the current spec.
     pub(crate) async fn resolve_proposal(
         &self,
         mut text: &str,
@@ -74,7 +74,8 @@ impl SpecFiles {
         let (files, text) = (self.clone(), text.to_owned());
         let resolve = move || {
             let newest = files.specs.document();
-            // The spec cache holds only weak references, so this value keeps the caller's parts alive until the end.
+            // The spec cache holds only weak references. `attached_parts` keeps the caller's parts in the cache until
+            // `resolve` has returned.
             let mut attached_parts = Attachments::default();
             let parts = match contents.remove(PARTS_KEY) {
                 Some(encoded) => parts::attach(&files.specs, encoded, &mut attached_parts),
@@ -102,9 +103,10 @@ impl SpecFiles {
         };
         let mut text = text.to_owned();
 
+        // Convert the *address lists* (files of client networks) to plain CIDRs, which HAProxy can read.
         for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
-            // `list` is a list of client networks, converted to plain CIDRs. If the original is inline, turn it into an
-            // attachment for the converted content. Every agent version can use that form.
+            // `list` is the converted content of the file `name`. If that file is inline, replace it with an attachment
+            // that holds `list`. Every agent version can use such an attachment.
             if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
                 *entry = SpecFile::Attached(AttachedFile::default());
                 text = with_entry(&text, &name)?;
@@ -181,13 +183,15 @@ impl SpecFiles {
         }
         Ok(block_in_place(|| {
             let digest = Digest::of(sent.as_bytes());
-            // Reuse the cached `Arc`, if any. The cache entry is a weak reference, and only that `Arc` keeps it alive.
+            // If the content is already cached, return the cached `Arc` instead of a new copy. The cache holds only a
+            // weak reference, so the content stays cached only while a clone of that `Arc` exists.
             let cached = self.specs.file_content(digest);
             (digest, cached.unwrap_or_else(|| sent.into()))
         }))
     }
 
-    /// Applies `edits` to `text` on another thread. The outer error is a timeout, and the inner error an invalid edit.
+    /// Applies `edits` to `text` on another thread. The outer error reports a timeout, and the inner error reports an
+    /// invalid edit.
     pub(crate) async fn edit(
         &self,
         text: &str,
@@ -251,7 +255,8 @@ impl SpecFiles {
     /// Returns the attachments that the spec `text` has and the current spec lacks, by name. Other nodes may not have
     /// these files yet.
     ///
-    /// If either spec has parts, the entry [`PARTS_KEY`] holds the parts of `text`. An empty entry means no parts.
+    /// If `text` or the current spec has parts, the result also maps [`PARTS_KEY`] to the encoded parts of `text`. That
+    /// string is empty if `text` has no parts.
     pub(crate) fn new_files(&self, text: &str) -> HashMap<String, String> {
         let specs = &self.specs;
         let current_document = specs.document();

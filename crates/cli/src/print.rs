@@ -1,7 +1,8 @@
 //! Prints results as tables, JSON or YAML.
 //!
-//! This module escapes control characters, because much of the text is untrusted and could otherwise control the
-//! terminal. All output must go through this module; a test checks that no other module writes to stdout or stderr.
+//! Much of the text is untrusted and could control the terminal. This module therefore *sanitises* the text: it
+//! replaces control characters with visible text such as `\u001b`. All output must go through this module; a test
+//! checks that no other module writes to stdout or stderr.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -19,8 +20,8 @@ const MAX_LIST_ITEMS: usize = 10;
 
 const ESCAPE: &str = "\u{1b}";
 
-/// A random placeholder that this module writes instead of [`ESCAPE`] in its own escape sequences. [`sanitize`] first
-/// neutralises every real `ESCAPE`, then turns each placeholder into `ESCAPE`. Untrusted text cannot guess the value.
+/// A placeholder for [`ESCAPE`] in this module's own escape sequences, such as colours. [`sanitize`] turns the
+/// placeholder into a real `ESCAPE`. The placeholder is random, so that untrusted text cannot imitate it.
 static TRUSTED_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "{ESCAPE}{:016x}",
@@ -108,7 +109,7 @@ impl Printer {
     }
 }
 
-/// Escapes control characters, except for newlines, tabs and this module's own escape sequences.
+/// Makes control characters visible, except for newlines, tabs and this module's own escape sequences.
 fn sanitize(text: &str) -> String {
     let parts = text.split(&*TRUSTED_ESCAPE);
     let parts: Vec<_> = parts
@@ -117,7 +118,7 @@ fn sanitize(text: &str) -> String {
     parts.join(ESCAPE)
 }
 
-/// Escapes all control characters, including newlines, so that untrusted `text` stays on one line.
+/// Makes all control characters visible, including newlines, so that untrusted `text` stays on one line.
 pub(crate) fn sanitize_line(text: &str) -> String {
     escape_control(text, &[]).into_owned()
 }
@@ -204,7 +205,7 @@ pub(crate) fn table(header: &[&str], mut rows: Vec<Vec<(String, Tone)>>) -> Stri
         *text = sanitize_line(text);
     }
     let table = layout::table(header, &rows, terminal_width(), has_colour());
-    // The cells are sanitised, so the only remaining escape sequences are the table's colours.
+    // The cells are sanitised, so the only remaining escape sequences are the table's colours. Mark them as trusted.
     table.replace(ESCAPE, &TRUSTED_ESCAPE)
 }
 
@@ -236,7 +237,7 @@ mod tests {
             sanitized,
             "one\n\ttwo: \\u001b[2J\\u009b1m\\u007f\\u202e\\rall is well"
         );
-        // In a table cell, newlines are escaped too, so the table has only its header and one row.
+        // In a table cell, newlines are sanitised too, so the table has only its header and one row.
         let table = table(&["a", "b"], vec![vec![plain(UNTRUSTED), plain("x\ny")]]);
         assert_eq!(sanitize(&table).lines().count(), 2, "{table}");
         assert!(!sanitize(&table).contains(ESCAPE), "{table}");

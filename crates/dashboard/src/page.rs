@@ -73,6 +73,7 @@ pub(crate) struct Page {
 
 pub(crate) struct PageContext<'a> {
     pub(crate) session: &'a Session,
+    /// The fleet's status, as an agent last reported it.
     pub(crate) snapshot: &'a Snapshot,
     pub(crate) query: &'a Fields,
 }
@@ -134,7 +135,7 @@ impl Session {
             String::new()
         };
         let status = &context.snapshot.status;
-        // The fragment `seen` shows the time of the snapshot. It is not part of `body`; `layout` puts it in the header.
+        // The fragment `seen` shows the time of the snapshot. Only register it here. `layout` puts it in the header.
         fragments.live("seen", report_timestamp(context.snapshot));
         let body = html! {
             @if let Some(notice) = notice { (fragments.live("notice", notice::render(&notice, context.snapshot))) }
@@ -206,7 +207,8 @@ pub(crate) fn layout(
             }
         }
         main #main {
-            // `#silence` reports a lost connection to the dashboard, and `#unanswered` a page that failed to render.
+            // `#silence` is shown if the browser loses its connection to the dashboard. `#unanswered` is shown if the
+            // page could not be rendered.
             div.notice.is-bad #away role="alert" hidden[error_message.is_none()] {
                 p #silence hidden[error_message.is_some()] { (with_commands(browser.offline_message)) }
                 p #unanswered hidden[error_message.is_none()] { (error_message.as_deref().unwrap_or_default()) }

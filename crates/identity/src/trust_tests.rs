@@ -1,5 +1,7 @@
-//! Tests of trusting and revoking the *fleet-wide* intermediate CA. Unlike a per-node CA, it can certify any node or
-//! user. `shop` is the root CA, `ada` is an admin user, and `local` holds the verifying node's credentials.
+//! Tests of trusting and revoking the *fleet-wide* intermediate CA. This CA can certify any node or user, unlike a
+//! per-node intermediate CA.
+//!
+//! In the tests, `shop` is the root CA, `ada` is an admin user, and `local` holds the verifying node's credentials.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -165,8 +167,8 @@ fn user_leaf_verifies_without_its_chain_once_its_ca_is_known() {
     );
 }
 
-/// An API token or access key uses the certificate of the user who owns it. The token keeps working after that
-/// certificate expires, because the intermediate CA then issues a short-lived substitute certificate.
+/// An API token or access key acts on behalf of its owner, whom a user certificate identifies. If that certificate has
+/// expired, the intermediate CA issues a short-lived *substitute* certificate, so that the token keeps working.
 #[test]
 fn token_outlives_its_owners_certificate_until_the_owner_is_revoked() {
     let shop = root_ca("shop");
@@ -203,6 +205,7 @@ fn token_outlives_its_owners_certificate_until_the_owner_is_revoked() {
 
 #[test]
 fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
+    // `foreign_ca` has the same name as the fleet's root CA, but a different key.
     let (shop, foreign_ca) = (root_ca("shop"), root_ca("shop"));
     let local = issue(&shop, node("lb1"));
     let lb1 = hafleet_model::NodeId::new("lb1").unwrap();
@@ -226,12 +229,13 @@ fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
             .map(|issued| der(&issued.certificate_pem))
             .collect(),
     );
+    // Only the root CA is trusted.
     assert_eq!(local.ca_ids().len(), 1);
     assert_eq!(local.live().trust().trusted_intermediates().len(), 0);
 }
 
 #[test]
-fn intermediate_ca_crl_revokes_only_users() {
+fn intermediate_ca_can_revoke_users_but_not_nodes() {
     let shop = root_ca("shop");
     let intermediate = fleet_wide_ca(&shop);
     let local = issue(&shop, node("lb1"));

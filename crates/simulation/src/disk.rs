@@ -41,7 +41,7 @@ struct DocumentTables {
     /// compare the revision ID, which includes the digest.
     history: BTreeMap<(u64, u64), HistoryRecord>,
     conflicts: BTreeMap<RevisionId, Conflict>,
-    /// The text of the revisions in `history` and `conflicts`. A body is absent if it was evicted or not yet fetched.
+    /// The *body* (text) of each revision in `history` and `conflicts`, unless it was evicted or not yet fetched.
     bodies: BTreeMap<RevisionId, String>,
 }
 
@@ -133,7 +133,7 @@ impl MemoryStorage {
         });
     }
 
-    /// Discards the data that an injected [`DurabilityBug`] loses in a power failure. Without a bug, does nothing.
+    /// Applies the data loss of a power failure. Data is lost only if a [`DurabilityBug`] was injected.
     pub fn lose_power(&self) {
         let state = &mut *self.state.lock();
         let Some(FaultySync { bug, synced, .. }) = &state.faulty_sync else {
@@ -207,8 +207,10 @@ impl DocumentTables {
         self.enforce_retention(change);
     }
 
-    /// Moves the losing branch of a fork from the history to the conflicts. A record has no header if its revision was
-    /// never fetched. Such a record is dropped instead.
+    /// Moves the losing branch of a fork from the history to the conflicts.
+    ///
+    /// A conflict needs the revision's *header*, which holds metadata such as the author. A revision that was never
+    /// fetched has only an ID and no header, so it is dropped instead.
     fn move_lost_revisions_to_conflicts(&mut self, change: &StoreChange) {
         for (revision_id, reason) in &change.lost {
             let stored = self.history.get(&history_key(*revision_id));

@@ -121,8 +121,8 @@ fn store_changes_move_revisions_between_history_and_conflicts() {
         // The history is `first`, `second`, `unknown`, `fork`.
         assert_eq!(has_header, [true, true, false, true]);
 
-        // If `between` lists a revision that is already stored, that revision must keep its header. This happens after
-        // a write that was persisted but reported an error.
+        // `between` can list a revision that is already stored, if an earlier write was persisted but reported an
+        // error. That revision must keep its header.
         let repeated = StoreChange {
             between: vec![first.revision_id()],
             ..StoreChange::default()
@@ -130,8 +130,8 @@ fn store_changes_move_revisions_between_history_and_conflicts() {
         storage.apply(KIND, &repeated).unwrap();
         assert!(storage.history(KIND).unwrap()[0].header.is_some());
 
-        // Remove `unknown` as the loser of a fork, and prune `first`, so that two revisions remain in the history. The
-        // same change adds a conflict, which exceeds the conflict limit.
+        // Remove `unknown` as the loser of a fork, and trim `first` from the history. Only `second` and `fork` remain.
+        // The same change adds a conflict, which is evicted immediately because `conflict_limit` is 0.
         let change = StoreChange {
             lost: vec![(unknown.revision_id(), ConflictReason::Fork)],
             trimmed: vec![first.revision_id()],
@@ -218,7 +218,8 @@ fn real_store_survives_power_failure_at_any_sync() {
             keeps_interrupted_write: rng.chance(50),
             is_full: false,
         });
-        // Raise the term until the power fails. `durable` tracks the last term that was written successfully.
+        // Raise the term until the power fails. `durable` is the last term that was written successfully, and
+        // `interrupted` is the term whose write failed.
         let interrupted = (1..).map(Term).find(|term| {
             let raised = Storage::raise_term(&*store, *term);
             durable = *raised.as_ref().unwrap_or(&durable);

@@ -79,7 +79,8 @@ impl fmt::Debug for Vault {
 }
 
 impl Vault {
-    /// Loads the node key from `key_file`, creating it if necessary, and the fleet keys from `keyring_file`.
+    /// Loads this node's private key from `key_file`, and the fleet keys from `keyring_file`. Creates `key_file` if it
+    /// does not exist.
     ///
     /// # Errors
     /// Fails if a file is inaccessible or invalid.
@@ -130,8 +131,11 @@ impl Vault {
 
     /// Encodes `secrets` as the revision that follows `current`, sealed for the connected nodes in `view`.
     ///
-    /// The result is plaintext if `current` is not sealed and a live node is too old to support sealing. However,
-    /// secrets that include the intermediate CA or the ACME account are always sealed.
+    /// As an exception, the result is plaintext if all of the following hold:
+    ///
+    /// - `current` is not sealed.
+    /// - A live node is too old to support sealing.
+    /// - `secrets` include neither the intermediate CA nor the ACME account.
     ///
     /// # Errors
     /// Fails if the key of `current` is missing or encryption fails.
@@ -191,7 +195,8 @@ impl Vault {
         recipients
     }
 
-    /// Decrypts a fleet key from a peer and adds it to the keyring. Returns `false` unless it is a valid key with `id`.
+    /// Adds the fleet key `id` to the keyring. `sealed_key` is that key, which a peer has encrypted for this node.
+    /// Returns `false` if `sealed_key` is invalid or contains a different key.
     pub fn import_key(&self, id: &KeyId, sealed_key: &str) -> bool {
         let imported = sealed_key
             .parse()
@@ -211,6 +216,7 @@ impl Vault {
 }
 
 impl KeyProvider for Vault {
+    /// Returns the fleet key `id`, encrypted for `recipient`.
     fn share(&self, id: &str, recipient: &str) -> Option<String> {
         let (id, recipient) = (id.parse().ok()?, recipient.parse().ok()?);
         let sealed_key = self.shared.keyring.lock().share(&id, &recipient);

@@ -12,7 +12,8 @@ use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::wait_for;
 
-/// The AWS endpoint and HTTP proxy in the simulated user's environment. The demo must never connect to it.
+/// The address that the simulated user has configured as the AWS endpoint and HTTP proxy. The demo must never connect
+/// to this address.
 const DECOY: &str = "127.0.0.99:4566";
 
 /// Returns environment variables that would divert the AWS SDK, the AWS CLI or curl from the demo's emulator.
@@ -116,7 +117,8 @@ fn printed_commands_work_and_reach_only_the_emulator() {
         state: files.file("shell-state", ""),
     };
     let all_addresses = ["127.0.0.11", "127.0.0.12", "127.0.0.13"];
-    // Returns the addresses of the nodes that `step` does not kill. A step mentions no node address but the killed one.
+    // Returns the addresses of the nodes that `step` does not kill. The text of `step` contains only the address of the
+    // node that it kills.
     let survivors = |step: &str| -> Vec<_> {
         let survivors = all_addresses
             .into_iter()

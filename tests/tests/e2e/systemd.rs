@@ -60,6 +60,8 @@ fn install_files(fleet: &Fleet, directory: &Path) {
         .expect("the agent configuration is written");
 }
 
+/// Returns the text of `agent.toml`. The *handover* is the strategy by which a new HAProxy process takes over the
+/// listening sockets during a reload.
 fn agent_config(fleet: &Fleet, handover: &str) -> String {
     let settings = fleet.node(SYSTEMD_NODE).settings();
     format!(
@@ -107,8 +109,11 @@ fn assert_confined(process: &Process) {
     assert_eq!(status_field(process, "Seccomp:"), "2", "{process:?}");
 }
 
-/// Asserts that the unit lets the agent confine spec checks with seccomp and Landlock. A viewer's check succeeds only
-/// if seccomp works. Checks run as the agent's user, so only Landlock can stop a spec from reading the agent's key.
+/// Asserts that the agent can sandbox `hafleet spec check` under the unit's restrictions:
+///
+/// - seccomp works if a viewer's check succeeds, because the agent rejects that check without seccomp.
+/// - Landlock works if a spec cannot read the agent's key. File permissions alone would allow that read, because the
+///   check runs as the agent's user.
 fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     let spec = fleet.spec("first");
     let file = fleet.scratch().file("spec.yaml", &spec);
@@ -127,8 +132,8 @@ fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     rejected.expect_stderr(&["failed to open pattern file"]);
 }
 
-/// Applies a new spec that also binds a privileged port. Returns the *handover*: the method by which the new HAProxy
-/// process on [`SYSTEMD_NODE`] took over the listening sockets.
+/// Applies a spec that also binds a privileged port, and returns the handover that [`SYSTEMD_NODE`] used for the
+/// reload. HAProxy's responses carry `marker`, which shows which spec is being served.
 fn apply_and_get_handover(fleet: &Fleet, marker: &str) -> String {
     let spec = fleet.spec_on_ports(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);
@@ -221,7 +226,7 @@ fn unit_runs_confines_and_restarts_the_agent() {
     assert_confined(&wait_agent_process(&fleet));
     assert_check_runs_as_agent_user(&systemd);
 
-    // Every method of handing over listening sockets during a reload works under the unit's restrictions.
+    // Every handover strategy works under the unit's restrictions.
     apply_and_get_handover(&fleet, "first");
     let haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     assert_confined(&haproxy);
@@ -379,7 +384,7 @@ fn install_files_for_managed_haproxy(fleet: &Fleet, directory: &Path, distributi
     fs::create_dir_all(units.join("haproxy.service.d")).expect("a directory");
     let packaged = host::repository_root().join("deploy/systemd").join(drop_in);
     fs::copy(packaged, units.join(drop_in)).expect("the drop-in is copied");
-    // Turn off the unit's bind mount of the log socket, because the simulated machine has no such socket.
+    // HAProxy's unit bind-mounts the log socket. Turn that off, because the simulated machine has no such socket.
     let without_log = "[Service]\nBindReadOnlyPaths=\n";
     fs::write(units.join("haproxy.service.d/log.conf"), without_log)
         .expect("the drop-in is written");
@@ -451,7 +456,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
             false => Err(status),
         }
     });
-    // `hafleet status` against the local agent gives the same reason.
+    // `hafleet status` against the local agent gives the same reason. Exit status 4 is `Exit::Unreachable`.
     let identity = "/etc/hafleet/ada";
     let args = ["status", "--endpoint", "127.0.0.1", "--identity", identity];
     let status = systemd.run("/usr/local/bin/hafleet", &args);

@@ -27,8 +27,8 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_rollouts(handles, exposition, &status);
     write_agent(handles, exposition);
     write_certificates(handles, exposition, local_node);
-    // Two metrics list the same problems. Every agent exports `PROBLEM_SEEN`. Only the leader exports `PROBLEM`, so
-    // that each problem appears once per fleet. An agent that knows of no leader also exports `PROBLEM`.
+    // Two metrics list the same problems. Every agent exports `PROBLEM_SEEN`. The leader also exports `PROBLEM`, in
+    // which each problem therefore appears once per fleet. If an agent knows of no leader, it exports `PROBLEM` itself.
     let reports_for_fleet = leadership.leader.is_empty() || leadership.leader == status.node_id;
     let problems = status.problems.iter().cloned().map(Problem::from);
     let problems: Vec<_> = problems.collect();
@@ -144,7 +144,7 @@ fn write_node(exposition: &mut Exposition, local_node: &v1::NodeStatus, status: 
 }
 
 fn write_rollouts(handles: &HttpHandles, exposition: &mut Exposition, status: &v1::FleetStatus) {
-    // `tries` is the digest of the candidate spec that a canary runs.
+    // `tries` is the digest of the candidate spec that a node runs. It is empty unless the node is a canary.
     let canaries = status.nodes.iter().filter(|node| !node.tries.is_empty());
     exposition
         .metric(&catalog::ROLLOUT_NODES)
@@ -229,7 +229,7 @@ fn write_certificates(
     for (name, expiry) in expiries {
         exposition.sample(&[("use", "traffic"), ("name", name)], expiry.as_second());
     }
-    // This metric is the time at which the expiry warning for a served certificate starts.
+    // The next metric is the time from which each served certificate is reported as expiring soon.
     exposition.metric(&catalog::CERTIFICATE_ENDING_TIMESTAMP_SECONDS);
     let warning_starts: BTreeMap<_, _> = served
         .iter()
@@ -285,7 +285,7 @@ fn write_discovery_and_dns(handles: &HttpHandles, exposition: &mut Exposition) {
         });
         exposition.metric(&catalog::SERVERS_HELD_BACK);
         for backend in &status.backends {
-            // `held` is a change that awaits approval, and `going` lists the servers that it would remove.
+            // `held` is a discovery update that awaits approval, and `going` lists the servers that it would remove.
             let deferred_removals = backend.held.as_ref().map_or(0, |held| held.going.len());
             exposition.sample(&[("backend", &backend.backend)], deferred_removals);
         }
@@ -294,7 +294,7 @@ fn write_discovery_and_dns(handles: &HttpHandles, exposition: &mut Exposition) {
         exposition.metric(&catalog::DNS_NAME_PUBLISHED);
         for name in &status.names {
             let labels = [("name", name.name.as_str()), ("zone", &name.zone)];
-            // `held_back` lists the deferred changes to the name's records.
+            // `held_back` lists deferred changes to the name's records. If it is empty, the name counts as published.
             exposition.sample(&labels, u8::from(name.held_back.is_empty()));
         }
     }

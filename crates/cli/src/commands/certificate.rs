@@ -130,7 +130,7 @@ async fn replacement_warning(
     }))
 }
 
-/// Returns the `domains` that match no entry of `certified`, either exactly or through a wildcard.
+/// Returns the `domains` that a certificate for `certified` does not cover, either exactly or through a wildcard.
 fn uncovered_domains(mut domains: Vec<String>, certified: &[String]) -> Vec<String> {
     domains.retain(|domain| {
         let wildcard = domain
@@ -232,7 +232,7 @@ fn format_list(list: &v1::ListCertificatesResponse) -> String {
 }
 
 fn format_certificates(list: &v1::ListCertificatesResponse) -> String {
-    // `orders` is the renewal status of ACME certificates. If there are any, use the table with a renewal column.
+    // `orders` has the renewal status of each ACME certificate. If it is not empty, use a table with a renewal column.
     if !list.orders.is_empty() {
         return orders::table(list);
     }
@@ -285,7 +285,7 @@ pub(super) fn format_domains(certificate: &v1::TrafficCertificate) -> String {
     }
 }
 
-/// Joins up to three names. A longer list is shortened to two names and a count.
+/// Joins up to three domain names. A longer list is shortened to its first two entries and a count of the rest.
 pub(super) fn abbreviate_names(names: &[String]) -> String {
     match names {
         [first, second, rest @ ..] if rest.len() > 1 => {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_covered_exactly_or_by_wildcard() {
+    fn domains_are_covered_exactly_or_by_wildcard() {
         let names = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let before = names("example.com www.example.com a.b.example.com 192.0.2.1");
         let uncovered = uncovered_domains(before, &names("*.example.com 192.0.2.1"));

@@ -65,8 +65,10 @@ pub(crate) async fn follow_fleet(
     })
 }
 
-/// Prompts for confirmation if the node has a local configuration to discard. Returns the node's actual ID, even if
-/// `node_id` is empty. With that ID, the caller's request reaches exactly the node that the user confirmed.
+/// Prompts for confirmation if the node has a local configuration to discard.
+///
+/// Returns the node's actual ID, even if `node_id` is empty. The caller must send that ID, so that its request reaches
+/// the node that the user confirmed.
 async fn confirm_discard(
     client: &mut Client,
     node_id: String,
@@ -99,8 +101,8 @@ fn is_canary(node: &v1::NodeStatus) -> bool {
     !node.tries.is_empty()
 }
 
-/// Waits until gossip shows that `node` has no local configuration. Until then, a later command with `--wait` would
-/// skip that node. Errors are ignored, because the change itself has succeeded.
+/// Waits until gossip shows that `node` has no local configuration. `--wait` skips nodes with a local configuration, so
+/// the user's next command could otherwise skip `node`. Errors are ignored, because the discard itself has succeeded.
 async fn wait_for_gossip(client: &mut Client, node: &str) {
     let request = client.request_with_timeout(v1::WatchStatusRequest {}, GOSSIP_TIMEOUT);
     let Ok(updates) = client.admin.watch_status(request).await else {
@@ -121,7 +123,8 @@ async fn wait_for_gossip(client: &mut Client, node: &str) {
     }
 }
 
-/// Reloads HAProxy on each of `nodes` in turn, and stops at the first failure.
+/// Reloads HAProxy on each of `nodes` in turn, and stops at the first failure. With `force_lists`, a node applies its
+/// deny lists in full, even if they lock out all clients, a node or a trusted proxy.
 pub(crate) async fn reload(
     nodes: &[NodeId],
     force_lists: bool,

@@ -80,7 +80,8 @@ impl RevisionFetch {
     }
 }
 
-/// Ranks an error by how informative it is. "Not found" ranks lowest, so that any other holder's failure overrides it.
+/// Ranks an error by how informative it is. "Not found" ranks lowest, so that a fetch reports "not found" only if no
+/// holder has failed in another way.
 fn error_rank(failure: &RepairError) -> u8 {
     match failure {
         RepairError::Call(PeerCallError::NotFound) => 0,
@@ -165,8 +166,9 @@ impl RepairState {
         let holders_by_revision = held_by_peers(view, documents).remove(&kind)?;
         let is_needed = |revision_id: &RevisionId| match local_head {
             None => true,
-            // The peer's revision has the same number as the head but a lesser digest, so the head wins. Fetch the
-            // losing revision once, to record it as a conflict. The endpoints (`is_observed`) keep no conflicts.
+            // The peer's revision has the head's term and sequence number, but a lesser digest, so the head wins. Fetch
+            // the losing revision once, to record it as a conflict. Skip this for the endpoints document
+            // (`is_observed`), which keeps no conflicts.
             Some(local_head)
                 if local_head.revision == revision_id.revision && local_head > *revision_id =>
             {

@@ -120,8 +120,8 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens the store at `path`, creating it if necessary. A new file is readable only by its owner, because it holds
-    /// secrets.
+    /// Opens the store at `path`, creating it if necessary. A new file is readable only by the agent's user, because
+    /// the file holds secrets.
     ///
     /// # Errors
     /// Fails if the store is in use, damaged, inaccessible or in a newer format.
@@ -131,8 +131,8 @@ impl Store {
         Self::with_opener(path, Box::new(move |mode| open_database(&file, mode)))
     }
 
-    /// Opens the store on a custom backend. `backend` is called once immediately, and again after each backend
-    /// failure. `name` appears in error messages.
+    /// Opens the store on a custom redb storage backend instead of a file. The function `backend` is called once
+    /// immediately, and again whenever the store reopens after an I/O error. `name` appears in error messages.
     ///
     /// # Errors
     /// See [`Store::open`].
@@ -349,7 +349,8 @@ impl Store {
         body: impl Fn(&Database) -> Result<T, TransactionError>,
     ) -> Result<T, StoreError> {
         let first_result = {
-            // If an earlier call failed to reopen the database, return `Poisoned` so that this call tries again.
+            // `database` is `None` if an earlier call failed to reopen it. Treat that as `Poisoned`, so that the code
+            // below tries to reopen it again.
             let database = self.database.read();
             database
                 .as_ref()
@@ -455,7 +456,8 @@ impl From<serde_json::Error> for TransactionError {
     }
 }
 
-/// The size of redb's page cache. It is small: current documents are in memory, and others are rarely read.
+/// The size of redb's page cache. A small cache suffices, because the agent keeps the current revisions in memory, and
+/// rarely reads older revisions.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 fn builder() -> Builder {

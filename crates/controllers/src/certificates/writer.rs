@@ -1,4 +1,5 @@
-//! Validates and writes changes to the fleet's secrets on the leader.
+//! Validates and writes changes to the fleet's secrets on the leader. All secrets are stored in one document, which is
+//! encrypted with an *encryption key* that the nodes share.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -28,18 +29,18 @@ pub(crate) enum CertificateChange {
     Put {
         /// Certificate, chain and key in any order.
         pem: Confidential,
-        /// Accepts a certificate that has expired or is not valid yet.
+        /// Whether to accept a certificate that has expired or is not valid yet.
         allow_expired: bool,
     },
     PutAccessKey(AccessKey),
     PutIntermediateCa {
         ca_key: IntermediateCaKey,
-        /// Replaces an existing intermediate CA.
+        /// Whether to replace an existing intermediate CA.
         replace: bool,
     },
     RemoveAccessKey,
     Remove {
-        /// Removes the certificate even if the spec uses it.
+        /// Whether to remove the certificate even if the spec uses it.
         force: bool,
     },
 }
@@ -61,8 +62,8 @@ impl CertificateWriter {
     ) -> Result<WriteResult, Failure> {
         self.fleet.require_leader()?;
         let bundle_to_put = self.validate(change).await?;
-        // If the intermediate CA is replaced, its private key may have been stolen. That key is one of the secrets, so
-        // the attacker may be able to decrypt all of them. Re-encrypt the secrets under a new encryption key.
+        // An admin may be replacing the intermediate CA because its private key was stolen. That private key is stored
+        // in the secrets, so the thief may have the encryption key too. Therefore, switch to a new encryption key.
         let key_choice = match change {
             CertificateChange::PutIntermediateCa { replace: true, .. } => KeyChoice::New,
             _ => KeyChoice::Current,
@@ -167,8 +168,8 @@ impl CertificateWriter {
     /// unless `replace` is set.
     ///
     /// # Errors
-    /// Fails if `credentials` do not trust the new CA, if that CA can issue only node certificates, or if a live agent
-    /// does not support intermediate CAs.
+    /// Fails if `credentials` do not trust the new CA, if the new CA is a per-node CA instead of a fleet-wide CA, or if
+    /// a live agent does not support intermediate CAs.
     pub async fn put_intermediate_ca(
         &self,
         intermediate_ca: &IntermediateCa,
@@ -325,8 +326,8 @@ impl CertificateUsage {
         Self(renderer.all_current().collect())
     }
 
-    /// Returns the names of the frontends whose binds list the certificate. If only a template or a `raw` field refers
-    /// to the certificate, returns the placeholder "template" or "raw text" instead.
+    /// Returns the certificate's *users*: the names of the frontends whose binds list it. If only a template or a `raw`
+    /// field refers to the certificate, returns the placeholder "template" or "raw text" instead.
     pub(crate) fn users_of(&self, name: &CertificateName) -> Vec<String> {
         let mut users = Vec::new();
         for user in self.0.iter().flat_map(|rendered| users_in(rendered, name)) {
@@ -345,7 +346,7 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
         tls.flat_map(|tls| &tls.certificates)
             .any(|certificate| certificate == name.as_str())
     };
-    // A `template` generates all of `haproxy.cfg`, so HAProxy may not run the spec's frontends.
+    // Ignore the spec's frontends if there is a `template`. It generates all of `haproxy.cfg`, and might omit them.
     let is_template = current.spec.template.is_some();
     let mut users = Vec::new();
     if !is_template {

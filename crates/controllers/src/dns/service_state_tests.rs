@@ -1,4 +1,5 @@
-//! Tests how liveness, probes and drains determine whether a node is published in DNS.
+//! Tests how liveness, probes and drains determine whether a node is published in DNS. The leader *probes* a node's
+//! HAProxy directly if gossip has no current status for that HAProxy.
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
@@ -35,7 +36,8 @@ fn member(id: &str, liveness: Liveness) -> Member {
     }
 }
 
-/// Returns a member that is still live in gossip, but to which the leader's direct connection (its *link*) is broken.
+/// Returns a member that is still live in gossip, but whose *link* is broken. The link is the leader's direct
+/// connection to the member.
 fn suspect(id: &str) -> Member {
     let reason = "no response".to_owned();
     member(id, Liveness::Suspect { reason })
@@ -74,6 +76,7 @@ fn publication_state(
 
 #[test]
 fn broken_link_is_ignored_when_most_links_are_broken() {
+    // The leader has links to a quorum, so the broken link counts against node "a".
     let most_links_up = leader_state(vec![suspect("a"), member("b", Liveness::Live)]);
     assert!(matches!(
         publication_state(&most_links_up, "a", ProbeResult::Failed),
@@ -92,6 +95,7 @@ fn broken_link_is_ignored_when_most_links_are_broken() {
         "the node is still live in gossip"
     );
 
+    // With most links broken, the leader itself is probably partitioned, so only gossip determines liveness.
     let most_links_down = leader_state(vec![suspect("a"), suspect("b")]);
     // Suspect nodes are still live in gossip, so they count towards the quorum.
     assert!(most_links_down.has_quorum);
@@ -126,7 +130,8 @@ fn dead_node_without_probe_is_removed_only_with_a_quorum() {
 
 #[test]
 fn state_of_restarted_agent_depends_on_its_stored_spec() {
-    // A restarted agent has applied nothing, and has not reported HAProxy's health yet.
+    // A restarted agent has applied nothing, and has not reported HAProxy's health yet. If the agent has a stored spec,
+    // its HAProxy may still be serving.
     let mut without_spec = member("a", Liveness::Live);
     let report = Arc::make_mut(&mut without_spec.report);
     report.apply = ApplyState::Waiting;
@@ -163,6 +168,7 @@ fn drain_overrides_a_successful_probe() {
     assert_eq!(state.term, Some(Term(3)));
 }
 
+/// A *local configuration* replaces the fleet's spec on one node.
 #[test]
 fn node_with_local_config_needs_no_spec() {
     let mut node = member("lb2", Liveness::Live);

@@ -1,7 +1,8 @@
 //! TXT records for ACME DNS-01 challenges (RFC 8555, section 8.4).
 //!
-//! Unlike other DNS records, these need no lease, so any leader may write them. Each write is a compare-and-swap of the
-//! whole record set, so concurrent writers, including other programs, never lose each other's values.
+//! A leader must hold a lease to write the fleet's other DNS records, but any leader may write challenge records. Each
+//! write is a compare-and-swap of the whole record set, so concurrent writers, including other programs, never lose
+//! each other's values.
 //!
 //! The value that the ACME CA checks is a *digest*. Beside each digest, the fleet writes a *marker*: a second TXT value
 //! that contains the fleet's name and the digest. A new leader uses the markers to [sweep](ChallengeZone::sweep) the
@@ -139,7 +140,7 @@ impl ChallengeZone {
         Ok(view.apex().to_owned())
     }
 
-    /// Finds the `names` that have a CNAME to another zone, and maps each of them to the CNAME's target.
+    /// Finds the `names` that have a CNAME to another zone, and maps each of them to the name in that other zone.
     ///
     /// A wildcard CNAME does not count, because a challenge record would override it. A DNS query cannot distinguish a
     /// wildcard CNAME from an explicit one, so this method reads the zone through the provider.
@@ -252,6 +253,8 @@ impl ChallengeZone {
         Ok(batch.len())
     }
 
+    /// Returns the changes that remove this fleet's digests and markers from `set`, except for the digests in `keep`.
+    /// Returns `None` if there is nothing to remove.
     fn stale_digest_removal(
         &self,
         set: &RecordSet,
@@ -338,6 +341,7 @@ impl ChallengeZone {
                     Location::Unread(names) => unread.extend(names),
                     Location::Found(name, set) => {
                         if edit == Edit::Put {
+                            // A new record must not hide a wildcard record. That check may need more names to be read.
                             unread.extend(view.check_shadowing(&name)?);
                         }
                         let target = targets.entry(name).or_insert(Target {
@@ -380,7 +384,8 @@ impl Retries {
         }
     }
 
-    /// Sleeps before the next attempt. `Rejected` is retried too, because it may mean that another writer won the race.
+    /// Sleeps before the next attempt if `error` is transient. `Rejected` counts as transient, because the provider
+    /// also rejects a compare-and-swap that has lost a race with another writer.
     ///
     /// # Errors
     /// Returns `error` if it is permanent or no attempts remain.

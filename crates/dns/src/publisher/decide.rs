@@ -4,6 +4,8 @@
 //! - That leader holds a *lease* on the name, and renews the lease by rewriting the ownership record.
 //! - To *release* a name is to delete its records and its ownership record.
 //! - *Drift* is a change to the records that was made outside hafleet.
+//! - A *rejection* records that the DNS provider refused a write. The same write is not retried until a backoff ends.
+//! - A *health check* is a check that the provider runs against a node, and that is attached to the node's record.
 //! - `claimant` identifies this leader: its fleet, its term, and whether it has a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,8 +103,8 @@ impl Decision {
         matches!(self.action, Action::Write { is_removal, .. } if is_removal)
     }
 
-    /// Returns the name's record sets after the action, or `None` if the action changes nothing although the sets
-    /// differ from `desired`.
+    /// Returns the record sets that the name has after the action. Returns `None` if the current sets differ from
+    /// `desired` and the action leaves them unchanged.
     pub(super) fn resulting_sets(&self) -> Option<Vec<RecordSet>> {
         if self.action == Action::Release {
             return Some(Vec::new());
@@ -175,7 +177,8 @@ impl DecisionContext<'_> {
                 }
             }
             let is_main = name == main_name;
-            // The main name always obeys `wait_reason`. An alias must wait only while the main name has no records.
+            // `wait_reason` is set while a required health check does not exist yet. The main name always waits for
+            // that check. An alias waits only while the main name has no records.
             let must_wait = is_main || current.sets.is_empty();
             let wait_reason = if must_wait { wait_reason.clone() } else { None };
             let spec_zone = SpecZone::of(spec_name);
@@ -346,7 +349,8 @@ impl DecisionContext<'_> {
             Lease::Acquirable => true,
             _ => !changes.is_empty(),
         };
-        // A write without `changes`, such as a lease renewal, backs off after the provider has rejected such a write.
+        // A write without `changes`, such as a lease renewal, updates only the ownership record. If the provider has
+        // recently rejected such a write, wait before sending another.
         let is_suspended = changes.is_empty() && state.are_ownership_writes_suspended(self.now);
         let action = match may_write && is_write_due && !is_suspended {
             true => Action::Write {
@@ -396,6 +400,9 @@ impl DecisionContext<'_> {
     }
 
     /// Returns whether to send `removals`, which only remove addresses, instead of the full `changes`.
+    ///
+    /// Removals are sent alone if there are no other changes, or if a recent rejection suggests that the other changes
+    /// would fail the write. They are not sent alone if the provider has recently rejected the removals themselves.
     fn should_send_only_removals(
         &self,
         state: &NameState,
@@ -425,7 +432,8 @@ impl DecisionContext<'_> {
                 false
             }
         };
-        // A rejection by the provider is keyed by the record sets that the write would leave. A release leaves none.
+        // Check whether the provider has recently rejected the release. A rejection is looked up by the record sets
+        // that would exist after the write. After a release, that list is empty.
         let rejection = self.name_state(&name).rejection(&[], self.now);
         held_back.extend(rejection.map(describe_rejection));
         let action = match is_releasable && rejection.is_none() && lease.may_write() {

@@ -1,4 +1,5 @@
-//! Expands ELB load balancers into frontends and backends.
+//! Expands ELB load balancers into frontends and backends. In this file, a *load balancer* is not a node, but an entry
+//! of the spec's `load_balancers`. As in AWS, it has *listeners* (ports) and *instances* (servers).
 //!
 //! Each port becomes one frontend. HTTP or HTTPS load balancers can share a port: requests are routed by host, and the
 //! first load balancer is the default. Each listener gets its own backend, because stickiness is configured per
@@ -113,8 +114,8 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
 
 /// Returns an error if the TLS listeners at `positions`, which share a port, have no cipher in common.
 fn cipher_conflict(spec: &Spec, positions: &[ListenerPosition]) -> Option<Diagnostic> {
-    // Skip this check for a spec with a template or `haproxy_cfg`, which might not use the generated bind. A fleet may
-    // already run such a spec despite the conflict, and that spec must still load.
+    // Skip this check if the spec has a template or `haproxy_cfg`, because such a spec might not use the generated
+    // bind. A fleet may already run such a spec despite a cipher conflict, and that spec must still load.
     if spec.template.is_some() || spec.haproxy_cfg.is_some() {
         return None;
     }
@@ -373,7 +374,8 @@ fn ec2_sources(
     listener: &Listener,
     mut ec2_ids: Vec<String>,
 ) -> Vec<Source> {
-    // Returns `source` with the instance port set, preceded by an extra source if there are `except_subnets`.
+    // Returns `source` with the instance port set. If the load balancer excludes some subnets from traffic
+    // (`except_subnets`), an extra source precedes `source`.
     let sources_for = |source: Ec2Source| {
         let source = Ec2Source {
             port: Some(listener.instance_port),
@@ -418,7 +420,8 @@ fn ec2_sources(
 fn build_health_check(balancer: &LoadBalancer, listener: &Listener) -> Option<HealthCheck> {
     let check = balancer.effective_health_check();
     let (check_protocol, port, path) = check.target()?;
-    // HAProxy's check uses TLS by default if it goes to the port of a TLS server. Set `tls` only to override that.
+    // By default, HAProxy's health check uses TLS if the server uses TLS and the check goes to the server's own port.
+    // The `tls` field below is set only to override that default.
     let is_tls_by_default = listener.instance_protocol().is_tls() && port == listener.instance_port;
     Some(HealthCheck {
         check_type: match check_protocol.is_http() {

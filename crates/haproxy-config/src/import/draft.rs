@@ -26,10 +26,12 @@ fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     indices.collect()
 }
 
-/// Selects the base and returns its index. The earliest section wins a tie. Returns `None` if the largest group of
-/// proxies inherits from no `defaults` section.
+/// Returns the index of the base, which is the `defaults` section that the most frontends and backends inherit from.
 ///
-/// `listen` sections count only if there are no frontends or backends. Without any proxies, the last `defaults` wins.
+/// - The earliest `defaults` section wins a tie.
+/// - The proxies without a `defaults` section are counted as a group too. If that group wins, the result is `None`.
+/// - If there are no frontends or backends, `listen` sections are counted instead.
+/// - If there are no proxies at all, the last `defaults` section is the base.
 fn most_used_defaults(
     sections: &[Section<'_>],
     defaults_by_section: &[Option<usize>],
@@ -71,8 +73,8 @@ pub(super) struct ImportDraft<'t> {
     defaults_indices: Vec<Option<usize>>,
     /// The index of the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,
-    /// The sections that stay raw because rendering their fields did not reproduce the original, with the reason.
-    /// Keyed by section index.
+    /// The sections that have a *mismatch*: they were converted to fields, but rendering those fields did not reproduce
+    /// the original. Such a section stays raw. The key is the section's index, and the value describes the mismatch.
     mismatch_reasons: BTreeMap<usize, String>,
     /// Whether any line uses `so_name`, the sample fetch that returns a bind's name.
     uses_bind_names: bool,
@@ -215,7 +217,7 @@ impl<'t> ImportDraft<'t> {
                     Ok((fields, explanation)) => {
                         if section.kind() == "backend" {
                             converted.backends.push(fields);
-                            // A backend has a note only if its servers stay raw.
+                            // For a backend, `explanation` is set only if its servers stay raw.
                             converted.has_raw_servers |= explanation.is_some();
                         } else {
                             converted.frontends.push(fields);
@@ -247,8 +249,9 @@ impl<'t> ImportDraft<'t> {
 
     /// Returns the key in `raw_groups` for the raw section at `index`.
     ///
-    /// A raw proxy must stay below its `defaults` section to keep its inherited settings. Both therefore use the index
-    /// of the `defaults` section as their key. The key is `None` for sections that inherit from the base or nothing.
+    /// Every `defaults` section except the base stays raw. Its proxies must stay below it, to keep their inherited
+    /// settings. The `defaults` section and its proxies therefore share one key: the index of that section. The key of
+    /// all other sections is `None`.
     fn raw_group(&self, index: usize) -> Option<usize> {
         match self.sections[index].kind() {
             "defaults" => Some(index),

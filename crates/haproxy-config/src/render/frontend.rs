@@ -30,8 +30,8 @@ pub(super) struct FrontendContext<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) families: AddressFamilies,
     pub(super) certificates: &'a InstalledCertificates,
-    /// Whether certificates can be added at runtime. If so, a bind uses a crt-list if hafleet manages all of the bind's
-    /// certificates. The Runtime API can change the entries of that list.
+    /// Whether the Runtime API can add certificates to a crt-list. A bind can use this feature only if hafleet manages
+    /// all of that bind's certificates.
     pub(super) supports_dynamic_certificates: bool,
     /// Whether `defaults` enables `option httplog`, which mode tcp does not support.
     pub(super) has_default_httplog: bool,
@@ -107,7 +107,8 @@ pub(super) fn write_frontend(
             .push(frontend.name.clone());
     }
     if context.has_teams || restricts_a_host(frontend) {
-        // A `Host` header with several values could bypass a rule that applies to only one of those hosts.
+        // Reject a `Host` header with several values. Such a request could be routed to one host's backend while the
+        // access rules of another host apply.
         write_single_host_rule(lines, path);
     }
     write_request_rules(lines, path, frontend, context.tls_port, &mut maps);
@@ -256,7 +257,8 @@ fn bind_certificates(
             file,
             can_change_at_runtime.then_some(CertificateList { name, files }),
         ),
-        // A path has characters that a crt-list cannot hold. Use `crt` arguments, although changes then need a reload.
+        // A certificate's file path has characters that a crt-list cannot hold. Use `crt` arguments instead, although
+        // changing the certificates then needs a reload.
         Err(_) if fits_on_line => BindCertificates::Inline(files),
         Err(invalid_path) => {
             let message = format!(

@@ -4,7 +4,8 @@
 //! runtime. Other routes become one rule each. Consecutive routes of the same kind form a *run*, and runs are written
 //! in order, so the first matching route wins.
 //!
-//! Parameters named `path` are field paths in the spec, such as `frontends[0].routes`, to which errors are attributed.
+//! In comments, "path" means the URL path of a request. In the code, a variable named `path` or `origin` is instead the
+//! location of a spec field, such as `frontends[0].routes`, for error messages.
 
 use std::collections::BTreeSet;
 
@@ -124,8 +125,8 @@ impl<'a> RouteRun<'a> {
     ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
         let matches_only_host_and_path = self.routes.iter().all(Route::matches_only_host_and_path);
-        // In HTTP mode, host-and-path routes get here only if their maps would be too large. The rules must then behave
-        // like the map lookups, which always set `txn.hafleet_host`, even if no route has a host.
+        // In HTTP mode, host-and-path routes are written as rules only if their maps would be too large. Such rules
+        // must behave like the map lookups, so they set `txn.hafleet_host` even if no route has a host.
         let needs_host = mode == Mode::Http && (has_host || matches_only_host_and_path);
         // This rule never matches. It only stores the host in a variable, for the rules that follow.
         if needs_host && let Some(first_route) = self.routes.first() {
@@ -232,8 +233,9 @@ fn append_value_condition<'l>(
 
 /// Appends a condition that matches `percent` of the requests.
 ///
-/// The rule draws a number from 0 to 99, randomly or by hashing the client address. Each route draws independently.
-/// The rule matches if `percent - number > 0`. `percent` is stored in a map, so that it can change without a reload.
+/// The condition draws a number from 0 to 99, either randomly or by hashing the client address. The hash is seeded with
+/// `route_index`, so that routes draw independently. The condition matches if the number is below `percent`. `percent`
+/// is stored in a map, so that it can change without a reload.
 fn append_percentage<'l>(
     line: Line<'l>,
     route_index: usize,
@@ -292,8 +294,10 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
 }
 
 /// Writes three `use_backend` rules: by host name, by wildcard, and for any host. The routes for one host pattern form
-/// a *group*. Each rule selects a group, and then the longest matching path prefix in that group. `is_stripping` means
-/// that some route strips its prefix from the path. The map value then includes the prefix length, as in `api/4`.
+/// a *group*. Each rule selects a group, and then the longest matching path prefix in that group.
+///
+/// `is_stripping` means that some route strips its prefix from the path. A map value may then include the length of the
+/// prefix. For example, `api/4` selects the backend `api` and strips 4 characters.
 ///
 /// HAProxy evaluates the conditions of a rule from left to right, so each condition passes its result to the next in
 /// a variable:

@@ -1,4 +1,4 @@
-//! Redacts HAProxy's messages for users who may not apply a spec.
+//! Redacts HAProxy's messages for users who lack the permission to apply a spec.
 //!
 //! HAProxy's messages quote the text that it reads, such as a line of a map or the value of a variable. Redaction keeps
 //! the error and its location, but removes the quotations. A quotation is kept only if it consists of HAProxy keywords,
@@ -80,8 +80,8 @@ const KEYWORDS: [&str; 62] = [
     "userlist",
 ];
 
-/// Redacts quoted text in `diagnostics`. The user may see the words of `configuration`, and the words of any spec file
-/// that a diagnostic refers to.
+/// Redacts the quotations in `diagnostics`. The words of `configuration` stay visible. If a diagnostic is about one of
+/// the spec's `files`, the words of that file stay visible too.
 pub(crate) fn redact_diagnostics(
     diagnostics: Vec<Diagnostic>,
     configuration: &RenderedConfig,
@@ -137,9 +137,10 @@ fn redact_message(message: &str, visible_words: &BTreeSet<&str>) -> String {
     redacted
 }
 
-/// Returns the start and end offsets of the first quotation in `text`, excluding its quote marks. Quoted text may
-/// itself contain quote marks, so the quotation ends at the last closing mark before the next quotation. Without a
-/// closing mark, it ends at the end of `text`.
+/// Returns the start and end offsets of the first quotation in `text`, excluding its quote marks.
+///
+/// A quotation may itself contain quote marks, as in `'my' text'`. It therefore ends at the last closing mark before
+/// the next quotation starts. A quotation without a closing mark extends to the end of `text`.
 fn find_quoted(text: &str) -> Option<(usize, usize)> {
     let marks: Vec<_> = quote_marks(text).collect();
     let opening_index = marks.iter().position(|mark| mark.may_open)?;
@@ -156,7 +157,8 @@ fn find_quoted(text: &str) -> Option<(usize, usize)> {
     Some((start, end.unwrap_or(text.len())))
 }
 
-/// A quotation mark, classified by its neighbours. An apostrophe inside a word neither opens nor closes.
+/// A quote mark. The adjacent characters determine whether it may open or close a quotation. An apostrophe inside a
+/// word does neither.
 struct QuoteMark {
     offset: usize,
     may_open: bool,

@@ -65,7 +65,7 @@ struct Query {
     extensions: u8,
 }
 
-/// A socket that a process has open, as opposed to one that is closed and only lingers in the kernel.
+/// A socket that a process *holds*, that is, has open. A closed socket may linger in the kernel, but is not held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HeldSocket {
     pub(crate) inode: u64,
@@ -73,8 +73,10 @@ pub(crate) struct HeldSocket {
     pub(crate) user: u32,
 }
 
-/// Returns the socket at `local` that is connected to `remote`, if it is established and a process holds it. Fails if
-/// sock_diag is unavailable. Also fails if there is no such connection and nothing listens at `local`.
+/// Returns the socket at `local` that is connected to `remote`, if that socket is established and held.
+///
+/// If the connection does not exist, the result is `None` while something listens at `local`, and an error otherwise.
+/// The call also fails if sock_diag is unavailable.
 pub(super) fn connected_socket(
     local: SocketAddr,
     remote: SocketAddr,
@@ -330,8 +332,8 @@ pub(crate) fn peer_socket(stream: &TcpStream) -> Option<HeldSocket> {
 fn peer_socket_of(own_inode: u64, local: SocketAddr, remote: SocketAddr) -> Option<HeldSocket> {
     // From the peer's viewpoint, the addresses are swapped.
     let peer = connected_socket(remote, local).ok().flatten()?;
-    // Confirm that these addresses still belong to our connection. It may have closed, and another process may have
-    // opened a new one from the same port.
+    // Confirm that these addresses still belong to our connection. Our connection may have closed, and another process
+    // may have connected from the peer's port since then.
     let own_end = connected_socket(local, remote).ok().flatten()?;
     (own_end.inode == own_inode).then_some(peer)
 }
@@ -462,7 +464,8 @@ mod tests {
             remote = client.local_addr().unwrap();
             let (accepted, _) = listener.accept().unwrap();
             inodes.push(rustix::fs::fstat(accepted.as_fd()).unwrap().st_ino);
-            // Both connections have the same addresses. Only the inode of the open connection may yield a peer.
+            // In the second iteration, `inodes` also contains the first connection, which is closed but had the same
+            // addresses. `peer_socket_of` must find a peer only for the open connection.
             let matches = inodes
                 .iter()
                 .map(|inode| peer_socket_of(*inode, local, remote).is_some());

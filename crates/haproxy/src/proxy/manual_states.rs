@@ -5,6 +5,7 @@
 //! an operator changes the state again.
 //!
 //! The *takeover* is the startup phase in which the agent imports states. It ends at the latest with the first apply.
+//! An HAProxy is *unmanaged* if hafleet has not configured it yet.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -61,7 +62,7 @@ impl Proxy {
     /// Updates the manual states. Call this before rendering.
     ///
     /// During the takeover, imports the servers that are out of service. After the takeover, forgets the servers that
-    /// were put back into service externally.
+    /// an operator has put back into service directly in HAProxy.
     pub async fn sync_manual_states(&mut self) {
         if self.has_taken_over {
             self.forget_servers_back_in_service().await;
@@ -112,8 +113,8 @@ impl Proxy {
         }
     }
 
-    /// Ends the takeover, and drops the manual states of servers that are not in `rendered`. Also drops the state of a
-    /// server that is already disabled by its user-written `server` line.
+    /// Ends the takeover, and drops the manual states that are not needed. A state is not needed if its server is not
+    /// in `rendered`, or if a user-written `server` line already disables that server.
     pub(super) fn prune_manual_states(&mut self, rendered: &RenderedConfig) {
         self.has_taken_over = true;
         let manual_states = self.inspector.manual_states();
@@ -133,7 +134,7 @@ impl Proxy {
         });
     }
 
-    /// Returns the servers of a managed HAProxy that were taken out of service externally.
+    /// Returns the servers of a managed HAProxy that an operator, rather than the agent, took out of service.
     async fn manual_states_of_managed(
         &self,
         current: &ActiveProcess,
@@ -141,7 +142,7 @@ impl Proxy {
         let Some(states) = self.query_server_states().await else {
             return BTreeMap::new();
         };
-        // After an interrupted apply, import nothing. The previous agent may have set these states itself.
+        // If the previous agent died during an apply, import nothing. That agent may have set the states itself.
         if self.interrupted_config.is_some() {
             return BTreeMap::new();
         }
@@ -197,7 +198,7 @@ impl Proxy {
     /// Returns the configuration text and a responsive runtime socket of an HAProxy that hafleet does not manage yet.
     pub(super) async fn unmanaged_haproxy(&self) -> Option<(String, RuntimeSocket)> {
         let config = self.unmanaged_config()?;
-        // Here, `managed_processes` returns the service manager's processes, although hafleet has not adopted them.
+        // Despite its name, `managed_processes` here returns the processes that the service manager runs.
         let service_processes = self.managed_processes();
         if service_processes.is_empty() {
             return None;

@@ -1,8 +1,9 @@
 //! Reloads HAProxy by replacing its process.
 //!
 //! The *handover* is the switch from the old process to the new one. Normally, the new process is started, verified and
-//! recorded before the old one is soft-stopped (I10). If the two cannot listen at the same time, the old process closes
-//! its sockets first. In that case, a failed start is followed by a restart with the old configuration.
+//! recorded on disk before the old one is soft-stopped (I10). If the two cannot listen at the same time, the old
+//! process closes its listening sockets first. If the new process then fails, HAProxy is restarted with the old
+//! configuration.
 //!
 //! Some handover strategies open a *window*: a short period in which firewall rules hold or drop SYNs. The rules expire
 //! after [`ARM_TTL`] unless they are renewed.
@@ -117,7 +118,7 @@ impl Proxy {
         next: NextProcess<'_>,
     ) -> Result<Option<String>, ApplyError> {
         let old = self.inspector.live_process();
-        // The blocklist counters are lost with the old process. Reading them now adds them to the agent's totals.
+        // The old process's blocklist counters disappear with it. Read them now, which adds them to the agent's totals.
         Blocker::new(self.inspector()).counts().await;
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await
@@ -163,6 +164,8 @@ impl Proxy {
         result
     }
 
+    /// Performs the `prepared` handover. If the new process fails to start, this may retry once by stopping the old
+    /// process first.
     async fn replace_with_fallback(
         &mut self,
         next: &NextProcess<'_>,
@@ -183,8 +186,10 @@ impl Proxy {
         result
     }
 
-    /// Returns whether a failed start may be retried with a strategy that stops the old process first. A retry helps if
-    /// the new process failed to inherit a socket: with `noreuseport`, that port is free only after the old one stops.
+    /// Returns whether a failed start may be retried with a strategy that stops the old process first.
+    ///
+    /// With [`Strategy::PassFds`], a new process that fails to inherit a listening socket must bind the port itself.
+    /// With `noreuseport`, that port is free only after the old process has stopped, so the retry can succeed.
     fn may_retry_stopping_first(
         &self,
         prepared: &PreparedHandover,
@@ -223,7 +228,8 @@ impl Proxy {
         };
         self.stopwatch.start("have the old process close its ports");
         let settle = self.inspector.settings().settle;
-        // The window must cover the wait for TCP handshakes in progress (`settle`) and the closing of the sockets.
+        // The window must stay open while TCP handshakes in progress complete (`settle`), and while the old process
+        // closes its sockets. `max_window` is the time after which the window closes in any case.
         let max_window = settle + ARM_TTL + CLOSE_TIMEOUT;
         let close_result = handover::close_sockets(
             old.process,
@@ -382,8 +388,10 @@ impl Proxy {
         verified
     }
 
-    /// Records `process` as active on disk, or stops it if that fails. `replace_overlapping` calls this before it
-    /// soft-stops the old process. The recorded process is therefore still serving if the agent dies at any point.
+    /// Records on disk that `process` is the active process. Stops `process` if that write fails.
+    ///
+    /// `replace_overlapping` calls this before it soft-stops the old process. The record therefore always names a
+    /// process that is serving, even if the agent dies during the handover.
     async fn activate_or_abort(
         &mut self,
         next: &NextProcess<'_>,

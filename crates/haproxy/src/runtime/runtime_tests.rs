@@ -70,7 +70,8 @@ async fn rejections_are_distinguished_from_confirmations() {
     let error = socket.execute(&set_weight).await.unwrap_err();
     assert!(error.to_string().contains("No such server."), "{error}");
 
-    // Unlike `execute`, `query` expects no particular reply. It still treats "Unknown command" as a rejection.
+    // `execute` requires a confirmation, whereas `query` returns arbitrary text. Even so, `query` treats "Unknown
+    // command" as a rejection.
     let (_dir, socket) = mock_socket(
         b"Unknown command: 'x', but maybe\n  show info\n\n",
         AfterReply::Close,
@@ -107,7 +108,8 @@ proptest! {
     }
 }
 
-/// Starts a mock socket that sends `replies` in order, one per command, over a single connection.
+/// Starts a mock socket for a *session*, in which the client sends several commands over one connection. The mock sends
+/// the next entry of `replies` after each command.
 async fn mock_session_socket(
     replies: &'static [&'static [u8]],
     after_reply: AfterReply,

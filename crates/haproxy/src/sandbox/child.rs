@@ -1,4 +1,5 @@
-//! The code that runs in a sandboxed child: it restricts itself and then performs the request.
+//! The code that runs in a sandboxed child process. The child restricts itself, and then performs one request from its
+//! parent: checking a configuration, running routing tests, expanding a template, or probing the sandbox's layers.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -26,7 +27,7 @@ use crate::template::{Expansion, Template, TemplateError};
 pub struct SandboxLayers {
     /// Whether Landlock (Linux 5.13) restricts file access, in addition to file permissions.
     pub files: bool,
-    /// Whether seccomp filters system calls. Without seccomp, only users who may apply a spec may validate it.
+    /// Whether seccomp filters system calls. Without seccomp, validating a spec requires the permission to apply it.
     pub calls: bool,
 }
 
@@ -56,7 +57,8 @@ fn handle_request() -> Result<(), Error> {
     }
 }
 
-/// Applies every supported restriction to this process. `serves_clients` permits sending on accepted connections.
+/// Applies every supported restriction to this process. With `serves_clients`, the process may still send on
+/// connections that it has accepted. HAProxy needs that to respond to routing tests.
 ///
 /// Fails if resource limits cannot be set or privileges cannot be dropped. A seccomp failure is an error only if
 /// `requires_seccomp`.

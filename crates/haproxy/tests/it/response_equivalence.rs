@@ -47,7 +47,8 @@ const FRONTEND_LINES: [&str; 6] = [
     "http-response set-header x-server %b/%s",
     "use_backend %[req.hdr(x-tenant),map(tenants.map,none)]",
 ];
-/// A Lua script that reads `motd.map` once, at startup. A runtime update of that map would not reach the script.
+/// A Lua script that reads `motd.map` once, at startup. The script would miss a runtime update of that map, so a change
+/// to the map must cause a reload.
 const SCRIPT: &str =
     "local text = io.open(os.getenv('HAFLEET_MAPS') .. '/files/motd.map'):read('a')
 core.register_fetches('motd', function() return text:match('%d+') end)";
@@ -99,8 +100,8 @@ fn any_map(values: Vec<&'static str>) -> impl Strategy<Value = String> {
 
 /// Generates the spec for `case`, without binds.
 ///
-/// A reload would make the comparison pass trivially. Therefore, if changing a setting may need a reload, the setting
-/// stays the same for several cases. For example, a value derived from `case / 4` changes only every 4 cases.
+/// Most cases must be applied without a reload, because a reloaded process trivially matches a fresh process. Settings
+/// whose change may need a reload therefore change rarely. For example, `case / 4` changes only every 4 cases.
 fn any_spec(case: u64) -> impl Strategy<Value = Value> {
     let optional_backend = ["blue", "green"][usize::from(case / 4 % 2 == 1)];
     let targets = vec!["plain", "sticky", optional_backend];
@@ -121,8 +122,8 @@ fn any_spec(case: u64) -> impl Strategy<Value = Value> {
         let (plain, sticky, optional) = servers;
         let (tenants, tags, denied) = files;
         let check = json!({"type": "tcp", "interval": "50ms", "fall": 2});
-        // This server detects an unwanted slow start. That would lower its `maxconn`, and the requests for `/together`
-        // would time out in the queue.
+        // This server must never be in slow start. Slow start would lower its `maxconn`, and the concurrent requests
+        // for `/together` would then time out in the queue.
         let limited = json!({"name": format!("s{}", case / 10), "address": "127.0.0.1", "port": LIVE_SERVER.port(), "maxconn": 50});
         let routes = [("routed", routed), ("sticky", "sticky"), ("optional", optional_backend), ("limited", "limited")];
         let routes = routes.map(|(host, backend)| json!({"host": format!("{host}.com"), "backend": backend}));
@@ -192,7 +193,7 @@ async fn hold_connections() -> Vec<TcpStream> {
     connections
 }
 
-/// Sends a fixed set of requests to `port`, and returns the distinct responses to each.
+/// Sends a fixed set of requests to `port`, and returns the distinct responses to each. The host `x` has no route.
 async fn responses(port: u16) -> BTreeMap<String, BTreeSet<String>> {
     let describe = async |host: &str, path: &str, header: &str| {
         let response = http_get(address(port), host, path, header).await.unwrap();
@@ -231,8 +232,8 @@ fn changed_haproxy_responds_like_a_freshly_started_one() {
             let strategy = (any_spec(case), any_manual_edit());
             let (spec, manual_edit) = strategy.new_tree(&mut runner).unwrap().current();
             let text = with_port(&spec, CHANGED_PORT);
-            // Apply the spec in two steps, as the agent does. `plan_fast` plans without querying HAProxy. `apply` then
-            // queries HAProxy and reverts any drift.
+            // Apply the spec in two steps, as the agent does. First, execute a plan that `plan_fast` makes without
+            // querying HAProxy. Second, call `apply`, which queries HAProxy and must revert any drift without a reload.
             let desired = render_spec(&proxy, &text);
             let plan = proxy.plan_fast(&desired).await.unwrap();
             let applied = proxy

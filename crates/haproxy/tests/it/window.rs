@@ -26,7 +26,8 @@ const HELD_THRESHOLD: Duration = Duration::from_millis(100);
 /// A connect time of at least this length indicates that the SYN was dropped and retransmitted.
 const RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(950);
 
-/// The number of connections that may be slow because the machine is busy, and not because of the window.
+/// The number of slow connections that a busy machine could cause by itself. To show that the window had an effect, a
+/// test requires more slow connections than this.
 const MAX_DELAYED_BY_CHANCE: usize = 5;
 
 fn spec(client_timeout_secs: u16) -> String {
@@ -60,6 +61,7 @@ async fn connect_times_during_reload(
     let mut settings = home.settings();
     settings.handover = handover;
     settings.firewall = firewall;
+    // The window stays open for `settle` before the old process is told to close its sockets.
     settings.settle = WINDOW_DURATION;
     let mut proxy = Proxy::open(settings).await.unwrap();
     apply(&mut proxy, &spec(100), 1).await;
@@ -69,6 +71,7 @@ async fn connect_times_during_reload(
         let address: SocketAddr = address.parse().unwrap();
         tokio::spawn(connect_repeatedly(address, Arc::clone(&is_stopped)))
     });
+    // Changing the client timeout forces a reload.
     let desired = render_spec(&proxy, &spec(101));
     let applied = proxy.apply(&desired, revision(2)).await;
     is_stopped.store(true, Ordering::Relaxed);

@@ -14,8 +14,8 @@ use super::{Spec, schema_errors, syntax_errors, unknown_field, validate};
 
 pub const MAX_SPEC_BYTES: usize = 16 * 1024 * 1024;
 
-/// The maximum number of *values* (YAML nodes) in a spec, counting lists, mappings, keys and scalars. For example, a
-/// server with a name, an address, a port and `check` has nine.
+/// The maximum number of *values* (YAML nodes) in a spec. Every list, mapping, key and scalar is one value. For
+/// example, a server with four fields has nine values: the mapping, four keys and four scalars.
 pub const MAX_SPEC_VALUES: usize = 600_000;
 
 const MAX_DEPTH: usize = 64;
@@ -45,16 +45,16 @@ impl LoadedSpec {
     }
 
     /// Adds the line and column to a diagnostic from a later stage, such as template rendering or HAProxy's check.
-    /// If the message starts with `line N`, the position is line N of the field's multi-line value.
+    /// If the message starts with `line N`, the position is line N of the field's multi-line text.
     pub fn locate(&self, diagnostic: Diagnostic) -> Diagnostic {
         let after_prefix = diagnostic.message.strip_prefix("line ");
         let field_line = after_prefix.and_then(|rest| rest.split([':', ' ']).next()?.parse().ok());
         self.locate_line(diagnostic, field_line)
     }
 
-    /// Adds the position of the diagnostic's field. `field_line` selects a line (1-based) within a multi-line value.
+    /// Adds the position of the diagnostic's field. `field_line` selects a line (1-based) within a multi-line text.
     pub fn locate_line(&self, diagnostic: Diagnostic, field_line: Option<usize>) -> Diagnostic {
-        // A diagnostic with a `part` already has its position in that part's text.
+        // A diagnostic about a team's part may have been located already. Its `part` is then set.
         if diagnostic.part.is_some() {
             return diagnostic;
         }
@@ -200,8 +200,8 @@ fn describe_artifact(line: &str) -> Option<&'static str> {
 /// # Errors
 /// Returns the first syntax error or exceeded limit.
 pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
-    // Tracking positions doubles the parsing time, so the first parse omits them. After a syntax error, a second parse
-    // tracks positions to locate the error.
+    // Tracking positions doubles the parsing time, so the first parse omits them. If that parse fails without exceeding
+    // a limit, a second parse tracks positions, and its result or located error is returned.
     let error = match deserialize::<Value>(text, budget(max_values)) {
         Ok(value) => return Ok(value),
         Err(error) => error,
@@ -248,7 +248,7 @@ fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, 
 fn budget(max_values: usize) -> Budget {
     let mut budget = Budget::default();
     budget.max_nodes = max_values;
-    // A node produces at most two parser events: the start and end of a list or mapping. Allow three, as a margin.
+    // A YAML node produces at most two parser events, the start and end of a list or mapping. Allow three, as a margin.
     budget.max_events = 3 * max_values + FRAMING_EVENTS;
     budget.max_depth = MAX_DEPTH;
     budget.max_total_scalar_bytes = MAX_EXPANDED_BYTES;

@@ -18,20 +18,21 @@ use crate::name::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RolloutRules {
-    /// The nodes that run the change in each wave. An entry is a total count, a percentage such as 25%, or node names.
-    /// The last wave is 100%.
+    /// The nodes that run the change in each wave. An entry is a count, a percentage such as 25%, or node names. A
+    /// count includes the nodes of earlier waves. The last wave is 100%.
     #[serde(default = "default_waves")]
     pub waves: Vec<Wave>,
     /// The minimum duration of each wave's analysis.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
-    /// The timeout for collecting enough traffic, which is 100 successful requests per changed frontend and backend.
+    /// The maximum time that a wave waits for enough traffic. To pass, each changed frontend and backend must serve 100
+    /// successful requests.
     #[serde(default = "default_patience")]
     pub patience: TimeSpan,
     /// The action to take after an inconclusive wave, which has neither passed nor failed.
     #[serde(default)]
     pub then: Then,
-    /// The highest tolerated failure rates, as multiples of the baseline rates.
+    /// The highest tolerated failure rates, as multiples of the rates without the change.
     #[serde(default)]
     pub stop_at: StopAt,
 }
@@ -77,7 +78,7 @@ pub enum Then {
     Pause,
 }
 
-/// The highest tolerated failure rates, as multiples of the baseline rates.
+/// The highest tolerated failure rates, as multiples of the rates without the change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopAt {
@@ -106,7 +107,7 @@ impl Serialize for Times {
 
 impl<'de> Deserialize<'de> for Times {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Accept the number 2 as `2x`. Values of other types, such as `true`, still fail to parse with the added `x`.
+        // Append `x` to any value that is not a string, so that `2` means `2x`. A value such as `true` still fails.
         match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::String(text) => text.parse(),
             other => format!("{other}x").parse(),

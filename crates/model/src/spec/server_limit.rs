@@ -49,6 +49,7 @@ impl FleetLimit {
 }
 
 impl ServerLimit {
+    /// Returns the limit that one load balancer enforces. For a fleet-wide limit, call [`Self::shared_by`] first.
     pub fn per_node(self) -> u32 {
         match self {
             Self::Each(limit) => limit,

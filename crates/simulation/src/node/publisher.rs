@@ -1,8 +1,11 @@
 //! Simulates how the leader manages resources outside the fleet: one DNS name and one Elastic IP.
 //!
 //! A *round* reads both resources and changes those that are out of date. In a *vote*, a quorum confirms that the
-//! leader's term is still current (I21). The leader holds a vote before each Elastic IP move, and before each round
-//! until it wins a vote. A leader without a quorum may make changes once its rivals have been inactive for [`LEASE`].
+//! leader's term is still current (I21). Every round starts with a vote, until the leader has won such a vote in its
+//! term. In addition, every Elastic IP move needs its own vote.
+//!
+//! A *rival* is another leader, for example across a partition. A leader without a quorum may make changes once all
+//! rivals have been inactive for [`LEASE`].
 //!
 //! The `injector` can plant a deliberate bug, to test that the simulation finds the bug. Normally it changes nothing.
 
@@ -46,6 +49,7 @@ enum AfterVote {
 
 #[derive(Debug)]
 struct PendingMove {
+    /// The Elastic IP's current association with a node, if any.
     from: Option<Association>,
     /// The index of the target node.
     to: usize,
@@ -222,8 +226,8 @@ impl NodeProcess {
         self.plan_move(association, unreachable);
     }
 
-    /// Starts moving the Elastic IP to this node if it has no holder in service. A holder is in service if it responds
-    /// to probes or is live in gossip.
+    /// Starts moving the Elastic IP to this node, unless the node that holds the IP is in service. A node is in service
+    /// if it responds to probes or is live in gossip.
     fn plan_move(&mut self, mut from: Option<Association>, unreachable: &BTreeSet<usize>) {
         let has_quorum = self.view.has_quorum();
         let now = self.config.clock.now();
@@ -236,7 +240,7 @@ impl NodeProcess {
                 || live.any(|member| index_of(&member.report.id) == Some(node))
         });
         if is_holder_in_service {
-            // No move is needed, so no vote will tell the fence whether there is a quorum. Use the view from gossip.
+            // The fence must know whether there is a quorum. Without a move there is no vote, so rely on gossip.
             fence.set_quorum(has_quorum, now);
             return;
         }
@@ -270,6 +274,7 @@ impl NodeProcess {
         }
     }
 
+    /// Returns data for the invariant checker, which verifies that this leader could have had a quorum after `since`.
     fn quorum_context(&self, since: Millis) -> QuorumContext {
         QuorumContext {
             since,

@@ -34,7 +34,7 @@ const NO_SERVICES: u32 = 0;
 
 /// Runs the measurements whose names contain `name_filter`. `scale` reduces the number of rounds in a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
-    // Nodes, servers, and the latency limit in milliseconds.
+    // Each entry is `(nodes, servers, limit in milliseconds for the median time to add a server)`.
     let sizes = [
         (1, 1_000, 12.0),
         (3, 1_000, 18.0),
@@ -211,7 +211,8 @@ pub(crate) fn add_server_latency(
 /// Runs `change`, which adds `server`. Returns how long `change` takes, and how long it takes until every HAProxy has
 /// the server. `run_dirs` are the agents' runtime directories.
 ///
-/// Polling starts only after `change` returns, because each query makes HAProxy search all its servers.
+/// Polling starts only after `change` returns. Earlier polls would slow the change down, because each poll makes
+/// HAProxy search all its servers.
 fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Duration, Duration) {
     let sockets: Vec<_> = run_dirs
         .iter()
@@ -228,7 +229,8 @@ fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Du
     )
 }
 
-/// Like [`add_server_latency`], but for the `BASELINE` agent `binary`. Each server is added by applying a whole spec.
+/// Like [`add_server_latency`], but the agent runs `binary`, which comes from `BASELINE`. Each server is added by
+/// applying a whole spec.
 fn baseline_latency(binary: PathBuf, name: &str, servers: usize, rounds: u32) -> Measurement {
     let fleet = Fleet::builder().nodes(1);
     let fleet = fleet.settings(move |settings| settings.binary.clone_from(&binary));

@@ -44,8 +44,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
 fn measure_ready_pod(rounds: u32) -> Vec<Measurement> {
     let name = "pod ready until served by all nodes";
     let (fleet, cluster) = start_fleet();
-    // Discovery delays the removal of too large a fraction of the servers (`max_shrink`). Two permanent pods keep the
-    // removal of each round's pod below that limit.
+    // Each round adds one pod and removes it again. Discovery delays a removal that exceeds `max_shrink`, a percentage
+    // of the backend's servers. With two permanent pods, each round removes only a third, which is within that limit.
     let _permanent = cluster.serve_pods(&fleet, 2);
     let run_round = |round| {
         let pod = cluster.create_pod();
@@ -106,9 +106,9 @@ fn measure_many_services(services: u32) -> Vec<Measurement> {
     );
     eprintln!("{name}: running");
     let (fleet, cluster) = start_fleet();
-    // The backend `app` uses NodePorts, so that the leader also watches Kubernetes Nodes. `app` gets a server only if
-    // its Service, `web`, has a pod.
+    // Start a pod for the Service `web`. Without a pod, the backend `app` would discover no server from that Service.
     let _pods = cluster.start_pods(1);
+    // `app` reaches `web` through NodePorts (`via: nodes`), so that the leader also watches Kubernetes Nodes.
     let mut spec = spec_with_sources(&[&cluster.source("web", "via: nodes")], &[]);
     for number in 0..services {
         let service = format!("service-{number}");

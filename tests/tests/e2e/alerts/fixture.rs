@@ -15,7 +15,7 @@ use hafleet_tests::request::http_get_from;
 use hafleet_tests::{CliClient, Fleet, is_long_run, wait_for};
 use serde_json::Value;
 
-/// The default time within which a problem must be reported. The manual must explain any longer timeout.
+/// The default time within which a problem must be reported. If a problem needs more time, the manual must say why.
 pub(crate) const DEFAULT_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Removes the cause of a problem.
@@ -29,11 +29,12 @@ pub(crate) struct Scenario {
     /// The problem ID, which is also a section heading in `problems.md`.
     pub(crate) id: &'static str,
     timeout: Duration,
+    /// Returns whether clients get errors. The problem must be critical if they do, and must not be critical otherwise.
     has_client_impact: fn(&Fixture<'_>) -> bool,
     trigger: Trigger,
 }
 
-/// Creates a scenario with the default timeout. Client impact is measured on port 8080 of every node.
+/// Creates a scenario with the default timeout. By default, clients are impacted if port 8080 fails on any node.
 pub(crate) const fn scenario(id: &'static str, trigger: Trigger) -> Scenario {
     Scenario {
         id,
@@ -79,6 +80,7 @@ pub(crate) struct Fixture<'f> {
 enum Channel {
     Status,
     Check,
+    /// The Prometheus series `hafleet:problem`.
     Metric,
     Dashboard,
 }
@@ -272,7 +274,7 @@ impl<'f> Fixture<'f> {
         }
     }
 
-    /// Fetches the dashboard's overview page and decodes its HTML entities.
+    /// Fetches the dashboard's overview page as the admin user `ada`, and decodes the page's HTML entities.
     fn dashboard_page(&self) -> String {
         let identity = self.fleet.ca().directory().with_file_name("ada");
         let number = self.running_nodes()[0];
@@ -351,7 +353,8 @@ impl<'f> Fixture<'f> {
             .extend(extra_sections.unwrap_or_default());
         node.terminate_agent();
         node.start_agent_with(&settings);
-        // A test may restart the agent again. Wait first, because a starting agent cannot announce its shutdown.
+        // Wait until the agent has rejoined the fleet. The test may stop the agent again next, and an agent that is
+        // still starting cannot announce its shutdown to its peers.
         self.fleet.wait_formed();
     }
 

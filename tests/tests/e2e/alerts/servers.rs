@@ -14,7 +14,7 @@ use super::fixture::{Fixture, Scenario, Undo, scenario};
 use crate::EXIT_INVALID;
 
 /// The backends of [`spec`] and their server ports. Each backend has its own frontend, on ports 8080 to 8084 in this
-/// order. Each scenario of [`HEALTH_CHECKS`] breaks a different backend, so that they can run together.
+/// order. The scenarios of [`HEALTH_CHECKS`] run together, so each scenario breaks a different backend.
 const BACKENDS: [(&str, &[u16]); 5] = [
     ("app", &[8101]),
     ("stopped", &[8102]),
@@ -56,7 +56,8 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     )
 }
 
-/// Each client probe tests whether requests fail at the frontend of the scenario's backend.
+/// Scenarios in which servers fail their health checks. `with_client_probe` tests whether clients are affected, by
+/// sending requests to the frontend of the broken backend.
 pub(crate) const HEALTH_CHECKS: &[Scenario] = &[
     scenario("backend-down", |fixture| fixture.stop_server(8102))
         .with_client_probe(|fixture| fixture.fails_on_any_node(8081)),
@@ -113,7 +114,8 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         let list = ServerListFile::new(fixture.fleet.scratch());
         list.write(["127.0.0.1:8108".parse().expect("address should be valid")]);
         let opt_in = backend_with_source("local", &list).replace("}]}", ", loopback: true}]}");
-        // The undo closure is not needed, because the closure from the second `add_backend` removes the same backend.
+        // Allow the loopback server until it has been discovered. This call's undo closure can be dropped, because the
+        // closure from the second `add_backend` call removes the same backend.
         drop(fixture.add_backend("local", &opt_in));
         wait_for_server(fixture, "local", 8108);
         // Remove `loopback: true` again. The server keeps receiving traffic, although the spec no longer allows it.
@@ -157,10 +159,11 @@ pub(crate) const SPEC_CHANGES: &[Scenario] = &[
     }),
 ];
 
-/// The first scenario triggers all three problems, so the other two scenarios do nothing:
-/// - `blocklist-lines`: one deny list has an invalid line.
-/// - `route-tests-fail`: a routing test fails.
-/// - `blocklist-held-back`: the other deny list becomes empty. The agents suspect a mistake, and keep the old list.
+/// The first scenario applies a spec with two deny lists and a routing test. That spec triggers all three problems, so
+/// the other two scenarios need no trigger of their own.
+/// - `blocklist-held-back`: one deny list becomes empty. The agents suspect a mistake, and keep its old content.
+/// - `blocklist-lines`: the other deny list has an invalid line.
+/// - `route-tests-fail`: the routing test expects the wrong backend.
 pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
     scenario("blocklist-held-back", |fixture| {
         let scratch = fixture.fleet.scratch();

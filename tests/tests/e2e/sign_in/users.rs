@@ -1,5 +1,5 @@
 //! Tests `hafleet login` for users: the browser flow and the device flow, their errors, and the role and teams that a
-//! token's claims grant. The OpenID provider is either a real one (Glewlwyd) or a fake issuer.
+//! token's claims grant. The OpenID provider is either Glewlwyd, which is a real provider, or a mock (`FakeIssuer`).
 //!
 //! In the *browser flow*, the CLI prints the provider's authorization URL. The provider then redirects the browser to a
 //! *callback* URL on localhost, where the CLI receives the authorization code. In the *device flow* (RFC 8628), the
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::start_fleet;
 use crate::{EXIT_FAILED, EXIT_REFUSED};
 
-/// Returns the fields of the spec's `sign_in` entry for the provider `company`, apart from its issuer.
+/// Returns the fields of the spec's `sign_in` entry for the provider `company`, except for the provider's URL.
 fn company_fields() -> Value {
     json!({"client_id": CLIENT_ID, "device": true, "rules": [
         {"claims": {"groups": "lb-admins"}, "role": "admin"},
@@ -38,7 +38,7 @@ fn start_fleet_with_glewlwyd() -> (Fleet, Glewlwyd) {
     (fleet, provider)
 }
 
-/// Starts a one-node fleet and a fake issuer, which approves every sign-in as the admin `grace` without a prompt.
+/// Starts a one-node fleet and a mock provider, which approves every sign-in as the admin `grace` without a prompt.
 fn start_fleet_with_fake_issuer() -> (Fleet, FakeIssuer) {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![issuer.entry("company", company_fields())]);
     issuer.state().claims = json!({"preferred_username": "grace", "groups": ["lb-admins"]});
@@ -166,7 +166,7 @@ fn callback_ignores_stray_requests_and_reports_a_denial() {
 
 #[test]
 #[ignore = "needs root"]
-fn busy_redirect_port_is_reported() {
+fn login_fails_if_the_callback_port_is_in_use() {
     let fixed_port = json!({"redirect_uri": "http://localhost:8400/callback"});
     let fields = merge(company_fields(), fixed_port);
     let (fleet, _issuer) = start_fleet(1, |issuer| vec![issuer.entry("company", fields.clone())]);
@@ -208,7 +208,7 @@ fn claims_determine_access_and_the_explain_flag_shows_why() {
     let email = |verified: Value| json!({"email": "eve@example.com", "email_verified": verified});
     for (claims, reason) in [
         (email(json!(false)), "email_verified"),
-        // Some providers replace a long list of groups with this reference to another source.
+        // If a user has many groups, some providers omit the list. They send `_claim_names`, which only refers to it.
         (
             json!({"_claim_names": {"groups": "src1"}}),
             "too many groups",
@@ -248,7 +248,7 @@ fn device_flow_retries_transient_errors_and_reports_permanent_errors() {
     let (fleet, issuer) = start_fleet_with_fake_issuer();
     let user = fleet.client_as("grace", &[1]);
     let ca = fleet.root_ca_path();
-    // The issuer responds to the first polls with `errors`. Each entry is an HTTP status and an OAuth error code.
+    // The provider responds to the first polls with `errors`. Each entry is an HTTP status and an OAuth error code.
     let login = |errors: &[(u16, &'static str)]| {
         issuer.state().token_errors = errors.iter().copied().collect();
         user.run(&["login", "--ca", &ca, "--device"])

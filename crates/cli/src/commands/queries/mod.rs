@@ -134,8 +134,8 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
                     .map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days)
                     .into(),
             ),
-            // `by_life` caps `warn` at 1/4 and `crit` at 1/12 of each certificate's lifetime. Without these caps, a
-            // short-lived certificate would always be reported as expiring.
+            // If the user gave no thresholds, `by_life` caps `warn` at 1/4 and `crit` at 1/12 of each certificate's
+            // lifetime. Without these caps, a short-lived certificate would always be reported as expiring.
             by_life: days.is_none() && critical_days.is_none(),
         }),
         CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
@@ -262,8 +262,8 @@ impl WaitState {
     }
 }
 
-/// Polls until the expression has been true `--successes` times in a row. The exit status is 0 on success and 1 on
-/// timeout. If the last attempt before the timeout produced no value, the exit status is 3 (UNKNOWN) instead.
+/// Implements `--wait`: polls until the expression has been true `--successes` times in a row, and then exits with 0.
+/// On timeout, the exit status is 1 if the last attempt produced a value, and 3 (UNKNOWN) if it did not.
 async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
     let must_be_bool = true;
     let expression = match compile_expression(&args.expression, must_be_bool) {

@@ -1,7 +1,10 @@
 //! Tests of which pushed revisions and terms a node accepts.
 //!
-//! The `heads` RPC returns the latest revision (*head*) of each document. The node also promises to reject terms before
-//! the term in the request. A test node runs the real election, so it may claim a later term for itself at any time.
+//! The `heads` RPC returns the latest revision (*head*) of each document. By responding, the node also promises to
+//! reject all terms before the request's term.
+//!
+//! `TestNode::new` starts a node named "me". That node runs the real election, so it may claim a later term for itself
+//! at any time.
 
 use std::time::Duration;
 
@@ -150,7 +153,8 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
         server.cluster.write(request).await.unwrap();
     }
     let mut peer = server.peer().await;
-    // The terms are far apart, because the node claims a new term for itself soon after each promise.
+    // Soon after each promise, the node claims a higher term for itself. The terms below are far apart, so that each
+    // request's term is still the highest.
     for (term, caller_kinds, expected) in [
         // An older agent sends an empty list of kinds. It does not know the blocklist, so the response omits that kind.
         (1_000, vec![], vec!["spec"]),
@@ -187,7 +191,8 @@ async fn heads_and_pushes_are_rejected_during_the_revocation_check() {
     // The rejected requests did not raise the node's term.
     assert!(server.store.highest_term().unwrap().0 < 900);
 
-    // After the check, a retry succeeds. The node does not queue earlier requests, because their caller may be revoked.
+    // After the check, a retry succeeds. The node did not queue the earlier requests, because their caller might have
+    // been revoked.
     server.cluster.revocation_check().finish();
     let stored = peer
         .store_document(push_request(900, document(900, 1, VALID_BODY)))
@@ -237,11 +242,13 @@ async fn write_waits_if_the_quorum_needs_a_starting_node() {
         .wait_for_view(|view| view.leadership.is_leader())
         .await;
     let follower = leader.join("follower").await;
-    // On a busy machine, a stall can suspend the node's leadership until it has refreshed its view. Wait for that too.
+    // Also wait for `is_leader` again. If a busy machine stalls the node, the node suspends its leadership until it has
+    // refreshed its view.
     leader
         .wait_for_view(|view| view.live_count() == 2 && view.leadership.is_leader())
         .await;
-    // For 300 ms, the follower behaves like a starting node: it rejects `heads` requests and pushes.
+    // For 300 ms, the follower behaves like a starting node: it rejects `heads` requests and pushes. The write needs a
+    // quorum of both nodes, so it must wait for the follower.
     follower.cluster.revocation_check().begin();
     let request = WriteRequest {
         force: false,

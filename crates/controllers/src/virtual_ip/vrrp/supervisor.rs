@@ -1,4 +1,8 @@
 //! `hafleet agent vrrp`: supervises keepalived and reports HAProxy's health to it, even while no agent runs.
+//!
+//! keepalived tracks files that each contain an *adjustment*, a number that changes this node's VRRP priority. The
+//! supervisor writes one such file for HAProxy's health. The agent writes one per VIP for this node's *rank*, its
+//! position in the VIP's failover order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,7 +27,7 @@ use super::keepalived::{
     HEALTHY_ADJUSTMENT, UNRANKED_ADJUSTMENT, unicast_sources_in, virtual_routers_in,
 };
 
-/// The interval at which the files, the machine's addresses and HAProxy are polled.
+/// The interval at which keepalived's configuration file, the machine's addresses and HAProxy are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An HAProxy that is absent for less than this is assumed to be restarting.
 const ABSENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -85,12 +89,12 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     result
 }
 
-/// Resets the node's *rank*, its position in the failover order, for each VIP. A rank from an earlier run may be stale,
-/// and could make this node take the VIP from its current holder. The files of a drained node are left unchanged.
+/// Resets this node's rank for each VIP, unless the node is drained. A rank from an earlier run may be stale, and could
+/// make this node take the VIP from its current holder.
 fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     for address in files.ranked_addresses() {
         let path = files.rank_file(address);
-        // The rank is stored as an adjustment to the VRRP priority. Only a drained node has a negative adjustment.
+        // A negative adjustment means that the node is drained.
         if !fs::read(&path)?.starts_with(b"-") {
             write_if_changed(&path, UNRANKED_ADJUSTMENT)?;
         }
@@ -98,7 +102,7 @@ fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     Ok(())
 }
 
-/// Polls HAProxy and writes its health, as a VRRP priority adjustment, to a file that keepalived tracks.
+/// Polls HAProxy and writes the adjustment for its health.
 async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
     let mut last_healthy: Option<Instant> = None;
     loop {
@@ -232,9 +236,9 @@ impl Keepalived {
 
     /// Updates `missing_sources`, and returns whether the set changed. After a change, keepalived must be reloaded.
     ///
-    /// Without its source address, keepalived receives no advertisements and claims the VIP. The `track_src_ip`
-    /// option should prevent that. However, if the interface has a second address, keepalived 2.2 notices the missing
-    /// source address only when it reloads.
+    /// If the machine loses a source address, keepalived receives no advertisements and wrongly claims the VIP. Its
+    /// `track_src_ip` option is meant to prevent that. However, if the interface has a second address, keepalived 2.2
+    /// notices the loss only when it reloads.
     fn update_missing_sources(&mut self, configuration: &str) -> bool {
         let missing = unicast_sources_in(configuration).filter(|source| !has_address(*source));
         let previous = std::mem::replace(&mut self.missing_sources, missing.collect());
