@@ -1,12 +1,13 @@
 //! Fuzzes API requests and the responses of other agents. Any input may be rejected, but none may cause a panic.
 //!
-//! The first line of an input is a selector, which determines what the remaining bytes are:
+//! The first line of an input is the *selector*, which determines how the remaining bytes are used:
 //!
-//! - A method path, such as `/hafleet.v1.Admin/ApplySpec`: the request message.
-//! - `vouched`: the header that carries the user's certificate when a node forwards a user's call.
-//! - A response type, such as `NodePart`: a message of that type.
-//! - `refusal`: the details of an error status.
-//! - Anything else: the whole input is an HTTP request to the listener that emulates the lb-agent API.
+//! - After a method path, such as `/hafleet.v1.Admin/ApplySpec`, they are the request message.
+//! - After `vouched`, they are the user certificate that a node attaches when it forwards a user's call.
+//! - After the name of a response type, such as `NodePart`, they are a message of that type.
+//! - After `refusal`, they are the details of a gRPC error status.
+//!
+//! With any other selector, the whole input is sent as an HTTP request to the listener that emulates the lb-agent API.
 
 #![no_main]
 
@@ -178,7 +179,8 @@ impl Harness {
     }
 }
 
-/// Decodes `bytes` as the response type `name` and runs its conversions. Returns `false` if `name` is unknown.
+/// Decodes `bytes` as the response that the selector `name` stands for, and runs the code that processes such a
+/// response. Returns `false` if `name` is not the selector of a response.
 fn check_response(name: &str, bytes: &[u8]) -> bool {
     match name {
         "NodePart" => {

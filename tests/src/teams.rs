@@ -1,7 +1,7 @@
 //! Fixtures for teams and their parts.
 //!
 //! All names follow one pattern. The team `shop` has the host `shop.test` and the member `shop-ci`. Its part
-//! `shop/cart` routes `/cart/` on that host to the backend `shop.cart`, whose only server is `one`.
+//! `shop/cart` routes `/cart/` on that host to the backend `shop.cart`, which has a single server named `one`.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -59,7 +59,8 @@ tests:
         Ok(response.body)
     }
 
-    /// Returns whether every node forwards the service's requests to the server on `port`, which responds `s<port>`.
+    /// Returns whether every node forwards the service's requests to the server on `port`. That server identifies
+    /// itself with the response body `s<port>`.
     pub fn is_served(&self, fleet: &Fleet, port: u16) -> bool {
         let mut numbers = fleet.node_numbers().into_iter();
         numbers.all(|number| self.get(fleet, number) == Ok(format!("s{port}")))
@@ -79,7 +80,7 @@ tests:
 pub struct ConcurrentApplies {
     /// The services for which `hafleet apply` succeeded.
     pub acknowledged: Vec<Service>,
-    /// The acknowledged services that some node does not serve.
+    /// The acknowledged services that at least one node does not serve.
     pub lost: Vec<Service>,
     /// The error output of the commands that failed.
     pub errors: Vec<String>,
@@ -110,7 +111,8 @@ impl Fleet {
         client
     }
 
-    /// Makes all `teams` apply new parts concurrently, each with a server on `port`.
+    /// Kills the leader while all `teams` concurrently apply one new part after another. Each part has a server on
+    /// `port`.
     ///
     /// 1. Kills the leader once `teams.len() / 2` parts are acknowledged.
     /// 2. Lets each team continue until a command that it started after the kill succeeds.
@@ -125,12 +127,12 @@ impl Fleet {
     ) -> ConcurrentApplies {
         let clients: Vec<_> = teams.iter().map(|team| self.member_of(team)).collect();
         let leader = self.wait_leader();
-        // The revision makes the names of the parts unique across calls.
+        // Part names include the current spec revision, so that they differ between calls of this method.
         let revision = self.spec_revision(leader).replace('.', "-");
         let successes = AtomicUsize::new(0);
         let is_killed = AtomicBool::new(false);
 
-        // Simulates one team's CI pipeline. Each result is an acknowledged service or a failed command's stderr.
+        // Simulates one team's CI pipeline. Returns one result per `hafleet apply`: the service, or the error output.
         let apply_parts = |team: &str, client: &CliClient<'_>| {
             let mut results = Vec::new();
             for attempt in 0..MAX_ATTEMPTS {

@@ -43,7 +43,8 @@ impl Gate {
 
     /// Returns the effective caller: the TLS peer, or the user on whose behalf a node forwards the call.
     fn effective_caller(&self, peer: Caller, headers: &HeaderMap) -> Result<Caller, Status> {
-        // Only a node may forward calls, so the header is ignored if a user sends it.
+        // A forwarded call carries the user's certificate in the `ON_BEHALF_OF_BIN` header. Only a node may forward
+        // calls, so the header is ignored if a user sends it.
         let Principal::Node(node) = &peer.identity.principal else {
             return Ok(peer);
         };
@@ -90,8 +91,8 @@ impl Gate {
         })
     }
 
-    /// Runs `work` on behalf of `caller`, and records the outcome if `method` is audited. This is for calls that did
-    /// not arrive over gRPC. The call must already be authorized.
+    /// Runs `work`, the handler of a call that did not arrive over gRPC, on behalf of `caller`. Records the outcome if
+    /// `method` is audited. The call must already be authorized.
     pub async fn run_audited<T, E>(
         &self,
         caller: Caller,
@@ -218,7 +219,8 @@ impl AuditContext {
         !self.0.lock().subject.is_empty()
     }
 
-    /// Writes the details into the response headers, so that the forwarding agent can audit them too.
+    /// Writes the audit details into the response headers. The agent that forwarded the call copies them into its own
+    /// audit record.
     fn write_to_headers(&self, headers: &mut HeaderMap) {
         let AuditDetails {
             subject,
@@ -239,7 +241,7 @@ impl AuditContext {
         headers.extend(metadata.into_headers());
     }
 
-    /// Moves the details out of the headers of another agent's response into this context.
+    /// Reads the audit details from the response to a forwarded call, and removes them from `headers`.
     pub(crate) fn take_from_headers(&self, headers: &mut HeaderMap) {
         let metadata = MetadataMap::from_headers(headers.clone());
         let text = |key: &str| {
@@ -347,8 +349,8 @@ where
             if is_forwarded && let Ok(response) = &mut response {
                 audit.write_to_headers(response.headers_mut());
             }
-            // Some methods take an optional spec, and are audited only if the request contains a spec. The handler
-            // signals that case by setting the audit subject.
+            // Some methods are audited only if the request contains an optional spec. Their handlers set the audit
+            // subject when the spec is present.
             if let Some(mut record) = pending_record
                 && (method.is_audited() || audit.has_subject())
                 && let Ok(response) = &response

@@ -1,15 +1,15 @@
 //! Decides which fleet's documents a node keeps when nodes from several fleets meet.
 //!
-//! A fleet's ID is stored in its spec. The ID is *committed* once a quorum has stored that spec. A node records the
-//! committed ID as soon as the node has that fleet's documents.
+//! A fleet's ID is stored in its spec. The ID is *committed* once a quorum has stored that spec. Each node reports the
+//! committed ID of its fleet. A node that has none yet can *adopt* the committed ID of its peers.
 //!
 //! Fleets meet if, for example, a node first runs standalone and then joins other nodes. The fleet with a majority of
-//! the nodes wins. The other nodes *switch*: they turn their own documents into conflicts and fetch the winner's. If
-//! all nodes are live and no fleet has a majority, the highest ID wins as an arbitrary tie-break.
+//! the nodes wins. The other nodes *switch*: they keep their own documents only as conflicts, and fetch the winning
+//! fleet's documents. If all nodes are live and no fleet has a majority, the highest ID wins as an arbitrary tie-break.
 
 use hafleet_model::{FleetId, RevisionId};
 
-/// The parts of a node's report that identify its fleet.
+/// The fields of a node's report that identify its fleet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeFleetState {
     /// The fleet ID, once the node knows that a quorum has stored it.
@@ -34,10 +34,10 @@ pub(crate) struct FleetIdInputs<'s, F> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FleetIdDecision {
     Keep,
-    /// Record this fleet ID and keep the local documents, which belong to that fleet.
+    /// Record this ID as the node's committed ID. The local documents belong to that fleet, so they are kept.
     Adopt(FleetId),
-    /// Switch to the fleet with this ID. `None` stands for a fleet that has no committed ID yet. The caller switches
-    /// only after the decision has been stable for a while.
+    /// Switch to another fleet. The value is that fleet's committed ID, or `None` if it has none yet. The caller
+    /// switches only after the decision has been stable for a while.
     Switch(Option<FleetId>),
 }
 
@@ -57,7 +57,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         self.peers.len() + 1 == self.member_count
     }
 
-    /// Returns the committed ID that a majority of the members share. Only peers count towards that majority.
+    /// Returns the committed ID that enough peers share to form a majority of the members without this node.
     fn majority_fleet_id(&self) -> Option<FleetId> {
         let mut fleet_ids = self.peers.iter().filter_map(|peer| peer.committed_id);
         fleet_ids.find(|fleet_id| {
@@ -73,7 +73,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
                 false => FleetIdDecision::Switch(Some(majority_fleet_id)),
             };
         }
-        // The local fleet may still be a majority if this node is counted.
+        // Keep the local documents if this node and the peers with the same ID form a majority together.
         let same_fleet_peers = self
             .peers
             .iter()
@@ -82,8 +82,8 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             return FleetIdDecision::Keep;
         }
 
-        // The majority may be another fleet that has no committed ID yet. A peer belongs to such a fleet if its spec is
-        // not in the local history.
+        // Switch if the majority belongs to another fleet that has no committed ID yet. A peer belongs to such a fleet
+        // if the peer has no committed ID and its spec is not in the local history.
         let is_unrelated = |peer: &&NodeFleetState| {
             let has_unknown_spec = peer.spec.is_some_and(|spec| !(self.is_in_history)(spec));
             peer.committed_id.is_none() && has_unknown_spec
@@ -104,7 +104,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
     }
 
     fn decide_without_committed_id(&self) -> FleetIdDecision {
-        // If a peer with the same documents has a committed ID, that ID is this node's too.
+        // Adopt a peer's committed ID if the local spec contains that ID, or if the peer has the same spec.
         for peer in self.peers {
             let Some(fleet_id) = peer.committed_id else {
                 continue;
@@ -124,19 +124,23 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             };
         };
 
-        // No peer with a committed ID shares the local documents. Find the fleet that this node would have to join.
+        // The local spec matches no peer with a committed ID. Find the winning fleet, if there is one.
         let Some(fleet_id) = self.majority_fleet_id().or_else(|| self.tie_break_winner()) else {
             return FleetIdDecision::Keep;
         };
 
-        // If that fleet has a newer spec, this node may be one of its members and merely lag behind. Keep the documents
-        // until the fetched spec shows whether it descends from the local spec. There is no need to wait if the local
-        // spec has a fleet ID. That ID matched no peer's ID above, so the fleets differ.
-        let holders = self
+        // Switch to the winning fleet, unless this node may be a member of it that merely lags behind. That is possible
+        // only if both of these hold:
+        //
+        // - The winning fleet has a newer spec.
+        // - The local spec contains no fleet ID. Any ID in it would be another fleet's, since no peer matched it above.
+        //
+        // In that case, keep the documents. Fetching the newer spec will show whether it descends from the local spec.
+        let winning_peers = self
             .peers
             .iter()
             .filter(|peer| peer.committed_id == Some(fleet_id));
-        let is_behind = holders
+        let is_behind = winning_peers
             .filter_map(|peer| peer.spec)
             .any(|spec| spec > local_spec);
         let may_be_lagging = is_behind && self.spec_fleet_id.is_none();
@@ -146,10 +150,11 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         }
     }
 
-    /// Breaks a tie for a node without a committed ID, and returns the highest ID among the peers.
+    /// Returns the highest committed ID among the peers, as the winner of a tie. Only a node without a committed ID
+    /// calls this method.
     ///
-    /// Returns `None` if a node is down, or if this node's own fleet has a majority. That fleet consists of this node
-    /// and the peers that have no committed ID and whose spec is in the local history.
+    /// Returns `None` if a node is down, or if the local fleet has a majority. A peer counts as part of the local fleet
+    /// if it has no committed ID either, and its spec is in the local history.
     fn tie_break_winner(&self) -> Option<FleetId> {
         let peers_sharing_history = self.peers.iter().filter(|peer| {
             let spec = peer.spec;
@@ -246,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn node_without_an_id_decides_by_comparing_specs() {
+    fn node_without_a_committed_id_decides_by_comparing_specs() {
         let (fleet_id, _) = two_fleet_ids();
         let with_fleet_id = node(Some(fleet_id), spec(1, 5));
         let up_to_date = node(None, spec(1, 5));
@@ -271,7 +276,7 @@ mod tests {
             decide(empty, &[], &[with_fleet_id, with_fleet_id], 3),
             FleetIdDecision::Adopt(fleet_id)
         );
-        // A spec with a higher revision cannot be an ancestor of the fleet's spec, so the node switches.
+        // The local spec is newer than the fleet's spec, so it cannot be an ancestor. The node switches.
         let diverged = node(None, spec(3, 3));
         assert_eq!(
             decide(diverged, &[], &[with_fleet_id, with_fleet_id], 3),
@@ -303,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_fleet_id_wins_over_an_uncommitted_id() {
+    fn committed_id_wins_unless_the_uncommitted_fleet_has_a_majority() {
         let (uncommitted_id, committed_id) = two_fleet_ids();
         let decide_for = |spec_fleet_id, local_spec, peers: &[NodeFleetState], member_count| {
             let inputs = FleetIdInputs {
@@ -324,7 +329,7 @@ mod tests {
             3,
         );
         assert_eq!(decision, FleetIdDecision::Switch(Some(committed_id)));
-        // A two-node fleet converges regardless of which node has the higher revision.
+        // With two nodes, neither has a majority. The committed ID wins, whichever node has the higher revision.
         for local_spec in [spec(1, 1), spec(9, 9)] {
             let decision = decide_for(Some(uncommitted_id), local_spec, &[committed_peer], 2);
             assert_eq!(decision, FleetIdDecision::Switch(Some(committed_id)));
@@ -334,7 +339,7 @@ mod tests {
             FleetIdDecision::Keep,
             "one node is down"
         );
-        // This node and one peer share a spec and form a majority. That spec wins, although its ID is uncommitted.
+        // An uncommitted ID wins only with a majority. Here, this node and one peer share a spec, and are two of three.
         let peer_with_same_spec = node(None, spec(1, 1));
         assert_eq!(
             decide_for(

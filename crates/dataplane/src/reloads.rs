@@ -1,8 +1,8 @@
 //! Rate limiting and history of HAProxy reloads.
 //!
 //! Changes that need a new process are coalesced: each reload waits for the minimum interval and then applies the
-//! latest spec. Jitter keeps the nodes from reloading simultaneously. The last 100 reloads are stored on disk to
-//! survive agent restarts.
+//! latest spec. Jitter keeps the nodes from reloading simultaneously. The *reload log* stores the last 100 reloads on
+//! disk, so that the history survives agent restarts.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,8 @@ pub struct Reload {
     pub at_ms: i64,
     pub revision: Revision,
     pub reason: String,
-    /// The socket handover method and the reason for choosing it, or `None` if there was no old process.
+    /// How the listening sockets were handed over to the new process, and why that method was chosen. `None` if there
+    /// was no old process.
     pub handover: Option<String>,
     pub(crate) took_ms: u64,
     /// The PID of the new process, or the error. After an error, the old process keeps serving.
@@ -85,7 +86,7 @@ impl ReloadLog {
         }
     }
 
-    /// Forces a reload, and returns the next record that is added to the log.
+    /// Forces a reload, waits until the next reload is logged, and returns its record.
     pub async fn request_and_wait(&self) -> Reload {
         let mut reloads = self.reloads.subscribe();
         self.request();
@@ -176,8 +177,10 @@ impl ReloadLimiter {
         self.table_sync_deadline.filter(|deadline| *deadline > now)
     }
 
-    /// Records a reload that started at `now`. The next reload waits for the interval or `table_sync_timeout`,
-    /// whichever is longer, plus jitter. `random`, between 0 and 1, determines the jitter.
+    /// Records a reload that started at `now`. `table_sync_timeout` is the time allowed for its stick table transfer.
+    ///
+    /// The next reload waits for the minimum interval or `table_sync_timeout`, whichever is longer, plus jitter.
+    /// `random` is between 0 and 1, and scales the jitter.
     pub(crate) fn record_reload(
         &mut self,
         now: Instant,

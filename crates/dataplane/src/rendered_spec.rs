@@ -32,14 +32,15 @@ pub enum SpecOrigin {
     Proposed(SpecPermission),
     /// A new spec from a caller who may apply it and has chosen to skip its routing tests.
     Untested,
-    /// A change to a part. Team members are not admins, so even a change that they apply is checked with the
-    /// restrictions of [`SpecPermission::Preview`]. `skip_team_tests` skips the team's routing tests. The tests in the
-    /// fleet's spec cannot be skipped.
+    /// A change to a team's part. Team members are not admins, so the restrictions of [`SpecPermission::Preview`] apply
+    /// even if the change is to be applied.
+    ///
+    /// `skip_team_tests` skips the routing tests in the team's parts. The routing tests in the spec itself always run.
     Part { skip_team_tests: bool },
 }
 
 impl SpecOrigin {
-    /// Returns the origin for a caller who may apply the spec.
+    /// Returns the origin of a new spec from a caller who may apply it.
     pub fn to_apply(skip_tests: bool) -> Self {
         match skip_tests {
             true => Self::Untested,
@@ -170,8 +171,8 @@ impl Renderer {
         self.current().into_iter().chain(candidate)
     }
 
-    /// Renders `loaded`, with the discovered endpoints if possible. The result's `enforces_tests` and `tested_parts`
-    /// are placeholders, which [`Self::read`] fills in.
+    /// Renders `loaded`, including the discovered endpoints unless they conflict with it. In the result,
+    /// `enforces_tests` and `tested_parts` are placeholders, which [`Self::read`] fills in.
     fn render_loaded(
         &self,
         loaded: Arc<LoadedSpec>,
@@ -179,12 +180,12 @@ impl Renderer {
         overrides: &ServerOverrides,
     ) -> Result<RenderedSpec, Failure> {
         let render = |spec| self.compose(&loaded, spec, overrides);
-        // Render without the discovered endpoints first. Only an error in this rendering makes the spec invalid.
+        // First render without the discovered endpoints. An error here makes the spec invalid.
         let address_context = self.resolver.known();
         let mut spec = self.with_endpoints(&loaded, &Endpoints::default(), &address_context);
         let mut rendered = render(spec.clone()).map_err(Failure::InvalidSpec)?;
 
-        // If the discovered endpoints prevent rendering, keep the configuration without them and warn.
+        // Then render with the discovered endpoints. An error here is only a warning, and the first result is kept.
         let discovered = self.fleet.endpoints.newest().readable;
         let mut without_endpoints = None;
         let mut endpoints_warning = None;
@@ -240,8 +241,8 @@ fn changed_parts(spec: &Spec, current: Option<&Spec>) -> Vec<PartId> {
     changed.cloned().collect()
 }
 
-/// Returns the parts whose tests must run. If a team changes one of its parts, the tests of all its parts run. A team's
-/// tests never block another team's change.
+/// Returns the parts whose routing tests must run: all parts of each team that has a `changed` part. Other teams' tests
+/// do not run, so they cannot block the change.
 fn parts_to_test(loaded: &LoadedSpec, changed: &[PartId]) -> Vec<Arc<LoadedPart>> {
     let teams: BTreeSet<_> = changed.iter().map(PartId::team).collect();
     let parts = loaded.parts().filter(|part| !part.part.tests.is_empty());
@@ -249,7 +250,7 @@ fn parts_to_test(loaded: &LoadedSpec, changed: &[PartId]) -> Vec<Arc<LoadedPart>
     parts.cloned().collect()
 }
 
-/// Returns an error if backups could not be encrypted to the recipients in `spec`.
+/// Returns an error if the recipients in the spec's `backup` section are not usable for encryption.
 fn backup_recipients_error(spec: &Spec) -> Option<Diagnostic> {
     if spec.backup.is_empty() {
         return None;
@@ -286,7 +287,7 @@ pub struct RenderedSpec {
     /// The spec, merged with discovered servers and services.
     pub spec: Spec,
     rendered: RenderedConfig,
-    /// The configuration without discovered endpoints. It is set only if `rendered` includes discovered endpoints.
+    /// The configuration without discovered endpoints. `None` if `rendered` has no discovered endpoints either.
     without_endpoints: Option<RenderedConfig>,
     /// The warnings found before HAProxy's check, such as a conflict with the discovered endpoints.
     warnings: Vec<Diagnostic>,
@@ -297,8 +298,8 @@ impl RenderedSpec {
         &self.rendered
     }
 
-    /// Fails if the spec changes a file that HAProxy evaluates as code or configuration. Callers who may only preview a
-    /// spec must not change such files. They may change data files, such as maps and lists.
+    /// Fails if the spec changes a file that HAProxy evaluates as code or configuration. This check applies with
+    /// [`SpecPermission::Preview`], which allows changes only to data files, such as maps and lists.
     fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
         let renderings = [&self.rendered].into_iter().chain(&self.without_endpoints);
         let files = renderings.flat_map(RenderedConfig::spec_files);
@@ -424,7 +425,8 @@ impl RenderedSpec {
         }
     }
 
-    /// Returns all warnings without running HAProxy, or `None` if the result of HAProxy's check is not cached.
+    /// Returns the warnings that [`Self::check`] would return, but without running HAProxy. Returns `None` if the
+    /// result of HAProxy's check is not cached.
     pub fn cached_warnings(&self, inspector: &Inspector) -> Option<Vec<Diagnostic>> {
         let cached = inspector.cached_warnings(&self.rendered)?;
         let warnings = self.warnings.iter().cloned();

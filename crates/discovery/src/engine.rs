@@ -1,7 +1,8 @@
 //! Runs the discovery sources of a spec on the leader and computes the fleet's endpoints from their responses.
 //!
-//! A *source* is a task that runs one [`Query`], such as a DNS lookup, and keeps sending its results. The leader runs
-//! no Docker source: each node queries its own Docker daemon and *publishes* the result to the leader.
+//! A *source* is a task that runs one [`Query`], such as a DNS lookup, and keeps sending its results to the engine.
+//! Docker queries have no source. Instead, each node queries its own Docker daemon and *publishes* the result to the
+//! leader.
 //!
 //! The caller waits for [`Engine::changed`], and then calls [`Engine::evaluate`] to get the new endpoints.
 
@@ -43,7 +44,7 @@ pub struct Engine {
     evaluator: Evaluator,
     states: SourceStates,
     running: BTreeMap<Query, RunningSource>,
-    /// Notified when the evaluation may be outdated. [`Self::changed`] waits for it.
+    /// Wakes [`Self::changed`] when `evaluation` may be outdated.
     wakeup: Arc<Notify>,
     /// The result of the last [`Self::evaluate`] call.
     evaluation: Evaluation,
@@ -51,7 +52,7 @@ pub struct Engine {
 
 struct RunningSource {
     updates: watch::Receiver<Option<SourceUpdate>>,
-    /// The [`SourceUpdate::count`] of the last recorded update.
+    /// The sequence number ([`SourceUpdate::count`]) of the last update that was recorded in `Engine::states`.
     recorded_count: u64,
     interval: Duration,
     /// Stops the source when dropped.
@@ -100,10 +101,10 @@ impl Engine {
         self.publish(node.clone(), Ok(SourceResponse::default()));
     }
 
-    /// Approves the deferred server removals of `name`, and returns whether there were any.
+    /// Approves a deferred mass removal of servers. Returns `false` if `name` has no deferred removal.
     ///
-    /// The [guard](crate::guard) defers a mass removal of servers, because the source may be faulty. `name` is a
-    /// backend's name, or [`crate::evaluator::SERVICES`] for the services that are defined in etcd.
+    /// When many servers disappear at once, the source may be faulty, so the [guard](crate::guard) defers the removal.
+    /// `name` is a backend's name, or [`crate::evaluator::SERVICES`] for the services that are defined in etcd.
     pub fn approve(&mut self, name: &str) -> bool {
         let state = self.evaluation.backends.get(name);
         let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));
@@ -114,7 +115,7 @@ impl Engine {
         is_deferred
     }
 
-    /// Completes when the evaluation may have changed. This method is cancel safe.
+    /// Completes when [`Self::evaluate`] should be called again. This method is cancel safe.
     pub async fn changed(&self) {
         self.wakeup.notified().await;
     }

@@ -12,6 +12,7 @@ fn fleet() -> FleetName {
     FleetName::new("shop").unwrap()
 }
 
+/// Returns a healthy node whose addresses end in `last_octet`. The node's weight is also `last_octet`.
 fn node(last_octet: u8) -> NodeObservation {
     let v6 = IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(last_octet)]);
     NodeObservation {
@@ -53,8 +54,10 @@ fn published_name(routing: Routing) -> PublishedName {
     }
 }
 
-/// Returns the record sets for three nodes: `a` (weight 1) and `b` (weight 2) are published, and `c` is draining. Each
-/// node has an IPv4 and an IPv6 address. There are two health checks: `hc-a` for `a`, and `hc-p` for the primary nodes.
+/// Returns the record sets of each DNS name for a fleet of three nodes.
+///
+/// The nodes `a` (weight 1) and `b` (weight 2) are published, and `c` is draining. Each node has an IPv4 and an IPv6
+/// address. The health check `hc-a` covers `a`, and `hc-p` covers the primary nodes of failover routing.
 fn desired_sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
     let nodes = [(id("a"), node(1)), (id("b"), node(2)), (id("c"), node(3))].into();
     let selection = NodeSelection {
@@ -141,7 +144,7 @@ fn simple_routing_has_one_set_per_address_family_plus_aliases() {
 }
 
 #[test]
-fn weighted_routing_uses_node_weights_except_for_draining_nodes() {
+fn weighted_routing_uses_node_weights_and_zero_for_draining_nodes() {
     let sets = desired_sets(Routing::Weighted);
     let lines = format_sets(&sets["www.example.com"]);
     assert_eq!(

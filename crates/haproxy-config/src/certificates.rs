@@ -88,7 +88,7 @@ impl InstalledCertificates {
         }
     }
 
-    /// Returns `None` until the fleet has an ACME account key.
+    /// Returns the thumbprint of the ACME account key, or `None` if the fleet has no such key yet.
     pub fn thumbprint(&self) -> Option<&str> {
         self.thumbprint.as_deref()
     }
@@ -135,8 +135,8 @@ impl InstalledCertificates {
         self.by_name.get(name.as_str())
     }
 
-    /// Returns whether both sets render the same configuration. That depends on the paths and the thumbprint, but not
-    /// on the certificates' content.
+    /// Returns whether both sets produce the same HAProxy configuration. The configuration depends on the certificates'
+    /// paths and on the ACME thumbprint, but not on the certificates' content.
     pub fn renders_same_as(&self, other: &Self) -> bool {
         self.dir == other.dir
             && self.thumbprint == other.thumbprint
@@ -150,8 +150,8 @@ impl InstalledCertificates {
             .is_some_and(|installed| installed.path() == path)
     }
 
-    /// Resolves a bind's certificate `name` to a path. Uses the fleet certificate with that name if there is one, and
-    /// otherwise a file in `node_dir`.
+    /// Resolves a bind's certificate `name` to a path. A fleet certificate with that name takes precedence. Otherwise,
+    /// `name` is a file in `node_dir`, the directory of the node's own certificates.
     pub fn resolve(&self, name: &str, node_dir: &str) -> String {
         match self.by_name.get(name) {
             Some(installed) => installed.path().to_owned(),
@@ -178,8 +178,8 @@ impl InstalledCertificates {
         installed.cloned().collect()
     }
 
-    /// Returns the spellings of the certificate directory to search for in a configuration. These are the unquoted
-    /// path, and also the quoted path if it contains special characters.
+    /// Returns the prefixes with which a certificate's path can start in a configuration. One prefix is the certificate
+    /// directory. If the directory contains special characters, its quoted form is a second prefix.
     fn path_prefixes(&self) -> Vec<String> {
         if self.by_name.is_empty() {
             return Vec::new();

@@ -1,7 +1,8 @@
 //! TLS for the join port, where only the server presents a certificate because a joining node has none yet.
 //!
 //! A joining node has no `ca.pem` either. Instead, its join token *pins* the root CA: the token contains the digest of
-//! the CA certificate. The server appends its root CAs to its chain, and the client trusts the CA with that digest.
+//! the CA certificate. The server appends its root CAs to its certificate chain, and the joining node trusts only the
+//! root CA that matches the digest.
 //!
 //! Users also connect to this port to sign in. They already have the root CAs, but no client certificate.
 
@@ -69,8 +70,8 @@ impl JoinIncoming {
             async move {
                 let stream = accept_tls(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, JoinPeer { remote })
-                    // Reads fail after the timeout unless that many bytes have arrived. No client sends `usize::MAX`
-                    // bytes, so the timeout limits the lifetime of every connection.
+                    // `with_read_deadline(timeout, bytes)` fails a connection that has sent fewer than `bytes` within
+                    // `timeout`. No client can send `usize::MAX` bytes, so every connection ends at the timeout.
                     .with_read_deadline(MAX_CONNECTION_LIFETIME, usize::MAX)
                     .with_permit(permit.into_anonymous()))
             }
@@ -124,7 +125,7 @@ pub async fn join_channel(token: &JoinToken, target: &str) -> Result<Channel, Co
 pub struct SignInTrust(PinnedCaVerifier);
 
 impl SignInTrust {
-    /// Parses the root CAs and the certificate revocation lists (CRLs). A CRL is ignored unless a root CA signed it.
+    /// Parses the root CAs and the certificate revocation lists (CRLs). Uses only the CRLs that a root CA has signed.
     /// Returns `None` if `ca_pem` has no certificate.
     pub fn new(ca_pem: &[u8], crls: &[u8]) -> Option<Self> {
         let root_cas: Vec<_> = CertificateDer::pem_slice_iter(ca_pem)

@@ -48,7 +48,7 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
     server.replace(&issue(&shop, node("lb1"))).unwrap();
     client.replace(&issue(&shop, node("lb2"))).unwrap();
     assert_ne!(server.certificate_details().serial, old_server_serial);
-    // Sign a CRL for both old certificates. A peer that installs it accepts only the renewed certificates.
+    // Sign a CRL that revokes both old certificates. A peer with this CRL accepts only the renewed certificates.
     let crl = sign_crl(
         &shop,
         None,
@@ -65,8 +65,8 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
         .await
         .unwrap();
 
-    // With the CRL, the server rejects the client's old certificate. `lazy_channel` was created before the renewal and
-    // connects only now, so it must present the new certificate.
+    // With the CRL, the server rejects the client's old certificate. `lazy_channel` was created before the renewal, but
+    // it connects only now. Its request succeeds only if it presents the new certificate.
     assert!(server.add_crl(crl.as_bytes()).unwrap());
     assert!(request_succeeds(&mut HealthClient::new(lazy_channel)).await);
     connect(&client, &target, ExpectedPeer::AnyNode)
@@ -257,7 +257,7 @@ async fn certificate_expiry_closes_user_connections_but_not_node_connections() {
     let shop = root_ca("shop");
     // `Ok` is an interceptor that admits every request.
     let test_server = serve_with(&issue(&shop, node("lb1")), Ok).await;
-    // Issue a user's and a node's certificate in the past, so that both expire in 4 s.
+    // Backdate a user certificate and a node certificate, so that both expire in 4 s.
     let issued_at = SystemTime::now() - CERTIFICATE_VALIDITY + Duration::from_secs(4);
     let target = test_server.address.to_string();
     let mut streams = Vec::new();
@@ -288,7 +288,8 @@ fn temporary_certificate_is_never_renewed() {
     };
     let issued = root_ca("shop").issue(&request).unwrap();
     let details = crate::certificate::parse_pem(&issued.certificate_pem).unwrap();
-    // Agents before 0.4.0 renew any certificate that they accept. They reject a URI with the segment `temporary`.
+    // Agents before 0.4.0 would renew any certificate that they accept. The `temporary` segment in the URI makes those
+    // agents reject this certificate.
     assert_eq!(details.sans, ["URI:spiffe://shop/temporary/admin/ada"]);
     assert_eq!(details.identity.as_ref().unwrap().principal, ada());
     assert!(IssueRequest::renewal_of(&details, CERTIFICATE_VALIDITY).is_err());

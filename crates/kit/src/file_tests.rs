@@ -7,23 +7,23 @@ use std::os::unix::fs::symlink;
 
 const OTHER_UID: u32 = 99;
 
-/// Creates the directories `home` and `etc` in a temporary directory, and returns all three. Returns `None` if the test
-/// does not run as root and must be skipped.
+/// Creates the directories `home` and `etc` in a temporary directory. Returns the temporary directory, `home` and
+/// `etc`. Returns `None` if the test does not run as root and must be skipped.
 ///
 /// `home` and its subdirectory `own` belong to `OTHER_UID`. `etc` and its file `victim` belong to root.
 fn untrusted_home() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
-    let root = tempfile::tempdir().unwrap();
-    if fs::metadata(root.path()).unwrap().uid() != 0 {
+    let temp_dir = tempfile::tempdir().unwrap();
+    if fs::metadata(temp_dir.path()).unwrap().uid() != 0 {
         return None;
     }
-    let (home, etc) = (root.path().join("home"), root.path().join("etc"));
+    let (home, etc) = (temp_dir.path().join("home"), temp_dir.path().join("etc"));
     fs::create_dir_all(home.join("own")).unwrap();
     fs::create_dir(&etc).unwrap();
     for path in [&home, &home.join("own")] {
         std::os::unix::fs::chown(path, Some(OTHER_UID), Some(OTHER_UID)).unwrap();
     }
     fs::write(etc.join("victim"), "root's").unwrap();
-    Some((root, home, etc))
+    Some((temp_dir, home, etc))
 }
 
 /// Creates a symlink that belongs to `OTHER_UID`.
@@ -63,7 +63,7 @@ fn remove_all_is_recursive_and_does_not_follow_symlinks() {
 
 #[test]
 fn files_created_by_root_belong_to_directory_owner() {
-    let Some((_root, home, _)) = untrusted_home() else {
+    let Some((_temp_dir, home, _)) = untrusted_home() else {
         return;
     };
     let nested = home.join("a/b");
@@ -77,10 +77,11 @@ fn files_created_by_root_belong_to_directory_owner() {
     }
 }
 
-/// Root writes a temporary (staged) file and renames it. Meanwhile, the other user swaps in symlinks to root's files.
+/// Root writes a *staged* (temporary) file in the other user's directory, and then renames it. Between these steps, the
+/// user substitutes symlinks that point to root's files. Root's files must not change.
 #[test]
-fn symlink_race_does_not_affect_target() {
-    let Some((_root, home, etc)) = untrusted_home() else {
+fn symlink_race_cannot_change_files_of_root() {
+    let Some((_temp_dir, home, etc)) = untrusted_home() else {
         return;
     };
     let (user_directory, victim) = (home.join("own"), etc.join("victim"));
@@ -106,7 +107,7 @@ fn symlink_race_does_not_affect_target() {
 
 #[test]
 fn root_does_not_follow_user_symlinks_to_root_files() {
-    let Some((_root, home, etc)) = untrusted_home() else {
+    let Some((_temp_dir, home, etc)) = untrusted_home() else {
         return;
     };
     let (dir_link, file_link) = (home.join("directory"), home.join("file"));
@@ -131,7 +132,7 @@ fn root_does_not_follow_user_symlinks_to_root_files() {
     for result in results {
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
-    // These operations act on the symlink itself, not on its target.
+    // The next two operations succeed, because they act on the symlink itself and not on its target.
     change_owner(&file_link, OTHER_UID, None).unwrap();
     write(&file_link, b"x", PUBLIC).unwrap();
     let victim = fs::metadata(etc.join("victim")).unwrap();
@@ -142,7 +143,7 @@ fn root_does_not_follow_user_symlinks_to_root_files() {
 
 #[test]
 fn hard_link_to_root_file_in_user_directory_is_rejected() {
-    let Some((_root, home, etc)) = untrusted_home() else {
+    let Some((_temp_dir, home, etc)) = untrusted_home() else {
         return;
     };
     let link_path = home.join("name");
@@ -155,17 +156,18 @@ fn hard_link_to_root_file_in_user_directory_is_rejected() {
 
 #[test]
 fn trusted_symlinks_are_followed() {
-    let Some((_root, home, etc)) = untrusted_home() else {
+    let Some((_temp_dir, home, etc)) = untrusted_home() else {
         return;
     };
-    // Root's own symlink is trusted.
+    // A symlink that belongs to root is followed.
     symlink("../home/own", etc.join("configs")).unwrap();
     write(&etc.join("configs/a"), b"a", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/a")).unwrap(), b"a");
-    // A user's symlink is trusted if it leads to a directory of that user.
+    // A user's symlink is followed if it leads to a directory of that user.
     untrusted_symlink(Path::new("own"), &home.join("current"));
     write(&home.join("current/b"), b"b", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/b")).unwrap(), b"b");
+    // `append` follows root's symlink to a file.
     symlink(home.join("own/a"), etc.join("log")).unwrap();
     append(&etc.join("log"), PUBLIC)
         .unwrap()
@@ -175,7 +177,7 @@ fn trusted_symlinks_are_followed() {
     // A symlink loop fails instead of hanging.
     symlink("loop", etc.join("loop")).unwrap();
     assert!(write(&etc.join("loop/x"), b"", PUBLIC).is_err());
-    // The magic links in `/proc` are followed too, although only the kernel can resolve them.
+    // The links in `/proc/self/fd` are followed too. They are *magic links*, which only the kernel can resolve.
     let directory = File::open(home.join("own")).unwrap();
     let fd = std::os::fd::AsRawFd::as_raw_fd(&directory);
     let path = PathBuf::from(format!("/proc/self/fd/{fd}/c"));

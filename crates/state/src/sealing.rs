@@ -14,10 +14,11 @@ use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Reconcile, Schedule};
 use crate::vault::{KeyChoice, Vault, VaultError, all_support_sealing};
 
-/// Retries are frequent, because a node without the key cannot serve TLS.
+/// The loop's schedule. Retries are frequent, because a node without the key cannot serve TLS.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
 
-/// The delay between erasures while this node is still fetching earlier revisions, which may be plaintext.
+/// The delay before plaintext revisions are erased again. The erasure is repeated while this node is still fetching
+/// earlier revisions, because those may be plaintext too.
 const ERASE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The start of every sealed revision that this version writes. Checking for it is cheaper than parsing each revision.
@@ -41,7 +42,8 @@ pub struct SealingLoop {
 /// The values from the cluster view that wake the loop when they change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct SealingInputs {
-    /// The term, if this node is the leader. A change of term can make the sealing write fail, so it triggers a retry.
+    /// The term, if this node is the leader. Writing the sealed secrets can fail if the term changes, so a new term
+    /// triggers a retry.
     leader_term: Option<Term>,
     all_support_sealing: bool,
     /// The number of live nodes. A node that becomes live may have a key that this node lacks.
@@ -72,7 +74,8 @@ impl SealingLoop {
 
     /// Seals the secrets if this node is the leader and all live nodes support sealing.
     async fn seal(&mut self) -> Outcome {
-        // The current revision is plaintext. Request an erasure, which runs once a sealed revision has replaced it.
+        // The current revision is plaintext, so mark an erasure as due. The erasure runs in a later round, once a
+        // sealed revision has replaced the current revision.
         self.conflicts_at_last_erasure = None;
         let view = Arc::clone(&self.view.borrow());
         if !view.leadership.is_leader() {
@@ -114,7 +117,8 @@ impl SealingLoop {
         Ok(())
     }
 
-    /// Requests the key of `document` from peers if it is missing. Returns whether this node now has the key.
+    /// Ensures that this node has the key that decrypts `document`, by requesting it from peers if necessary. Returns
+    /// whether this node now has the key.
     async fn ensure_key(&self, document: &Document) -> Result<bool, VaultError> {
         let key_id = match self.vault.read(Some(document)) {
             Ok(_) => return Ok(true),
@@ -123,7 +127,7 @@ impl SealingLoop {
             }
             Err(error) => return Err(error),
         };
-        // A peer responds with the key encrypted for this node's public key.
+        // A peer responds with the requested key, encrypted to this node's public key.
         let key_name = key_id.to_string();
         let own_public_key = self.vault.recipient().to_string();
         let import_key = |encrypted_key: &str| self.vault.import_key(&key_id, encrypted_key);

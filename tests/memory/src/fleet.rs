@@ -91,7 +91,7 @@ impl MemoryFleet {
     /// Starts node `number`, reusing its store if it has run before.
     pub async fn start_node(&mut self, number: usize) {
         let (id, address) = (node_id(number), node_address(number));
-        // If the node was stopped with `lose_machine`, its old connections are still open. Reset them.
+        // Reset the connections of the node's previous run. They are still open if `lose_machine` stopped that run.
         self.network.kill(address);
         let fleet_name = FleetName::new("shop").expect("invalid fleet name");
         let identity = Identity::node(fleet_name.clone(), id.clone());
@@ -154,7 +154,8 @@ impl MemoryFleet {
     /// Stops node `number` as if its machine had vanished. Its peers see timeouts, not resets. Returns the node's ID.
     pub fn lose_machine(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
-        // Move the node to partition side `usize::MAX`, which no running node uses.
+        // Isolate the node. `partition` moves it to a numbered side of the network, and no running node is on side
+        // `usize::MAX`.
         self.network.partition(&[node.address], usize::MAX);
         node.server_task.abort();
         node.id
@@ -167,7 +168,7 @@ impl MemoryFleet {
         }
     }
 
-    /// Returns the leader's number if all running nodes, including the leader, agree on the leader and the term.
+    /// Returns the leader's node number if all running nodes, including the leader, agree on the leader and the term.
     pub fn leader(&self) -> Option<usize> {
         let mut statuses = self.nodes().map(|node| node.view().leadership.clone());
         let first = statuses.next()?;

@@ -59,7 +59,8 @@ impl RestartedAgents {
         Self { keeps_seeds: true }
     }
 
-    /// Restarts the agents without seeds, so that they must find each other through their stored peer addresses.
+    /// Restarts the agents without seeds, which are the peer addresses in their configuration. The agents must then
+    /// find each other through the addresses in their stores.
     pub fn without_seeds() -> Self {
         Self { keeps_seeds: false }
     }
@@ -244,7 +245,7 @@ fn set_fd_limit(process: &Process, descriptors: u64) -> u64 {
     let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
     let limit = Rlimit {
         current: Some(descriptors),
-        // Keep the hard limit, which `process` inherited from this test.
+        // Leave the hard limit unchanged. `process` inherited it from the test process, so both have the same value.
         maximum: getrlimit(Resource::Nofile).maximum,
     };
     let previous = prlimit(pid, Resource::Nofile, limit);
@@ -253,8 +254,8 @@ fn set_fd_limit(process: &Process, descriptors: u64) -> u64 {
     previous.current.unwrap_or(descriptors)
 }
 
-/// Starts a second machine with a node's ID and a valid certificate. The fleet must reject the duplicate and keep the
-/// original.
+/// Starts a second machine with an existing node's ID and a valid certificate. The fleet must reject this duplicate and
+/// keep the original node.
 #[derive(Debug)]
 pub struct DuplicateNode {
     node: usize,

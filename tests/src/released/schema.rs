@@ -22,7 +22,7 @@ pub fn schema_lines(schema: &Value) -> BTreeSet<String> {
     walker.lines
 }
 
-/// Returns the lines for the schema changes that can make a previously valid spec invalid:
+/// Compares the [`schema_lines`] of two releases. Returns the lines that can make a previously valid spec invalid:
 ///
 /// - A type or value that `released` accepts and `current` does not.
 /// - A newly required property of an object that already exists in `released`.
@@ -35,7 +35,7 @@ pub fn breaking_changes<'a>(
         .partition(|line| line.ends_with(REQUIRED_SUFFIX));
 
     let is_accepted = |line: &String| {
-        // If the property now accepts any string, it also accepts each specific string that was released.
+        // A line for a specific string, such as `.mode: "tcp"`, is also covered by the line `.mode: string`.
         let any_string = line
             .split_once(": \"")
             .map(|(path, _)| format!("{path}: string"));
@@ -66,7 +66,7 @@ fn enum_variant(node: &Value) -> Option<(&String, &Value)> {
 struct SchemaWalker<'a> {
     schema: &'a Value,
     lines: BTreeSet<String>,
-    /// The definitions that are being visited. A reference to one of them is recursive, and is not followed.
+    /// The `$ref` targets that are being visited. A further `$ref` to one of them is recursive, and is not followed.
     ref_stack: Vec<&'a str>,
 }
 
@@ -88,7 +88,8 @@ impl<'a> SchemaWalker<'a> {
                 if combinator == "oneOf"
                     && let Some((name, value)) = enum_variant(subschema)
                 {
-                    // Do not list the variant's key as required. Otherwise, a new variant would count as breaking.
+                    // The schema marks each variant's key as required. Omit that line, because `breaking_changes`
+                    // would otherwise report a new variant as a newly required property.
                     self.lines.insert(format!("{path}: object"));
                     self.visit(&format!("{path}.{name}"), value);
                 } else {

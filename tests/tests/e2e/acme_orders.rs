@@ -14,7 +14,8 @@ use crate::EXIT_INVALID;
 
 const TLS_PORT: u16 = 8443;
 
-/// Returns a spec with port 80 for HTTP-01 challenges, and a TLS bind with a certificate for all node addresses.
+/// Returns a spec that binds port 80 for HTTP-01 challenges, and [`TLS_PORT`] with the ACME certificate `shop`. That
+/// certificate covers the IP addresses of all nodes.
 fn spec(fleet: &Fleet, pebble: &Pebble) -> String {
     let binds = format!(
         "    binds:\n      - {{address: node, port: 80}}\n      - {{address: node, port: {TLS_PORT}, tls: {{certificates: [shop]}}}}\n"
@@ -37,7 +38,7 @@ fn list_certificates(fleet: &Fleet) -> v1::ListCertificatesResponse {
     fleet.client().run(&args).expect_code(0).json()
 }
 
-/// Waits until all nodes present the same ACME certificate and it differs from `previous`. Returns its PEM.
+/// Waits until all nodes present the same ACME certificate, other than `previous`. Returns its PEM.
 fn wait_until_issued(fleet: &Fleet, previous: Option<&str>) -> String {
     wait_for(
         "all nodes present the new certificate",
@@ -160,7 +161,8 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
     };
     put("shop").expect_code(0);
     put("own").expect_code(0);
-    // Applying the spec puts `shop` under ACME management. Its uploaded certificate is served until the CA issues one.
+    // The spec makes `shop` an ACME certificate. The uploaded `shop` is served until the CA issues a replacement. From
+    // then on, uploading `shop` is rejected.
     fleet.apply_and_wait(1, &spec(&fleet, &pebble));
     let first = wait_until_issued(&fleet, None);
     put("shop").expect_failure(EXIT_INVALID, &["renews shop automatically"]);
@@ -197,6 +199,7 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
             let (new_thumbprint, after) = thumbprint_and_issuers();
             let listed = list_certificates(&fleet);
             // The thumbprint identifies the ACME account key. That key must change, but the list of CAs must not.
+            // `unrevoked` is empty once no revocation is pending.
             let is_done = new_thumbprint != thumbprint
                 && after == issuers_before
                 && listed.orders[0].unrevoked.is_empty();
@@ -226,7 +229,7 @@ enum Stage {
 #[test]
 #[ignore = "needs root"]
 fn leader_crash_leaves_no_duplicate_certificate_or_txt_record() {
-    // Give every agent the TSIG key of a Knot DNS server, so that any leader can publish DNS-01 challenges.
+    // Start a Knot DNS server, and give every agent its TSIG key, so that any leader can publish DNS-01 challenges.
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
     let knot = fleet.outside().run(|| Knot::start_at(outside, [].into()));

@@ -1,4 +1,7 @@
 //! Spec writes: forwarding through any agent, history, plans, edit commands, and rejected writes that leave no trace.
+//!
+//! `fleet.spec("first")` is a spec whose responses carry the *marker* `first` in the `x-marker` header. The marker
+//! shows which spec a node serves.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
@@ -42,10 +45,11 @@ fn write_through_a_follower_reaches_every_node() {
     );
 }
 
-/// Calls `write` while n1 is down, then restarts n1 and kills the leader. n1 becomes the leader without that change.
+/// Makes n1 the leader while it lacks the change that `write` makes. Calls `write` while n1 is down, then restarts n1
+/// and kills the current leader.
 ///
-/// A restarted node fetches missed changes after a quarter of its gossip interval. `fleet` must have a long gossip
-/// interval, so that the election happens before that fetch.
+/// A restarted node waits a quarter of its gossip interval before it fetches missed changes. `fleet` must have a long
+/// gossip interval, so that n1 is elected before that fetch.
 fn elect_n1_after_missed_write(fleet: &Fleet, write: impl FnOnce()) {
     fleet.kill_agent(1);
     let leader = fleet.wait_leader_among(&[2, 3]);
@@ -373,7 +377,7 @@ fn concurrent_server_edits_are_all_applied() {
     let servers = client.run(&["servers", "a"]).expect_code(0);
     assert!(servers.stdout.contains("a/n20"), "{servers}");
 
-    // Adding an existing server or backend fails if the values differ, and otherwise writes nothing.
+    // Adding an existing server or backend again writes nothing if the values are the same, and fails if they differ.
     let conflicting = client.run(&["server", "add", "a/n2", "10.9.9.3:80"]);
     assert!(
         conflicting
@@ -421,7 +425,7 @@ fn spec_that_fails_a_routing_test_is_rejected() {
         spec.replace("\nbackends:\n", "\nbackends:\n  - {name: other}\n")
     };
     fleet.apply_and_wait(1, &with_route("b.test"));
-    // Routing tests run even if only a route's host changes, which needs neither a reload nor validation by HAProxy.
+    // A change to a route's host needs neither a reload nor validation by HAProxy, but the routing tests still run.
     let rejected = client.apply(&with_route("a.test"), &[]);
     rejected.expect_failure(EXIT_INVALID, &["expected backend app, got backend other"]);
     fleet.apply_and_wait(1, &with_test("first", "app"));
@@ -438,10 +442,11 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     let forced = client.apply(&failing_spec, &["--without-tests", "--wait", "30s"]);
     forced.expect_code(0);
 
-    // Server edits skip routing tests, because servers do not affect the choice of backend.
+    // The committed spec now contains a failing test. Server edits still succeed: they skip routing tests, because
+    // servers do not affect the choice of backend.
     let add = ["server", "add", "app/more", "192.0.2.1:80", "--yes"];
     client.run(&add).expect_code(0);
-    // Other edits run the routing tests, so the failing test in the spec blocks them.
+    // Other edits run the routing tests, so they are rejected unless `--without-tests` is given.
     let change = ["backend", "set", "app", "balance=leastconn", "--yes"];
     client
         .run(&change)

@@ -2,6 +2,8 @@
 //!
 //! The sibling modules use this state: `next_step` starts tasks, `results` records their results, and `status` reports.
 //!
+//! - The *spec entry* has the type `CertificateOrder`, and variables named `order` hold it. In comments, an *order* is
+//!   always an ACME order at a CA.
 //! - An ACME CA is identified by its *directory* URL.
 //! - A certificate's *request* consists of its names, key type and ACME profile.
 //! - A *pending* order has been placed but not completed.
@@ -28,15 +30,16 @@ use crate::renewal_schedule::{
 
 /// No certificate is renewed automatically before it is this old, however short its lifetime.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
-/// After an early renewal, the new certificate must be this old before it is renewed. This prevents a renewal loop if a
-/// CA always suggests immediate renewal. The value respects Let's Encrypt's limit of one duplicate per 34 hours.
+/// A certificate that resulted from an early renewal must be this old before it is renewed in turn. This prevents a
+/// renewal loop if a CA always suggests immediate renewal. The value respects Let's Encrypt's limit of one duplicate
+/// certificate per 34 hours.
 const MIN_AGE_AFTER_EARLY_RENEWAL: SignedDuration = SignedDuration::from_hours(36);
 
 pub(super) struct ManagedCertificate {
     pub(super) name: CertificateName,
-    /// The spec entry. It is not an ACME order; the current ACME order is `progress.pending`.
+    /// The spec entry. The current ACME order is in `progress.pending`.
     pub(super) order: Arc<CertificateOrder>,
-    /// The CAs that the spec entry lists, in order of preference.
+    /// The CAs that the spec entry lists, the preferred CA first.
     pub(super) issuers: Vec<Issuer>,
     /// The places in the spec that reference the certificate. Updated only while the certificate is missing or failing.
     pub(super) users: Vec<String>,
@@ -58,7 +61,8 @@ pub(super) struct ManagedCertificate {
     /// A certificate that has been issued but not stored yet.
     pub(super) issued: Option<(Bundle, IssuanceRecord)>,
     pub(super) running: Option<RunningOrder>,
-    /// The position in the order queue: when this certificate became due, or when its last order task finished.
+    /// The time that determines this certificate's position among the certificates that wait for an order task. It is
+    /// when the certificate became due, or when its last order task finished.
     pub(super) queued_at: Option<Timestamp>,
     /// When to poll the pending order next, and a message that explains why the order is not complete yet.
     pub(super) next_poll: Option<(Timestamp, String)>,
@@ -126,8 +130,10 @@ impl ManagedCertificate {
         }
     }
 
-    /// Discards outdated progress after a change to the spec entry. The fleet's own backoffs are cancelled, because
-    /// the change may have fixed the failures. A CA's `Retry-After` still applies, unless the names changed.
+    /// Discards outdated progress after a change to the spec entry.
+    ///
+    /// The backoff after a failure is cancelled, because the change may have fixed the cause. A delay that a CA
+    /// demanded with `Retry-After` still applies, unless the certificate's names changed.
     fn discard_outdated_progress(&mut self, order: &CertificateOrder, now: Timestamp) {
         let progress = &mut self.progress;
         let request = order.request();
@@ -147,7 +153,8 @@ impl ManagedCertificate {
             progress.pending = None;
         }
 
-        // A backoff has the fleet's own delay (`until`) and the CA's (`retry_after`). Keep only the CA's, if unexpired.
+        // Each backoff has two deadlines: `until`, which the fleet chose, and `retry_after`, which the CA demanded.
+        // Keep a backoff only if `retry_after` is still in the future, and make its `until` expire now.
         progress
             .backoffs
             .retain(|_, backoff| backoff.retry_after > Some(now));
@@ -178,7 +185,8 @@ impl ManagedCertificate {
             self.renewal_info.reset();
         }
 
-        // Without a certificate the jitter is unused, so any seed will do.
+        // The jitter is seeded from the certificate's digest and the ACME account. The digest is empty if there is no
+        // certificate, but the jitter is then unused.
         let thumbprint = secrets.acme().map_or("", |account| &account.thumbprint);
         self.jitter = Jitter::new(sha256.map_or("", String::as_str), thumbprint);
 
@@ -197,8 +205,11 @@ impl ManagedCertificate {
         self.reschedule();
     }
 
-    /// Fills in the issuance record's `request`, which versions before 0.4.0 did not store. The scheduler needs the
-    /// request to detect a change of the ACME profile in the spec. `previous` is the record from the last read.
+    /// Fills in the `request` of the stored certificate's issuance record, if it is missing. Versions before 0.4.0 did
+    /// not store the request, but the scheduler needs it to detect a change of the ACME profile in the spec.
+    ///
+    /// `previous` is the record from the last [`Self::read_stored`]. Its request is reused if it is for the same
+    /// certificate. Otherwise, the spec entry's request is assumed, provided that the certificate matches the entry.
     fn complete_record(&mut self, previous: Option<IssuanceRecord>) {
         let Some(stored) = &mut self.stored else {
             return;
@@ -241,7 +252,7 @@ impl ManagedCertificate {
             return None;
         }
         let validity = self.stored.as_ref()?.validity();
-        // A certificate without `issued_at` was ordered before 0.4.0, and keeps the renewal time of that release.
+        // A certificate without `issued_at` was ordered before version 0.4.0. It keeps the older renewal schedule.
         let default_time = match self.record().and_then(|record| record.issued_at) {
             Some(_) => default_time(validity, self.jitter),
             None => legacy_time(validity),
@@ -259,7 +270,8 @@ impl ManagedCertificate {
         Some(time.max(earliest))
     }
 
-    /// Returns the renewal time that the CA suggests. Until the CA has responded, uses the previous leader's value.
+    /// Returns the renewal time that the CA suggests. Until this leader has fetched the renewal information, returns
+    /// the suggested time that a previous leader stored.
     fn suggested_time(&self) -> Option<Timestamp> {
         let validity = self.stored.as_ref()?.validity();
         let latest = self.renewal_info.latest.as_ref();
@@ -307,7 +319,7 @@ impl ManagedCertificate {
         self.skips_caa_check = false;
     }
 
-    /// Returns the progress if it has a pending order or a failure, which the next leader needs to know about.
+    /// Returns the progress if the next leader would need it. That is the case if an order is pending or failing.
     pub(super) fn progress_to_store(&self) -> Option<&OrderProgress> {
         let progress = &self.progress;
         let is_started = progress.failing_since.is_some() || progress.pending.is_some();

@@ -1,8 +1,11 @@
 //! The `RestoreBackup` RPC.
 //!
-//! The documents are written one by one, and the spec comes last. Even if a restore is interrupted, the fleet therefore
-//! never serves the restored spec without its hold, overrides, blocks and certificates. The steps before the spec only
-//! add entries that the fleet lacks, so an interrupted restore can be repeated.
+//! A restore may put the fleet on *hold*. A fleet on hold leaves DNS records, VIPs, Elastic IPs and ACME orders alone,
+//! so that it does not compete with the original fleet, which may still be running.
+//!
+//! The documents are written one by one, and the spec comes last. Even after an interrupted restore, the fleet
+//! therefore never serves the restored spec without the hold, overrides, blocks and certificates. The writes before the
+//! spec only add entries that the fleet lacks, so an interrupted restore can be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +29,7 @@ use crate::trust::rpc::TrustApi;
 /// The maximum number of names in one warning.
 const MAX_LISTED: usize = 10;
 
-/// Restores a backup into this fleet. If needed, puts the fleet on *hold*, so that it does not compete with the
-/// original fleet for DNS records, addresses and ACME certificates.
+/// Restores a backup into this fleet, and puts the fleet on hold if [`hold::is_needed`] requires that.
 pub(crate) async fn restore(
     trust: &TrustApi,
     changes: &Changes,
@@ -52,7 +54,8 @@ pub(crate) async fn restore(
     let replaced_revision = optional("replaced_revision", &request.replaced_revision)?;
     check_target(fleet, &backup, replaced_revision)?;
     let loaded = changes.read_backup(&backup)?;
-    // If the fleet is on hold, it does not manage the addresses in its spec. It then counts as having no active spec.
+    // The *active* spec is the spec whose DNS records and addresses this fleet manages now. A fleet that is already on
+    // hold manages nothing, so it has no active spec.
     let active = fleet.specs.newest().filter(|_| !fleet.is_on_hold());
     let active_spec = active.as_ref().map(|active| &active.spec);
     let needs_hold = hold::is_needed(active_spec, &loaded.spec, request.take_over)?;
@@ -60,7 +63,8 @@ pub(crate) async fn restore(
     revocations::restore(trust, &backup).await?;
     // The order of the next steps matters:
     // 1. Store the certificates, because HAProxy needs them to validate the spec.
-    // 2. Validate the spec. A hold releases a running fleet's addresses, so an invalid spec must fail before step 3.
+    // 2. Validate the spec. An invalid spec must fail before step 3, because a hold makes a running fleet release its
+    //    addresses.
     // 3. Store the overrides, including the hold, and the blocks.
     // 4. Store the remaining secrets. They include the ACME account, which must not be stored before the hold.
     // 5. Store the spec.
@@ -100,7 +104,7 @@ fn check_target(
     backup: &Backup,
     replaced_revision: Option<Revision>,
 ) -> Result<(), Failure> {
-    // DNS records, health checks and discovery queries contain the fleet's name.
+    // The fleet names must match, because DNS records, health checks and discovery queries contain the name.
     if backup.fleet != fleet.name {
         let (original, name) = (&backup.fleet, &fleet.name);
         let problem = format!(
@@ -127,8 +131,10 @@ async fn restore_overrides(
     let fleet = &trust.fleet;
     let now_ms = now_ms();
     let mut restored = backup.overrides.clone().without_expired(now_ms);
-    // A node's removal revokes its certificate. If the root CAs differ, this fleet rejects that certificate anyway, so
-    // the removal is dropped. It is also dropped if a current member has the same name: that member is a new machine.
+    // `removed` lists the nodes that were removed from the original fleet. Such a record revokes the node's
+    // certificate. Drop the record in two cases:
+    // - This fleet has another root CA, so it rejects the old certificate anyway.
+    // - A current member has the same node ID. That member is a new machine, and must not be locked out.
     let shares_root_ca = revocations::shares_root_ca(trust, backup);
     restored
         .removed
@@ -175,8 +181,8 @@ async fn restore_secrets(
     intent: &WriteIntent,
 ) -> Result<Vec<String>, Failure> {
     let current = trust.fleet.secrets.decrypt_newest()?;
-    // An access key is restored only into a new fleet, and only if its user is still trusted. If an existing fleet
-    // lacks a key, an admin may have removed the key on purpose.
+    // Access keys are the credentials for the ELB API. A key is restored only into a new fleet, and only if the key's
+    // user is still trusted. An existing fleet gets no keys back, because an admin may have removed them on purpose.
     let credentials = trust.revocations.credentials();
     let skipped_keys = secrets.access_keys().iter().filter(|(id, key)| {
         let is_restorable =
@@ -210,7 +216,7 @@ async fn restore_secrets(
     Ok(warnings)
 }
 
-/// Adds the `secrets` that the fleet lacks. If there are any, fails unless a quorum stores them.
+/// Adds the `secrets` that the fleet lacks. Fails if a write was needed and no quorum stored it.
 async fn store_secrets(
     trust: &TrustApi,
     secrets: &Secrets,
@@ -221,7 +227,8 @@ async fn store_secrets(
     require_committed(written.is_none_or(|written| written.committed), "secrets")
 }
 
-/// Warns about overrides that have expired since the backup. The affected nodes and servers return to service.
+/// Warns about overrides that have expired since the backup. They are not restored, so the affected nodes and servers
+/// return to service.
 fn expiry_warning(backup: &Backup) -> Option<String> {
     let Overrides { nodes, servers, .. } = &backup.overrides;
     let now_ms = now_ms();

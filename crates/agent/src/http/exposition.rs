@@ -42,14 +42,15 @@ pub(crate) enum MetricType {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FamilyFilter {
-    /// Whether each explicitly named family is included.
+    /// The rule for each explicitly named family: `true` to include it, `false` to exclude it.
     rules: BTreeMap<String, bool>,
     /// Whether families without a rule are excluded.
     is_allow_list: bool,
 }
 
 impl FamilyFilter {
-    /// Adds a rule: `NAME` includes a family, and `-NAME` excludes it. Any inclusion makes the filter an allow list.
+    /// Adds a rule: `NAME` includes a family, and `-NAME` excludes it. Once any rule includes a family, all families
+    /// without a rule are excluded.
     pub(crate) fn add_rule(&mut self, name: &str) {
         let (name, is_included) = match name.strip_prefix('-') {
             Some(name) => (name, false),
@@ -81,7 +82,8 @@ pub(crate) struct Exposition {
     current_chunk: String,
     /// The name of the current family's samples, including any `_total` suffix.
     sample_name: String,
-    /// The label names that `catalog` defines for the current family. `None` if the family is one of HAProxy's.
+    /// The label names that `catalog` defines for the current family. `None` if the family is an HAProxy metric,
+    /// because `catalog` lists only the agent's own metrics.
     label_names: Option<&'static [&'static str]>,
     filter: FamilyFilter,
     /// Whether the current family passes the filter. If not, its samples are discarded.
@@ -159,7 +161,8 @@ impl Exposition {
         Labels(encoded)
     }
 
-    /// Writes a sample of the current family. For a [`Metric`], `labels` must match its label names, in the same order.
+    /// Writes a sample of the current family. If [`Self::metric`] started the family, `labels` must have exactly the
+    /// metric's label names, in the same order.
     pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
         let names = labels.iter().map(|(name, _)| name);
         debug_assert!(self.label_names.is_none_or(|expected| names.eq(expected)));
@@ -167,6 +170,7 @@ impl Exposition {
         self.sample_with(&labels, &[], &value.to_string())
     }
 
+    /// Like [`Self::sample`], but takes pre-encoded `labels`, followed by the `extra` labels of this sample.
     pub(crate) fn sample_with(
         &mut self,
         labels: &Labels,

@@ -2,6 +2,9 @@
 //!
 //! New nodes connect to a dedicated port ([`super::join_listener`]). The fleet's intermediate CA signs certificates.
 //! If the fleet has no such CA, this node signs with its *per-node* CA, from the `issuer` section of `agent.toml`.
+//!
+//! Revoking a node or user records a *cutoff* time. Certificates that the node or user has held since before the
+//! cutoff are invalid.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -122,8 +125,8 @@ impl Enrollment {
             )
         })?;
 
-        // Store only the digest of the secret. Also record the certificate of the token's creator, `author`, so that
-        // revoking that certificate cancels the token.
+        // Store only the digest of the secret. Also record the certificate of `author`, the user who creates the token.
+        // Revoking that certificate cancels the token.
         let (id, secret) =
             JoinToken::generate_secret().map_err(|error| Failure::Internal(error.to_string()))?;
         let stored = StoredToken {
@@ -196,8 +199,8 @@ impl Enrollment {
         result
     }
 
-    /// Issues a certificate with the same names as the caller's. Renewal is allowed only in the last third of the
-    /// lifetime, so that a thief cannot extend a stolen certificate right away.
+    /// Issues a certificate with the same names as the caller's current certificate. Renewal is allowed only in the
+    /// last third of the current certificate's lifetime, so that a thief cannot extend a stolen certificate right away.
     fn try_renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
         let details = certificate::parse_der(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
@@ -216,8 +219,8 @@ impl Enrollment {
         };
         let same_names = IssueRequest::renewal_of(&details, valid_for)
             .map_err(|error| Failure::Internal(error.to_string()))?;
-        // `held_since` is when this node or user got its first certificate. A revocation is compared with that time, so
-        // copying it keeps a renewal from evading the revocation.
+        // `held_since` is when the caller got its first certificate. The renewed certificate keeps that time, so a
+        // revocation with a later cutoff covers the renewed certificate too.
         let issue_request = IssueRequest {
             held_since: Some(details.held_since),
             ..same_names
@@ -281,9 +284,8 @@ impl Enrollment {
         }
 
         let node = self.resolve_node_id(&token, requested_id)?;
-        // Reject the token if the node was revoked after the token was created. A revocation invalidates the node's
-        // certificates from before a *cutoff* time, `revoked_before`. The token stores the latest cutoff that existed
-        // at its creation, as `revoked_up_to_ms`. A later cutoff means that the revocation is newer than the token.
+        // Reject the token if the joining node was revoked after the token was created. `revoked_before` is the joining
+        // node's cutoff. `revoked_up_to_ms` is the latest cutoff of any node or user when the token was created.
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(JoinTokenError::Revoked(node).into());

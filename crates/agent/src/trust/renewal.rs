@@ -1,11 +1,12 @@
 //! Reloads and renews this node's certificate without a restart.
 //!
 //! The certificate, key and root CAs are reloaded whenever their files change. If the files are invalid, the previous
-//! credentials stay in use and `hafleet status` reports the error. This happens briefly during a normal replacement,
-//! because the files are replaced one by one.
+//! credentials stay in use and `hafleet status` reports the error. The files are briefly invalid even during a normal
+//! replacement, because they are replaced one by one.
 //!
-//! The node renews its own certificate with the *fleet's intermediate CA*, whose key all nodes share through the
-//! secrets. It renews in the last third of the certificate's lifetime, or immediately if a different CA issued it.
+//! The node renews its own certificate with the *fleet's intermediate CA*. That CA and its key are in the secrets
+//! document, so every node has them. The node renews in the last third of the certificate's lifetime, or immediately if
+//! a different CA issued the certificate.
 //!
 //! A fleet without that shared CA may have *per-node CAs*, each configured in one node's `agent.toml`. A node then
 //! requests its new certificate from any live node that has a per-node CA.
@@ -135,7 +136,8 @@ impl RenewalLoop {
         Ok(())
     }
 
-    /// Describes the certificate for the node's report. A revocation is reported in place of `error`.
+    /// Describes the certificate for the node's report. If the certificate is revoked, the report shows the revocation
+    /// instead of `error`.
     fn certificate_state(&self, error: Option<&str>) -> CertificateState {
         let details = self.credentials.certificate_details();
         let is_revoked = self
@@ -171,11 +173,13 @@ impl RenewalLoop {
         }
     }
 
-    /// Moves a *pending* CA into the fleet's secrets. A pending CA is a fleet's intermediate CA that is still in this
-    /// node's local files. `current_ca` is the CA that this node signs with: the CA in the secrets or the pending CA.
+    /// Moves a *pending* CA into the secrets. A new intermediate CA for the fleet starts out as local files on one
+    /// node, and is pending while those files exist.
     ///
-    /// The move takes two rounds of the loop. The first round sends the pending CA to the leader. A later round finds
-    /// `current_ca` in the secrets, and deletes the local files so that the key does not stay on disk.
+    /// The move takes two rounds of the loop:
+    ///
+    /// 1. The secrets have no usable CA, so `current_ca` is the pending CA. This node sends it to the leader.
+    /// 2. `current_ca` comes from the secrets. This node deletes the local files, to remove the key from its disk.
     async fn store_pending_ca(
         &self,
         current_ca: Option<&IntermediateCa>,
@@ -212,8 +216,10 @@ impl RenewalLoop {
         Ok(StoreCaOutcome::Done)
     }
 
-    /// Rejects the old certificates of nodes that were permanently removed more than [`REJOIN_GRACE_PERIOD_MS`] ago. A
-    /// removal is permanent if an operator requested it (`Forgotten`) or the node's EC2 instance was terminated.
+    /// Treats the certificates of permanently removed nodes as revoked, once [`REJOIN_GRACE_PERIOD_MS`] has passed.
+    ///
+    /// A removal is permanent if an operator requested it (`Forgotten`), or if the node's EC2 instance was terminated.
+    /// Only certificates that the node has held since before its removal are affected.
     fn reject_removed_nodes(&self) {
         let overrides = self.writer.fleet.overrides.newest();
         let cutoff_ms = now_ms().saturating_sub(REJOIN_GRACE_PERIOD_MS);
@@ -233,16 +239,16 @@ impl RenewalLoop {
 
     /// Renews this node's certificate if it is due, or if `ca` did not sign it. `ca` is the fleet's intermediate CA.
     ///
-    /// If `ca` is `None`, the renewal is requested from a node with a per-node CA. In that case, a certificate that a
-    /// root CA issued directly is not renewed.
+    /// If the fleet has no intermediate CA, a node with a per-node CA is asked for the renewal. Per-node CAs are used
+    /// only if an intermediate CA, and not a root CA, issued the current certificate.
     async fn renew_if_due(&mut self, ca: Option<&IntermediateCa>) -> Result<(), String> {
         let details = self.credentials.certificate_details();
         let now = Timestamp::now();
         // A certificate that is not valid yet, for example after a clock step, is also due.
         let is_due = now >= details.renewable_from() || now < details.not_before;
         let ca_serial = ca.map(|ca| ca.details().serial.clone());
-        // Skip the renewal if the same CA has only just renewed the certificate. The check uses the wall clock, so that
-        // a clock step in either direction allows an immediate renewal.
+        // Skip the renewal if the same CA has only just renewed the certificate. The interval is measured on the wall
+        // clock. A clock step can invalidate the new certificate, and the step then also ends the interval.
         if let Some((renewed_at, last_ca_serial)) = &self.last_renewal
             && now.duration_since(*renewed_at).abs() < MIN_RENEWAL_INTERVAL
             && *last_ca_serial == ca_serial
@@ -308,7 +314,7 @@ impl Reconcile for RenewalLoop {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        // Re-establish the directory watches. This is unrelated to renewing the certificate.
+        // Recreate any directory watch that was lost. `DirectoryWatch::renew` has nothing to do with certificates.
         for watch in &mut self.watches {
             watch.renew();
         }

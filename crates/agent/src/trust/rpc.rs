@@ -1,6 +1,7 @@
 //! RPC handlers for certificate revocation lists (CRLs), join tokens, the intermediate CA and renewal.
 //!
-//! In these RPCs, a token's `issuer` is the node that stores it. A CRL's `authority` is the CA that signed it.
+//! The API uses `issuer` in two senses. A join token's `issuer` field is the node that stores the token. In the RPC
+//! name `PutIssuer`, it means the intermediate CA. A CRL's `authority` field is the CA that signed the CRL.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,8 +41,10 @@ pub(crate) async fn publish_revocations(
     Ok(Response::new(published))
 }
 
-/// Adds the CRL `list` (DER or PEM), and waits briefly for the peers to receive it. The wait protects the caller's next
-/// write, which may contain a new private key. A revoked node could fetch that key from a peer that lacks the CRL.
+/// Adds the CRL `list` (DER or PEM), and waits briefly for the peers to receive it.
+///
+/// The wait matters because the caller may store a new private key right after this call. A revoked node could fetch
+/// that key from a peer that does not have the CRL yet.
 pub(crate) async fn publish_crl(
     trust: &TrustApi,
     list: &[u8],
@@ -64,7 +67,8 @@ pub(crate) async fn publish_crl(
     })
 }
 
-/// Returns this node's DER-encoded CRLs of one CA: the newest in `list`, and the rest in `others`.
+/// Returns the DER-encoded CRLs that this node has from the requested CA. The response has the newest CRL in `list`,
+/// and the rest in `others`.
 pub(crate) async fn get_revocations(
     trust: &TrustApi,
     request: Request<v1::GetRevocationsRequest>,
@@ -168,8 +172,8 @@ pub(crate) async fn remove_token(
     Err(Failure::UnknownToken(id).into())
 }
 
-/// Handles `PutIssuer` on the leader: stores the fleet's intermediate CA. The RPC is unrelated to a token's `issuer`.
-/// Only a user, not a node, may replace a CA that is still valid.
+/// Stores the fleet's intermediate CA. Runs on the leader. Only a user, not a node, may replace a CA that is still
+/// valid.
 pub(crate) async fn put_issuer(
     trust: &TrustApi,
     request: Request<v1::PutIssuerRequest>,
@@ -233,9 +237,10 @@ pub(crate) async fn renew(
 }
 
 impl TrustApi {
-    /// Rechecks the certificate of `caller` before a call that grants long-term access, and returns its details.
+    /// Verifies that the certificate of `caller` is not revoked, and returns the certificate's details. Calls that
+    /// grant long-term access use this extra check.
     ///
-    /// The agent may have missed revocations while it was down, so this first waits for the CRLs of reachable peers.
+    /// The agent may have missed revocations while it was down, so it first waits for the CRLs of reachable peers.
     pub(crate) async fn confirm_caller(
         &self,
         caller: &Caller,
@@ -282,7 +287,8 @@ impl TrustApi {
         peer.create_token(request).await
     }
 
-    /// Returns the live peers that accept joins. These peers have their own intermediate CA or a valid join token.
+    /// Returns the live peers that accept joins. A peer accepts joins if its `agent.toml` configures an intermediate
+    /// CA, or if it stores a valid join token.
     fn peers_accepting_joins(&self) -> Vec<NodeId> {
         let view = self.fleet.cluster.view();
         let view = view.borrow();

@@ -66,7 +66,7 @@ fn added_server_matches_style_of_previous_item() {
         diff_lines(&[edit(Action::Add, "api/z", server)]),
         ["+  - name: z", "+    address: 10.0.0.9", "+    port: 8080"]
     );
-    // If the server list is missing or in flow style, check only that the edit succeeds.
+    // `empty` has no server list, and `bracketed` has a flow-style list. For these, check only that the edit succeeds.
     for backend in ["empty", "bracketed"] {
         let path = format!("{backend}/z");
         assert!(!diff_lines(&[edit(Action::Add, &path, server)]).is_empty());
@@ -115,7 +115,7 @@ fn several_edits_are_applied_together() {
 }
 
 #[test]
-fn repeated_edit_is_idempotent() {
+fn adding_an_existing_server_or_removing_a_missing_one_changes_nothing() {
     let same_fields = r#"{"address": "10.0.0.1", "port": 80}"#;
     let edits = [
         edit(Action::Add, "app/a", same_fields),
@@ -287,7 +287,7 @@ backends:
         text.replace("leastconn", "random")
     );
 
-    // If the anchored item is removed, the anchor and its value replace the first alias.
+    // Removing `a` would break the aliases. The anchor and its value therefore move to the first alias, in `b`.
     assert_eq!(
         edited(text, &[edit(Action::Remove, "a", "")]),
         "\
@@ -310,7 +310,8 @@ fn spec_with_70000_lines_can_be_edited() {
         edit(Action::Set, "api", r#"{"balance": "leastconn"}"#),
         edit(Action::Remove, "empty", ""),
     ];
-    // Make the same changes to the short and the long spec. The results must differ only by the padding.
+    // Apply the edits to the short and the long spec, and also add an entry to `files` in each. The results must differ
+    // only by the padding.
     let expected = files::with_entry(&edited(SPEC, &edits), "a.map").unwrap();
     let actual = files::with_entry(&edited(&text, &edits), "a.map").unwrap();
     assert_eq!(actual.replacen(&padding, "", 1), expected);

@@ -66,7 +66,7 @@ pub(super) fn append(
         let entry = format!(", {}", flow_text());
         return vec![Splice::insert(last.value.range.end, entry)];
     }
-    // The new entry gets its own line, aligned with the last entry and in the same style.
+    // The new entry gets its own line. It is aligned with the last entry, and written in that entry's style.
     let column = source.column(last.start);
     let mut splices = Vec::new();
     let entry = if collection.is_block() {
@@ -89,7 +89,7 @@ pub(super) fn append(
     splices
 }
 
-/// Replaces the value of `entry`, which belongs to `collection`. A comment after the key stays on the key's line.
+/// Replaces the value of `entry`, an entry of `collection`. A comment after the key stays on the key's line.
 pub(super) fn replace(
     source: Source<'_>,
     collection: &Node<'_>,
@@ -100,7 +100,7 @@ pub(super) fn replace(
     let Some(indicator_end) = entry.indicator_end else {
         return vec![replace_without_indicator(source, collection, entry, value)];
     };
-    // The new value as block-style lines below the key, or `None` if it is written in flow style.
+    // `block_lines` is the new value in block style, to go below the key. It is `None` if the value needs flow style.
     let block_lines = if collection.is_block() && entry.key.is_some() {
         format::nested_lines(value, source.column(entry.start))
     } else {
@@ -132,7 +132,7 @@ pub(super) fn replace(
         let text = format!("{space}{}", format::flow(value));
         return vec![Splice::new(old.range.clone(), text)];
     };
-    // The value moves from the key's line to the lines below it.
+    // The old value is on the key's line, and the new value goes on the lines below the key.
     vec![
         Splice::delete(source.skip_blanks_back(old.range.start)..old.range.end),
         Splice::insert(source.line_end(old.range.end), format!("\n{lines}")),
@@ -193,8 +193,9 @@ fn remove_block_entry(
         return Splice::delete(entry.start..next_content);
     }
     if previous.is_some_and(|previous| previous.value.ends_with_block_scalar()) {
-        // The previous entry ends with a block scalar (`|` or `>`), which would absorb empty lines and indented
-        // comments. Remove the following empty lines too, and indent the next line no deeper than the removed entry.
+        // The previous entry ends with a block scalar (`|` or `>`). Once this entry is gone, any empty lines or deeply
+        // indented comments after it would become part of that scalar. Therefore delete the empty lines too, and indent
+        // the next line no deeper than the removed entry.
         let column = source.column(next_content).min(source.column(entry.start));
         return Splice::new(start..next_content, " ".repeat(column));
     }
@@ -206,8 +207,8 @@ fn remove_flow_entry(
     entry: &Entry<'_>,
     previous: Option<&Entry<'_>>,
 ) -> Vec<Splice> {
-    // If the entry has its own lines, remove them entirely. Otherwise remove the entry and the blanks on one side of
-    // it, but keep the line's indentation.
+    // If the entry has its own lines, remove those lines entirely. Otherwise, remove the entry and the spaces on one
+    // side of it. The line's indentation is never removed.
     let range = if has_own_lines(source, entry) {
         source.line_start(entry.start)..source.next_line_start(entry.end())
     } else if entry.comma_end.is_some() && !source.ends_line(entry.end()) {
@@ -217,7 +218,8 @@ fn remove_flow_entry(
     } else {
         source.skip_blanks_back(entry.start)..entry.end()
     };
-    // Only the last entry can lack a comma. The previous entry then becomes the last, so remove its comma too.
+    // An entry without a comma is the last entry. Removing it makes the previous entry the last, so remove the comma
+    // after the previous entry too.
     if entry.comma_end.is_none()
         && let Some(comma_end) = previous.and_then(|previous| previous.comma_end)
     {

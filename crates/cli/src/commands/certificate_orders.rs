@@ -1,5 +1,7 @@
-//! Shows and triggers the renewal of ACME certificates, for `hafleet certificate list` and `renew`. An *order* is the
-//! renewal state of one certificate. `order.names` are its domains, and `order.issuers` are the ACME CAs to try.
+//! Shows and triggers the renewal of ACME certificates, for `hafleet certificate list` and `renew`.
+//!
+//! An *order* ([`v1::CertificateOrder`]) is the renewal state of one certificate. `order.name` is the certificate's
+//! name, `order.names` are its domains, and `order.issuers` are the ACME CAs to try.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +33,7 @@ pub(super) async fn list(client: &mut Client) -> Vec<v1::CertificateOrder> {
     }
 }
 
-/// Orders certificates immediately, even if they are not due.
+/// Renews certificates immediately, even if they are not due.
 pub(super) async fn renew(
     message: v1::OrderCertificateRequest,
     target: &Target,
@@ -129,7 +131,7 @@ fn unissued_row(order: &v1::CertificateOrder, now: Timestamp) -> Vec<(String, To
     ]
 }
 
-/// Formats the details of `order` that are too long for a table cell. They are printed below the table.
+/// Formats the lines about `order` that are printed below the table, because they are too long for a table cell.
 fn format_problems(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
     let next_attempt = order.next_attempt.as_ref().and_then(to_timestamp);

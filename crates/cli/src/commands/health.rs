@@ -37,13 +37,13 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         status.fleet, status.node_id
     )];
 
-    // Describe the most serious problems in full, and list only the IDs of the rest.
-    let serious_problems: Vec<_> = with_level(Level::Critical)
+    // Show the first few problems in full, critical problems before warnings. For the rest, list only the IDs.
+    let critical_and_warnings: Vec<_> = with_level(Level::Critical)
         .chain(with_level(Level::Warning))
         .collect();
     let now = status.at.as_ref().map_or(0, |time| time.seconds);
-    let detailed_count = serious_problems.len().min(MAX_DETAILED_PROBLEMS);
-    let (detailed, remaining) = serious_problems.split_at(detailed_count);
+    let detailed_count = critical_and_warnings.len().min(MAX_DETAILED_PROBLEMS);
+    let (detailed, remaining) = critical_and_warnings.split_at(detailed_count);
     for problem in detailed {
         lines.extend(format_problem(problem, now, width));
     }
@@ -60,7 +60,7 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         lines.push(wrap(&line, INDENT, width));
     }
 
-    // List each ID once, in display order, for the `hafleet explain` hint.
+    // Suggest `hafleet explain` for the problems that were shown in full. Several problems can have the same ID.
     let mut ids: Vec<&str> = Vec::new();
     for problem in detailed {
         if !ids.contains(&problem.id.as_str()) {
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn long_problem_list_is_truncated() {
         let output = format_health(&status(vec![problem("a", Level::Warning); 9]), None);
-        // The summary, five problems of three lines each, "and 4 more" and the `explain` command.
+        // One summary line, three lines for each of five problems, and the "and 4 more" and `hafleet explain` lines.
         assert_eq!(output.lines().count(), 1 + 5 * 3 + 2);
         assert!(output.contains("and 4 more"), "{output}");
     }

@@ -44,7 +44,7 @@ pub(crate) async fn status(
         };
         match update {
             Some(status) => {
-                // Colour support indicates that the terminal also understands the escape sequence to clear the screen.
+                // Clear the screen only if colours are enabled, because clearing also needs an ANSI escape sequence.
                 if printer.is_human_readable() && print::has_colour() {
                     print::clear_screen()?;
                 }
@@ -112,7 +112,7 @@ pub(super) fn format_status(status: &v1::FleetStatus) -> String {
         .clone()
         .filter(|node| node.liveness() == node_status::Liveness::Live)
         .count();
-    // A seed is a configured peer address. Seeds that were never reached still count as nodes.
+    // A seed is a peer address in the agent configuration. Each seed that was never reached counts as one more node.
     let unreached_seeds = status.unmet_seeds.len();
     let mut lines = vec![
         format!("leader  {leader}"),
@@ -173,7 +173,8 @@ fn format_floating_ip(status: &v1::AddressStatus) -> String {
 
 const MAX_LISTED_TEAMS: usize = 5;
 
-/// Formats one line for each of the most recently changed teams. A final line gives the number of other teams.
+/// Formats one line for each of the first few `teams`, and a final line with the number of remaining teams. The agent
+/// lists the most recently changed teams first.
 fn format_teams(teams: &[v1::TeamStatus]) -> Vec<String> {
     let mut lines: Vec<_> = teams
         .iter()
@@ -211,8 +212,8 @@ fn format_team(team: &v1::TeamStatus) -> String {
 
 const MAX_LISTED_CONFLICTS: usize = 5;
 
-/// Formats the revisions that were lost in conflicts, newest first. Revisions that a joining node brought from another
-/// fleet get a separate line.
+/// Formats the spec revisions that lost a conflict, newest first. One line lists this fleet's revisions. A second line
+/// lists the revisions that a joining node brought from another fleet.
 fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
     let (from_other_fleets, from_this_fleet): (Vec<_>, Vec<_>) = status
         .conflicts
@@ -243,7 +244,7 @@ fn format_revision_list(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
 
 const MAX_LISTED_REMOVED_NODES: usize = 5;
 
-/// Formats the nodes that left or were removed and have not rejoined, most recent first.
+/// Formats the nodes that left or were removed, most recent first. Omits those that have rejoined since.
 fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
     let has_rejoined =
         |removed: &&v1::RemovedNode| status.nodes.iter().any(|node| node.id == removed.node_id);
@@ -353,7 +354,8 @@ fn is_canary(node: &v1::NodeStatus) -> bool {
     !node.tries.is_empty()
 }
 
-/// Describes the node's *local configuration*, which a user has set on that node to replace the fleet's spec.
+/// Describes the node's *local configuration*: a configuration that a user has set on that node alone, and that runs
+/// instead of the fleet's spec.
 fn local_config_note(node: &v1::NodeStatus) -> Option<String> {
     let config = node.own_configuration.as_ref()?;
     if is_canary(node) {
@@ -407,7 +409,8 @@ fn state_cell(node: &v1::NodeStatus) -> (String, Tone) {
         (true, false) => ("live".to_owned(), Tone::Good),
         (false, _) => ("dead".to_owned(), Tone::Bad),
     };
-    // `removed` marks a node that was removed and has reconnected. It counts toward the quorum only after readmission.
+    // `removed` marks a node that was removed from the fleet and has reconnected since. It does not count toward the
+    // quorum until it is readmitted.
     if node.removed {
         label.push_str(", not in quorum yet");
         tone = Tone::Warning;
@@ -509,7 +512,7 @@ fn clock_problem(node: &v1::NodeStatus) -> Option<String> {
 fn node_problem(node: &v1::NodeStatus) -> Option<String> {
     if node.liveness() != node_status::Liveness::Live {
         return Some(match node.liveness_reason.as_str() {
-            // The reason that agents report for a node that shut down cleanly.
+            // Agents report this exact text for a node whose agent shut down cleanly.
             "it has left" => format!(
                 "{}: agent was stopped; HAProxy may still be serving",
                 node.id

@@ -1,5 +1,8 @@
-//! Tests of gossip frame validation, with manually encoded messages of the `chitchat` gossip library. A *digest* lists
-//! the version of each node's state that the sender has. A *delta* carries the values that the receiver lacks.
+//! Tests of gossip frame validation. A *frame* is one encoded message of the `chitchat` gossip library, and these tests
+//! encode their messages manually.
+//!
+//! A message can carry a digest, a delta or both. A *digest* lists, for each node, the latest version that the sender
+//! knows. A *delta* carries the key-value pairs that the receiver lacks.
 
 use chitchat::Serializable;
 use proptest::prelude::*;
@@ -15,7 +18,7 @@ const UNKNOWN_MESSAGE_TYPE: u8 = 9;
 const LOCAL_GENERATION: u64 = 5;
 /// The deletion status of a key that is not deleted.
 const STATUS_SET: u8 = 0;
-/// The counters in a digest (see [`Message::digest`]) for a node that has sent one heartbeat and no values.
+/// The digest counters (see [`Message::digest`]) of a node with one heartbeat and no key-value pairs.
 const HEARTBEAT_ONLY: [u64; 3] = [1, 0, 0];
 
 /// Returns the rules with which [`local_node`], a member of the fleet `shop`, validates incoming frames.
@@ -175,7 +178,8 @@ fn delta_with_too_low_max_version_is_rejected() {
     );
 }
 
-/// If this test fails, chitchat has been fixed, and `FrameRules` no longer needs to reject such a delta.
+/// Shows the chitchat bug that the previous test guards against: a delta whose maximum version is below one of its
+/// values' versions causes a panic. If this test fails, chitchat is fixed and `FrameRules` can accept such a delta.
 #[test]
 fn delta_with_too_low_max_version_panics_chitchat() {
     let syn = Message::new(SYN)
@@ -232,7 +236,7 @@ fn counters_near_overflow_are_rejected() {
 }
 
 #[test]
-fn forged_state_is_rejected_only_for_the_current_generation() {
+fn forged_local_state_is_rejected_but_an_older_generation_is_accepted() {
     let operations = [
         Operation::node(local_node()),
         Operation::set("claim", "9", 99),
@@ -241,7 +245,7 @@ fn forged_state_is_rejected_only_for_the_current_generation() {
         expect_rejection(Message::new(ACK).delta(&operations)),
         FrameError::ForgedLocalState
     );
-    // The state of an older generation is accepted, because peers may still hold it.
+    // State from an older generation of the local node is accepted, because peers may still hold that state.
     let operations = [
         Operation::node(node("me", LOCAL_GENERATION - 1)),
         Operation::SetMaxVersion(3),
@@ -251,8 +255,8 @@ fn forged_state_is_rejected_only_for_the_current_generation() {
         .unwrap();
 }
 
-/// A peer that received an outdated digest from this node may *echo* this node's own state back. A genuine echo never
-/// has a version above the highest that this node has published, which is 7 in this test.
+/// A peer may *echo* the local node's own state back, if the peer received an outdated digest. A genuine echo contains
+/// only versions that the local node has published. In this test, the highest published version is 7.
 #[test]
 fn only_published_local_versions_may_be_echoed() {
     let rules = rules();
@@ -356,7 +360,7 @@ fn newer_local_generation_is_recorded() {
 fn node_limit_rejects_new_nodes_until_some_are_forgotten() {
     let rules = rules();
     let mut first_error = None;
-    // Each generation of a node has its own digest entry, so every round adds 100 entries.
+    // Each generation of the node `x` counts as a separate node, so every round adds 100 nodes.
     for round in 0..100_u64 {
         let nodes: Vec<_> = (0..100)
             .map(|number| (node("x", round * 100 + number), HEARTBEAT_ONLY))
@@ -382,6 +386,7 @@ fn foreign_oversized_and_malformed_frames_are_rejected() {
         expect_rejection(Message::new(SYN).digest(&[]).put(&"other".to_owned())),
         FrameError::OtherFleet { .. }
     ));
+    // One byte more than the largest UDP payload, which is chitchat's limit.
     assert!(matches!(
         rules().check(&vec![0; 65_508]),
         Err(FrameError::TooLarge { len: 65_508 })

@@ -12,9 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Store, StoreError, TransactionError, texts};
 
-/// (kind, term, sequence).
+/// The key of a history entry: the document's [`kind_code`], and the revision's term and sequence number.
 type HistoryKey = (u8, u64, u64);
-/// (kind, term, sequence, digest in hexadecimal).
+/// A [`HistoryKey`] followed by the body's digest in hexadecimal. The digest distinguishes revisions that have the same
+/// term and sequence number.
 type RevisionIdKey = (u8, u64, u64, &'static str);
 
 /// Revision → JSON of [`HistoryRecord`]. The table is called `line` for compatibility with existing stores.
@@ -55,7 +56,8 @@ pub enum ConflictReason {
 /// The changes to one document's tables, applied in a single transaction.
 #[derive(Debug, Default)]
 pub struct StoreChange {
-    /// A revision to store in the history: either the newest, or an older one of which only the ID was known.
+    /// A revision to store in the history. It is either the new latest revision, or an older revision that the history
+    /// so far lists only by ID.
     pub put: Option<Document>,
     /// A revision that is stored directly as a conflict.
     pub conflict: Option<(Document, ConflictReason)>,
@@ -63,7 +65,8 @@ pub struct StoreChange {
     pub between: Vec<RevisionId>,
     /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(RevisionId, ConflictReason)>,
-    /// The fleet ID to record in the `lost` revisions' headers. Set only when this node switches fleets.
+    /// The fleet ID to record in the `lost` revisions' headers. Set only when this node abandons its documents to join
+    /// another fleet.
     pub lost_fleet_id: Option<FleetId>,
     /// Revisions to delete from the history.
     pub trimmed: Vec<RevisionId>,
@@ -126,8 +129,8 @@ impl Store {
         })
     }
 
-    /// Returns the newest revision of `kind` whose body is stored, or `None` if that body is corrupt. Attachments are
-    /// not loaded. Intended for use before the cluster has started.
+    /// Returns the newest revision of `kind` whose body is stored. Returns `None` if there is no such revision, or if
+    /// its body is corrupt. Attachments are not loaded. Intended for use before the cluster has started.
     pub fn newest(&self, kind: DocumentKind) -> Result<Option<Document>, StoreError> {
         for record in self.history(kind)?.into_iter().rev() {
             let body = self.body(kind, record.id)?;
@@ -214,7 +217,7 @@ impl Store {
             let mut tables = Tables::open(transaction, kind)?;
             // The newest revision's attachments are already stored, so `texts::put` below can skip them.
             let stored_attachments = tables.newest_attachments()?;
-            // Remove the `lost` revisions first, because their replacements may have the same keys.
+            // Move the `lost` revisions out of the history first, because new revisions may have the same history keys.
             for (revision_id, reason) in &change.lost {
                 tables.move_to_conflicts(*revision_id, *reason, change)?;
             }
@@ -334,7 +337,7 @@ impl<'t> Tables<'t> {
         Ok(record.transpose()?)
     }
 
-    /// Removes and returns a conflict, but keeps its body.
+    /// Removes a conflict from the conflicts table and returns it. Its body stays in the bodies table.
     fn take_conflict(
         &mut self,
         revision_id: RevisionId,
@@ -348,8 +351,8 @@ impl<'t> Tables<'t> {
 
     /// Adds a revision to the history when the caller has only its ID.
     ///
-    /// If the revision's header is already stored, the new entry reuses that header. This happens if the revision was a
-    /// conflict, or if an earlier write of the revision reached the disk although it reported an error.
+    /// The entry normally has no header, but a header that is already stored is reused. A header is already stored if
+    /// the revision was a conflict, or if an earlier write of the revision reported an error but reached the disk.
     fn put_id_only(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let conflict_header = self
             .take_conflict(revision_id)?
@@ -403,7 +406,8 @@ impl<'t> Tables<'t> {
         change: &StoreChange,
     ) -> Result<(), TransactionError> {
         let existing = self.read_record(revision_id.revision)?;
-        // An earlier attempt at this change may have reached the disk despite an error, and replaced the entry.
+        // Do nothing if the history no longer has this revision. An earlier attempt at the same change may have
+        // reported an error but reached the disk.
         let Some(record) = existing.filter(|record| record.id == revision_id) else {
             return Ok(());
         };

@@ -48,7 +48,8 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Replaces all recorded faults for resources of `kind` with `resources`, which maps resource names to faults.
+    /// Sets the inaccessible resources of `kind`, and forgets that kind's earlier faults. `resources` maps the name of
+    /// each inaccessible resource to its fault.
     pub(crate) fn set_inaccessible(
         &self,
         kind: ResourceKind,
@@ -119,8 +120,10 @@ impl FitnessLoop {
         }
     }
 
-    /// Records or clears the faults of `Job::Storage` and `Job::Identity`. Only the leader actively tests its disk and
-    /// clock. A follower only looks for a disk error that it has already reported.
+    /// Records or clears the faults of `Job::Storage` and `Job::Identity`.
+    ///
+    /// Only the leader actively tests its disk and clock. A follower has a fault only if its store or its node report
+    /// already shows a disk error.
     async fn record_host_faults(&mut self, is_leader: bool) {
         let storage_fault = match self.cluster.storage_error() {
             Some(error) => Some(JobFault::Denied(error)),
@@ -146,7 +149,7 @@ fn leadership_state(view: &View) -> rule::LeadershipState {
     }
 }
 
-/// Returns the disk error among the conditions that this node already reports. Does not access the disk.
+/// Returns the disk write failure in this node's own report, if there is one. Does not access the disk.
 fn disk_condition(view: &View) -> Option<String> {
     let conditions = &view.local_member()?.report.conditions;
     conditions.get(&NodeCondition::DiskWriteFailure).cloned()
@@ -191,8 +194,8 @@ impl HostCheck {
         }
     }
 
-    /// Checks that this node's certificate is valid at `now`. If it is not, the clock may be wrong, and the node would
-    /// reject valid certificates of its callers.
+    /// Checks the clock, by testing whether this node's own certificate is valid at `now`. A node with a wrong clock
+    /// would reject the valid certificates of its callers.
     fn check_clock(&self, now: Timestamp) -> Option<JobFault> {
         let certificate = self.credentials.certificate_details();
         (now < certificate.not_before || now > certificate.not_after).then(|| {
@@ -250,12 +253,13 @@ impl Reconcile for FitnessLoop {
         }
         let mut faults = self.faults.borrow_and_update().clone();
         let view = Arc::clone(&self.view.borrow());
-        // Ignore the faults for resources that no peer can access, because stepping down would not help.
+        // Keep a resource's fault only if some peer can access that resource. Otherwise, stepping down would not help.
         faults.retain(|job, _| {
             job.resource()
                 .is_none_or(|resource| resources::is_accessible_to_peer(&view, resource))
         });
-        // End the backoff after a step-down (the rule's "hold") if the spec no longer uses the resource that failed.
+        // `FitnessRule` calls the backoff after a step-down a "hold". End that backoff early if the spec no longer uses
+        // the resource that failed.
         self.rule.release_hold_unless(|resource| {
             self.required_resources.current().contains_key(resource)
         });

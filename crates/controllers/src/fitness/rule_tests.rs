@@ -1,5 +1,9 @@
-//! Tests when a node becomes *unfit* to lead. A leader steps down after a grace period (3 s if access to a resource is
-//! denied, 30 s if the resource is unreachable). It then stays unfit for a *hold* period (initially 600 s).
+//! Tests when a node becomes *unfit* to lead.
+//!
+//! A leader with a *fault*, such as missing access to a DNS zone, steps down after a grace period. The grace period is
+//! 3 s if access is denied, and 30 s if the resource is unreachable. The node then stays unfit for a backoff period
+//! called the *hold*, which is initially 600 s. It is unrelated to the hold of a restored fleet.
+
 use super::*;
 use crate::fitness::resources::ResourceKind;
 
@@ -10,7 +14,7 @@ fn zone_job() -> Job {
     })
 }
 
-/// A rule with its inputs. Times are in seconds since `start`.
+/// A [`FitnessRule`] with its inputs. Times are in seconds since `start`.
 struct Fixture {
     rule: FitnessRule,
     start: Instant,
@@ -19,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a leader that is denied access to a zone, while another node is fit to lead.
+    /// Creates a leader that is denied access to a DNS zone, while another node is fit to lead.
     fn denied_leader() -> Self {
         let denied = JobFault::Denied("no credentials".into());
         Self {
@@ -33,11 +37,13 @@ impl Fixture {
         }
     }
 
+    /// Advances the rule to the time `secs`, and returns the reason why the node is unfit then, if it is.
     fn unfit_reason_at(&mut self, secs: u64) -> Option<String> {
         let now = self.start + Duration::from_secs(secs);
         self.rule.decide(now, self.leadership, &self.faults)
     }
 
+    /// Returns the time at which the current grace period or hold ends.
     fn next_deadline_secs(&self) -> Option<u64> {
         let due = self.rule.next_deadline()?;
         Some(due.duration_since(self.start).as_secs())
@@ -113,6 +119,7 @@ fn hold_ends_when_no_other_node_is_fit() {
     assert!(fixture.unfit_reason_at(3).is_some());
     fixture.leadership.is_another_fit = false;
     assert_eq!(fixture.unfit_reason_at(5), None);
+    // The hold ended at 5 s, and the fault got a new grace period, which lasts until 8 s.
     fixture.leadership.is_another_fit = true;
     assert_eq!(
         fixture.unfit_reason_at(7),
@@ -123,7 +130,7 @@ fn hold_ends_when_no_other_node_is_fit() {
 }
 
 #[test]
-fn hold_doubles_and_resets_after_healthy_period() {
+fn hold_doubles_with_each_step_down_and_resets_after_a_healthy_minute() {
     let mut fixture = Fixture::denied_leader();
     let faults = fixture.faults.clone();
     let mut now = 0;
@@ -164,13 +171,13 @@ fn follower_is_unfit_only_while_its_store_fails() {
 }
 
 #[test]
-fn hold_ends_when_its_resource_leaves_the_spec() {
+fn hold_ends_when_the_spec_no_longer_uses_the_failed_resource() {
     let mut fixture = Fixture::denied_leader();
     fixture.unfit_reason_at(0);
     assert!(fixture.unfit_reason_at(3).is_some());
     fixture.leadership.is_leader = false;
     fixture.faults.clear();
-    // The closure returns whether the spec still has the resource.
+    // The closure returns whether the spec still uses the resource that failed.
     fixture.rule.release_hold_unless(|_| true);
     assert!(fixture.unfit_reason_at(4).is_some());
     fixture.rule.release_hold_unless(|_| false);

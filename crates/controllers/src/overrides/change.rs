@@ -16,8 +16,9 @@ use super::targets::{KnownServers, OverrideTargets, suggest};
 
 /// The lifetime of a stored `ready` override.
 ///
-/// A request for the `ready` state normally just clears the server's state override. A server that was disabled in
-/// HAProxy before the agent took over has no override to clear, so a temporary `ready` override is stored instead.
+/// A request for the `ready` state normally just clears the server's state override. However, a server may have been
+/// disabled directly in HAProxy before the agent started to manage that HAProxy. Such a server has no override to
+/// clear, so a temporary `ready` override is stored to enable it.
 const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
 /// Applies `write` to `active`, the overrides that have not expired at `now_ms`. Returns `None` if nothing changes.
@@ -64,7 +65,7 @@ pub(crate) fn rewrite(
             require_managed_weight(server, *weight, &targets.servers)?;
             context.set_server(&mut active, server, ServerSetting::Weight(*weight), *ttl)?
         }
-        // `Forget` removes a dead node on an operator's request. With `Leave`, a node removes itself.
+        // `Forget` removes a dead node from the fleet on an operator's request.
         OverrideChange::Forget { node } => match targets.node(node) {
             _ if active.removed.contains_key(node) => false,
             None => return Err(unknown_node(node, targets)),
@@ -75,6 +76,7 @@ pub(crate) fn rewrite(
                 true
             }
         },
+        // `Leave` removes a node from the fleet on that node's own request.
         OverrideChange::Leave { node, generation } => {
             if !targets.has_other_live_node(node, &active.removed) {
                 return Err(Failure::LastNode(node.clone()));
@@ -130,8 +132,8 @@ impl WriteContext<'_> {
         }
     }
 
-    /// Marks the conflict `revision` of the document `kind` as dismissed. Several conflicts can have the same revision
-    /// number, and all of them are dismissed. Returns `false` if they were already dismissed.
+    /// Dismisses every conflict of the document `kind` that has the number `revision`. There can be several such
+    /// conflicts. Returns `false` if all of them were already dismissed.
     fn dismiss(
         &self,
         active: &mut Overrides,
@@ -162,8 +164,10 @@ impl WriteContext<'_> {
         Ok(has_new_dismissal)
     }
 
-    /// Sets the state of a server, and returns whether `active` changed. `Ready` normally just clears the state
-    /// override. `is_disabled_externally` means that the server was disabled in HAProxy before the agent took over.
+    /// Sets the state of a server, and returns whether `active` changed.
+    ///
+    /// `Ready` normally just clears the state override. `is_disabled_externally` marks the exception: the server was
+    /// disabled directly in HAProxy, so enabling it needs a stored `ready` override (see [`READY_OVERRIDE_TTL`]).
     fn set_state(
         &self,
         active: &mut Overrides,
@@ -175,8 +179,8 @@ impl WriteContext<'_> {
         let existing = active.servers.get(path);
         let has_state = existing.is_some_and(|existing| existing.state.is_some());
         let (new_state, ttl) = match state {
-            // There is no state override to clear, so store `ready`. An `existing` override here can only be a weight.
-            // In that case, pass no TTL, because `ready` must expire together with the weight.
+            // Store `ready` with its own TTL, unless the server already has a weight override (`existing`). The state
+            // and the weight share one expiry time, so `ready` then expires together with the weight.
             AdminState::Ready if is_disabled_externally && !has_state => (
                 Some(state),
                 existing.is_none().then_some(READY_OVERRIDE_TTL),
@@ -189,9 +193,9 @@ impl WriteContext<'_> {
 
     /// Sets or clears either the state or the weight of a server. Returns `false` only if there was nothing to clear.
     ///
-    /// The state and the weight share one expiry time, and changing one setting must not change when the other expires.
-    /// For example, setting a weight for ten minutes must not make a permanent `maint` state expire. If the other
-    /// setting is already set, its expiry time is therefore kept, and passing a `ttl` is an error.
+    /// The state and the weight share one expiry time. If the server already has the other setting, the existing expiry
+    /// time is kept, and passing a `ttl` is an error. For example, a weight for ten minutes is rejected if the server
+    /// has a permanent `maint` state, because `maint` would expire with the weight.
     fn set_server(
         &self,
         active: &mut Overrides,
@@ -264,7 +268,7 @@ fn shared_expiry_error(path: &ServerPath, other: &str) -> Failure {
     )
 }
 
-/// Fails if `node` is unknown. An unknown node with a drain is accepted, so that the leftover drain can be cleared.
+/// Fails unless `node` is known or has a drain. The drain case lets an operator undrain a node that no longer exists.
 fn require_node(
     active: &Overrides,
     node: &NodeId,
@@ -306,7 +310,8 @@ fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &OverrideTa
     )
 }
 
-/// Fails if the server is unknown. An unknown server with an override is accepted, so that the override can be cleared.
+/// Fails unless the server is known or has an override. The override case lets an operator clear the override of a
+/// server that no longer exists.
 fn require_server(
     active: &Overrides,
     path: &ServerPath,

@@ -1,5 +1,8 @@
-//! The contract that every discovery source must meet. A [`Fixture`] controls the system that a source queries, and
-//! identifies that system's servers by number.
+//! The contract that every discovery source must meet.
+//!
+//! A [`Fixture`] controls the system that a source queries, such as a DNS server or etcd. The tests add and remove
+//! backend servers in that system, and identify each server by a number. A [`SourceWatcher`] runs the source and
+//! receives its updates.
 
 use std::thread;
 
@@ -10,8 +13,8 @@ use crate::fixtures::{
 };
 use crate::watcher::{SourceWatcher, has_servers};
 
-/// Generates one test per kind of source. The test runs each listed case with its own fixture, in a thread named after
-/// the case. The cases run concurrently, because they mostly wait for poll intervals.
+/// Generates one test per kind of source. Each test runs all listed cases concurrently, because they mostly wait for
+/// poll intervals. Each case gets its own fixture, and a thread named after the case.
 macro_rules! contract {
     ($cases:tt for $($kind:ident: $fixture:ty),+ $(,)?) => {
         $(contract!(@kind $kind: $fixture, $cases);)+
@@ -186,7 +189,7 @@ async fn sends_an_update_every_interval<F: Fixture>(mut fixture: F) {
     for _ in 0..6 {
         watcher.next().await;
     }
-    // Allow for 10% of jitter, and for the duration of a query on a busy machine.
+    // The factor 1.1 below allows for 10% of jitter. `slack` allows for the duration of a query on a busy machine.
     let slack = SETTINGS.interval;
     for pair in watcher.history.windows(2) {
         let gap = pair[1].at - pair[0].at;

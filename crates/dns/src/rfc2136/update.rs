@@ -51,8 +51,8 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
             }
             Change::Create(_) => {
                 for (absent_type, record_type) in conflicting_types(set, wire_type) {
-                    // The server checks all prerequisites before it applies any update. A set that this batch deletes
-                    // still exists at that point, so do not require that set to be absent.
+                    // Require that each conflicting set is absent, unless this batch deletes that set. The server
+                    // checks all prerequisites before it applies any update, so such a set would still exist.
                     if !deleted.contains(&(&set.key.name, &record_type)) {
                         message.add_pre_requisite(require_absent(&name, absent_type));
                     }
@@ -69,7 +69,8 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
 }
 
 /// Returns the record types that must be absent before `set` is created: the set's own type, and the types that cannot
-/// coexist with it (RFC 1034 section 3.6.2). Each type is returned both as hickory's enum and as this crate's enum.
+/// coexist with it (RFC 1034 section 3.6.2). Each pair is one type in two representations: the `hickory_proto` enum and
+/// this crate's enum.
 fn conflicting_types(set: &RecordSet, own_type: WireType) -> Vec<(WireType, RecordType)> {
     let mut types = vec![(own_type, set.key.record_type.clone())];
     types.extend(match set.key.record_type {
@@ -96,7 +97,8 @@ fn require_absent(name: &Name, wire_type: WireType) -> Record {
     whole_set_record(name, wire_type, DNSClass::NONE)
 }
 
-/// Builds a record without data and with a TTL of 0, which refers to an entire set. `class` selects the operation.
+/// Builds a record that refers to an entire set. Such a record has no data and a TTL of 0. `class` selects the
+/// operation on the set.
 fn whole_set_record(name: &Name, wire_type: WireType, class: DNSClass) -> Record {
     let mut record = Record::update0(name.clone(), 0, wire_type);
     record.dns_class = class;

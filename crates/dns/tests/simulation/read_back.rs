@@ -1,8 +1,11 @@
 //! Tests that the DNS publisher reads records back from the provider, to report their status and to detect external
 //! changes. A *round* is one run of the publisher.
 //!
-//! `publication_input(leader, term)` describes the nodes n1 to n3 (192.0.2.1 to .3) and three DNS names, including
-//! `www.test`. In the log from `take_calls`, `records` reads the whole zone, and `records_at` reads specific names.
+//! `publication_input(leader, term)` is the input for a round. It has the nodes n1 to n3 (192.0.2.1 to 192.0.2.3) and
+//! three DNS names, including `www.test`.
+//!
+//! `take_calls` returns the provider calls since its last use. A `records` call reads the whole zone, and a
+//! `records_at` call reads specific names.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,7 +36,8 @@ async fn status_shows_the_last_read_and_not_the_last_write() {
         ..Faults::default()
     });
     let round = harness.round(&with_dead_node(input, "n3")).await;
-    // The write removed n3, but the read after it failed, so the status still shows the earlier read.
+    // The round removed n3 from the zone, but could not read the result back. The status therefore reflects the first
+    // round's read, which still includes n3.
     assert_eq!(harness.zone.values("www.test").len(), 2);
     let status = status_of(&round, "www.test");
     assert!(status.read_at.is_some() && !status.is_in_sync());
@@ -71,8 +75,8 @@ async fn rereads_of_a_large_zone_use_at_most_half_the_rate_limit() {
     harness.client.take_calls();
     let round = harness.run_for(&input, MINUTE).await;
     let calls = harness.client.take_calls();
-    // A reread takes 7 requests: two for each of the three names, and one for the zone apex. Rereads may use half of
-    // the rate limit, or 0.5 requests per second. That allows one reread every 14 s.
+    // A reread is one `records_at` call, which costs 7 API requests: two for each of the three names, and one for the
+    // zone apex. Rereads may use half of the rate limit, so 0.5 requests per second. That allows one reread every 14 s.
     let reads = calls.iter().filter(|call| **call == "records_at").count();
     assert!((3..=5).contains(&reads), "{calls:?}");
     assert!(
@@ -115,7 +119,8 @@ async fn name_in_a_delegated_subzone_gets_a_warning() {
 async fn leader_without_quorum_creates_no_name_while_another_holds_a_lease() {
     let zone = Arc::new(Zone::default());
     let (mut active, mut isolated) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    // The isolated leader has the higher term but no quorum. Its outdated spec still has the name `removed.test`.
+    // Two leaders share the zone. `active` has a quorum, and keeps renewing its *lease*, the right to write its names.
+    // `isolated` has the higher term but no quorum. Its outdated spec still has the name `removed.test`.
     let mut outdated_input = publication_input("b", 3);
     outdated_input.claimant.has_quorum = false;
     outdated_input
@@ -134,8 +139,10 @@ async fn leader_without_quorum_creates_no_name_while_another_holds_a_lease() {
     assert!(zone.owner("removed.test").is_some());
 }
 
-/// A hosted zone whose ID changes when the zone is recreated. The test passes one instance to the publisher as its
-/// `ZoneLookup`. Each `open` returns a copy that acts as the `Provider` for the zone's current ID.
+/// A mock hosted zone whose ID changes when the zone is recreated.
+///
+/// The type has two roles. The original instance is the publisher's `ZoneLookup`. Each `open` returns a copy, which is
+/// a `Provider` that works only as long as the zone keeps its ID.
 #[derive(Clone)]
 struct HostedZone {
     /// The zone's ID when `open` created this copy. Empty in the original instance.

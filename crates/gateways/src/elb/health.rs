@@ -48,7 +48,7 @@ impl InstanceHealth {
         Self::out_of_service("ELB", "Instance registration is still in progress.")
     }
 
-    /// Returns the state of an instance that receives no new traffic but still has open connections.
+    /// Returns the health of an instance that is being removed but is still in use. ELB reports it as `InService`.
     fn draining(description: &str) -> Self {
         Self::new("InService", "N/A", description)
     }
@@ -73,7 +73,7 @@ impl InstanceHealth {
         )
     }
 
-    /// Converts the HAProxy state of a registered instance to the state and description that ELB would report.
+    /// Converts the HAProxy server state of a registered instance to the health that ELB would report.
     fn from_server_state(server: ServerState) -> Self {
         match server {
             ServerState::Up | ServerState::GoingDown | ServerState::Unchecked => {
@@ -107,11 +107,11 @@ impl InstanceHealth {
 
 /// The server statistics of one emulated ELB, from all nodes. Each EC2 instance is a server named after its ID.
 struct ServerStats<'a> {
-    /// The state and connection count of each server, with one entry per node and backend.
+    /// The entries of each server. An *entry* is the server's state and connection count in one backend on one node.
     servers: BTreeMap<&'a str, Vec<(ServerState, u64)>>,
     /// The number of entries for a server that exists in every backend on every node.
     expected_entries: usize,
-    /// Set if statistics are missing, in which case every instance is reported as `Unknown`.
+    /// The reason why statistics are missing, if they are. Every instance is then reported as `Unknown`.
     unknown_reason: Option<String>,
 }
 
@@ -149,8 +149,8 @@ impl<'a> ServerStats<'a> {
         self.servers.get(instance).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether HAProxy has not finished removing `instance`. That is the case if the server has connections, is
-    /// in service, or is waiting for its first health check.
+    /// Returns whether any HAProxy still uses `instance`. A server is in use if it has connections, is in service, or
+    /// is waiting for its first health check.
     fn is_still_in_use(&self, instance: &str) -> bool {
         let mut entries = self.entries_for(instance).iter();
         entries.any(|(state, connections)| {
@@ -158,7 +158,7 @@ impl<'a> ServerStats<'a> {
         })
     }
 
-    /// Returns the worst state of a registered instance across all nodes and backends.
+    /// Returns the health of a registered instance, based on its worst server state across all nodes and backends.
     fn worst_health(&self, instance: &str) -> InstanceHealth {
         let entries = self.entries_for(instance);
         let is_reported =
@@ -166,7 +166,7 @@ impl<'a> ServerStats<'a> {
         let mut worst_first = ServerState::ALL.into_iter().rev();
         match worst_first.find(|state| is_reported(state) && !is_serving(*state)) {
             Some(state) => InstanceHealth::from_server_state(state),
-            // Some node has not added the server yet.
+            // An entry is missing, so at least one node has not added the server yet.
             None if entries.len() < self.expected_entries => InstanceHealth::registering(),
             None => InstanceHealth::from_server_state(ServerState::Up),
         }
@@ -183,9 +183,9 @@ fn is_in_excluded_location(fleet: &FleetSnapshot, balancer: &LoadBalancer, insta
     endpoints.any(|endpoint| endpoint.name == instance && balancer.excludes(endpoint))
 }
 
-/// Converts an instance's EC2 `state` to its health. Pass `None` if EC2 does not list the instance.
+/// Converts an instance's EC2 state to its health. `state` is `None` if EC2 does not list the instance.
 ///
-/// Returns `None` for a running instance, because its health depends on HAProxy.
+/// The result is `None` for a running instance, because only HAProxy knows the health of such an instance.
 fn health_from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
     let name = match state {
         Some("running") => return None,
@@ -222,7 +222,7 @@ pub(super) async fn describe(
     for id in requested {
         let is_registered = registered.contains(&id);
         let is_still_in_use = stats.is_still_in_use(&id);
-        // A deregistered instance still has a state. The request fails only if the instance was never registered.
+        // A deregistered instance can still be queried. The request fails only if the instance was never registered.
         if !is_registered && !is_still_in_use && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }

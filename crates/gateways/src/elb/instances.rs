@@ -1,5 +1,7 @@
-//! ELB API actions that register and deregister instances, or enable and disable whole zones and subnets. Instances
-//! that match a load balancer's `except_*` lists receive no traffic, even if discovery finds them.
+//! ELB API actions that register and deregister instances, or enable and disable whole zones and subnets.
+//!
+//! A load balancer gets its instances from its `instances` list and, through discovery, from its Auto Scaling group.
+//! An instance that matches one of its `except_*` lists receives no traffic, even if discovery finds the instance.
 
 use std::collections::BTreeSet;
 
@@ -29,8 +31,10 @@ pub(super) fn ec2_ids(ids: impl IntoIterator<Item = String>) -> BTreeSet<String>
         .collect()
 }
 
-/// Checks that the instances being registered exist in EC2. If EC2 does not respond, the check passes. If discovery
-/// later cannot find an instance, `hafleet status` reports it.
+/// Checks that the instances being registered exist in EC2.
+///
+/// The check passes if EC2 does not respond. A missing instance then shows up later in `hafleet status`, when discovery
+/// cannot find it.
 pub(super) async fn check_exist_in_ec2(
     agent: &dyn Elb,
     fleet: &FleetSnapshot,
@@ -75,8 +79,9 @@ pub(super) fn register(
             return Err(invalid_instance(id));
         }
     }
-    // A deregistered member of the Auto Scaling group is in `except_instances`. Re-register it by removing it from that
-    // list. Do not add it to `instances`, because it would then stay registered after it leaves the group.
+    // If a member of the Auto Scaling group was deregistered earlier, it is in `except_instances`. Removing it from
+    // that list registers it again. Do not also add it to `instances`, or it would stay registered after it leaves the
+    // group.
     let group_members = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
     let (restored, still_excluded): (Vec<String>, Vec<String>) =
@@ -113,7 +118,8 @@ pub(super) fn deregister(
         .into_iter()
         .filter(|id| discovered.contains(id))
         .collect();
-    // Drop the exclusions of instances that are no longer discovered. Without a group, this drops all exclusions.
+    // Prune `except_instances`: an instance that is no longer discovered needs no entry. Without an Auto Scaling group,
+    // `discovered` is empty, so all entries are removed.
     balancer
         .except_instances
         .retain(|id| discovered.contains(id));
@@ -172,7 +178,7 @@ pub(super) fn disable_zones(
 }
 
 /// Rejects a change that points an instance at a forbidden address or port, or that adds a listener on an agent's port.
-/// `changed` holds the new and modified load balancers. Existing violations do not block other changes.
+/// `changed` holds the new and modified load balancers. Only violations that the change introduces are errors.
 pub(super) fn check_addresses(
     fleet: &FleetSnapshot,
     addresses: &AddressContext,
@@ -190,7 +196,8 @@ pub(super) fn check_addresses(
             return Err(ElbError::invalid_configuration(message));
         }
     }
-    // Expand only the changed load balancers, because the fleet may have thousands of others.
+    // Compare the violations before and after the change. Check only the changed load balancers, because the fleet may
+    // have thousands of others.
     let mut spec = fleet.spec().clone();
     let is_changed = |old: &LoadBalancer| changed.iter().any(|new| new.name == old.name);
     spec.load_balancers.retain(is_changed);

@@ -46,7 +46,7 @@ impl<'a> RouteTracer<'a> {
         &self.client.log
     }
 
-    /// Waits until HAProxy listens, and then traces `requests` concurrently. The results are in the same order.
+    /// Waits until HAProxy listens, and then traces `requests` concurrently. The results are in request order.
     pub(super) async fn trace_all(&self, requests: &[RouteTest]) -> Vec<RequestTraces> {
         self.log().ready().await;
         let mut traces = Vec::new();
@@ -63,14 +63,14 @@ impl<'a> RouteTracer<'a> {
         traces
     }
 
-    /// Traces `test` over HTTP/1.1 and, if the bind offers it, over HTTP/2.
+    /// Traces `test` once for each HTTP version that the bind accepts. The HTTP/1.1 trace comes first.
     async fn trace(&self, test: &RouteTest) -> RequestTraces {
         let request = ClientRequest::new(test, self.dry_run)?;
         let preferred = self
             .client
             .send(&request, request.preferred_version())
             .await?;
-        // If the request used HTTP/2, repeat it over HTTP/1.1. The HTTP/1.1 trace comes first in the result.
+        // If the request used HTTP/2 and the bind also accepts HTTP/1.1, repeat the request over HTTP/1.1.
         let mut traces = Vec::new();
         if preferred.version == Some(HttpVersion::Http2) && !request.bind.is_http2_only {
             let http1 = self.client.send(&request, Some(HttpVersion::Http1)).await?;
@@ -121,8 +121,8 @@ impl<'a> RouteTracer<'a> {
         let mut rules = Vec::new();
         if let Some(backend) = &entry.backend {
             let matched = rule_at(entry.backend_rule_line);
-            // `default_backend` applies if no rule matched, or if a `use_backend %[…]` expression names no existing
-            // backend.
+            // Also list the `default_backend` line if it may have applied. It applies if no `use_backend` rule matched.
+            // It may apply after `use_backend %[…]` too, because the expression may not name an existing backend.
             let may_use_default = matched
                 .as_ref()
                 .is_none_or(|rule| rule.message.contains("use_backend %["));
@@ -139,8 +139,10 @@ impl<'a> RouteTracer<'a> {
         rules
     }
 
-    /// Returns the route that matched, if `rule` is a map lookup. One such lookup implements many routes of a frontend,
-    /// so its location is the whole list, `frontends[N].routes`.
+    /// Narrows a map lookup down to the route that matched. Returns `None` if `rule` is not a map lookup.
+    ///
+    /// One map lookup in the configuration implements many routes of a frontend. The location of `rule` is therefore
+    /// the whole list, `frontends[N].routes`, and the result has the location of one route in it.
     fn matching_route(
         &self,
         rule: &Diagnostic,
@@ -167,7 +169,7 @@ impl<'a> RouteTracer<'a> {
         let mut differences: Vec<_> = by_line
             .filter_map(|(line, kind)| Some((self.rules.at_file_line(line)?, kind)))
             .collect();
-        // One rule of the spec can produce several lines.
+        // One rule of the spec can be rendered as several configuration lines. List the rule only once.
         differences.dedup();
         differences
     }

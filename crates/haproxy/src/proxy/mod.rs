@@ -4,11 +4,13 @@
 //! handle that can validate and plan a configuration while a change is in progress. Queueing, rate limits and retries
 //! are left to the agent.
 //!
+//! - To *adopt* an HAProxy is to start managing a process that was already running when the agent started.
 //! - The *active* (or *current*) process accepts new connections.
 //! - An *old* process has been soft-stopped by a reload, and only drains its connections.
 //! - A *stray* is an untracked HAProxy process. An agent leaves one behind if it is interrupted while starting HAProxy.
 //! - A *generation* here numbers the HAProxy processes. It is unrelated to the agent's generation.
-//! - A *service* is an HAProxy that a service manager, such as systemd, starts instead of the agent.
+//! - A *service* is an HAProxy that is started by a service manager, such as systemd, and not by the agent.
+//! - The *handover* is the way in which a reload passes the listening sockets to the new process.
 
 mod adopt;
 mod apply;
@@ -101,7 +103,7 @@ struct HostScan {
     scanned_at: Instant,
     /// The process that was active during the scan.
     process: Option<ProcessId>,
-    /// A description of the next reload's handover: how the listening sockets will pass to the new process.
+    /// A description of the handover that the next reload will use.
     handover: String,
 }
 
@@ -112,7 +114,7 @@ pub struct Proxy {
     binary: Binary,
     current: watch::Sender<Option<ActiveProcess>>,
     old: OldProcesses,
-    /// The number of the most recently started process. It names the process's runtime socket and PID file.
+    /// The generation of the most recently started process. The names of its runtime socket and PID file contain it.
     generation: u64,
     /// Whether any configuration was ever applied on this node.
     was_applied: bool,
@@ -124,7 +126,7 @@ pub struct Proxy {
     is_in_sync: bool,
     /// The changes made outside hafleet that the last apply reverted.
     drift: Vec<String>,
-    /// When each of the spec's maps and lists was last checked for drift.
+    /// When each of the spec's maps and lists was last checked for changes made outside hafleet.
     file_reads: FileReads,
     /// Whether the agent has finished importing the server states that operators had set directly in HAProxy.
     has_taken_over: bool,
@@ -139,14 +141,14 @@ pub struct Proxy {
     host_scan: Option<HostScan>,
     /// Times the steps of the current apply. Do not rename the steps, because their names are metric labels.
     stopwatch: Stopwatch,
-    /// The lock on the data directory in which the adopted HAProxy was started, if that is not the configured
-    /// directory. The lock keeps other agents from managing that process.
+    /// The lock on the data directory of the adopted HAProxy. It is `Some` only if that HAProxy was started in another
+    /// directory than the one configured now. The lock keeps other agents from managing the adopted HAProxy.
     _previous_dir_lock: Option<std::fs::File>,
 }
 
 impl Proxy {
-    /// Locates the HAProxy binary, locks the directory, removes leftover firewall rules, and adopts a process started
-    /// by a previous agent if it is still running.
+    /// Locates the HAProxy binary, locks the data directory, and removes leftover firewall rules. If a previous agent's
+    /// HAProxy is still running, adopts it.
     ///
     /// # Errors
     /// Fails if there is no usable HAProxy binary or the directory cannot be used.
@@ -170,7 +172,7 @@ impl Proxy {
         let adopted = match settings.process.is_service() {
             true => adopt::adopt_service(&files)?,
             false => {
-                // Become the parent of the daemons started from now on, to learn their exit status.
+                // Become the subreaper of the HAProxy daemons that this agent starts, to learn their exit status.
                 adopt_daemons();
                 prepare::enable_migration_for_strays(&files, settings.handover);
                 adopt::adopt(&files).await?
@@ -350,8 +352,8 @@ impl Proxy {
         }
     }
 
-    /// Stops strays, and returns [`HostScan::handover`]. Both tasks scan the whole host, which is expensive. The scan
-    /// is therefore repeated only after [`HOST_SCAN_TTL`], or when the active process changes.
+    /// Stops strays, and returns a description of the next reload's handover. Both tasks scan the whole host, which is
+    /// expensive. The scan is therefore repeated only after [`HOST_SCAN_TTL`], or when the active process changes.
     async fn scan_host(&mut self) -> String {
         let process = self.process();
         let is_recent =
@@ -409,10 +411,10 @@ fn open_certificates(settings: &Settings, files: &files::Files) -> Result<Certif
     Ok(certificates)
 }
 
-/// Locks the directories, retrying briefly because an agent that was just killed may still hold the lock.
+/// Locks HAProxy's directories. Retries briefly, because an agent that was just killed may still hold the lock.
 async fn lock_directories(settings: &Settings) -> Result<files::Files, FileError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    // A containerized HAProxy sees the directories under their configured names, not under their link targets.
+    // Do not resolve symlinks if HAProxy may run in a container. The container sees only the configured paths.
     let keep_symlinks = settings.process.allows_container();
     loop {
         let (dir, runtime_dir) = (&settings.config_dir, &settings.runtime_dir);
@@ -433,9 +435,11 @@ impl Inspector {
     /// Returns the UID of the local process at the other end of `stream`, or `None` if the kernel cannot tell. The
     /// stream must not have been read from yet.
     ///
-    /// Also returns `None` if the UID is privileged and the process is an HAProxy. HAProxy connects on behalf of its
-    /// clients, which must not gain that UID's privileges. The check for HAProxy blocks the thread, for several
-    /// milliseconds if HAProxy has many connections.
+    /// Also returns `None` if the UID is privileged and the process is an HAProxy. HAProxy connects on behalf of remote
+    /// clients, and those clients must not gain the UID's privileges.
+    ///
+    /// The search for an HAProxy that holds the socket blocks the thread. It takes several milliseconds if HAProxy has
+    /// many connections.
     pub fn local_user(
         &self,
         stream: &TcpStream,
@@ -445,14 +449,15 @@ impl Inspector {
         if !is_privileged(peer.user) {
             return Some(peer.user);
         }
-        // If an HAProxy process cannot be inspected, assume that it holds every socket of its user. A master is exempt,
-        // because it makes no connections for clients.
+        // If the sockets of an HAProxy process cannot be listed, assume that it holds the peer socket if it has the
+        // same UID. Do not assume that of a master process, because a master makes no connections for clients.
         let may_hold = |process: &ProcessId| {
             holds_socket(*process, peer)
                 .unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
         };
         let is_from_haproxy = self.all_haproxy_processes().iter().any(may_hold);
-        // The check above misses a socket that HAProxy has just closed. Therefore confirm that the socket is open.
+        // If HAProxy closed the socket during the search, no process holds it, and the connection would be trusted.
+        // Therefore confirm that the peer socket is still open.
         (!is_from_haproxy && peer_socket(stream) == Some(peer)).then_some(peer.user)
     }
 

@@ -1,4 +1,5 @@
-//! The blocklist and deny list files reject clients without a reload. Each test client has its own loopback address.
+//! Tests that the fleet's blocklist and the spec's `deny_file` lists reject clients without a reload. Each test client
+//! has its own loopback address.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,7 +21,8 @@ const NO_RESPONSE: u16 = 0;
 
 /// Builds a spec with an HTTP frontend on port 8080 and a TCP frontend on port 8081. Changing `timeout` forces a reload.
 ///
-/// HAProxy warns if the block rules are misordered relative to the `raw` rules, and `zero-warning` makes that an error.
+/// The `raw` rules test where the generated blocklist rules are placed. HAProxy warns about rules in the wrong order,
+/// and `zero-warning` turns that warning into an error.
 fn spec(server: SocketAddr, timeout: &str) -> String {
     let port = server.port();
     format!(
@@ -106,8 +108,8 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         assert_eq!(rejection_count().await, Some(3));
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
 
-        // The block and the count survive a reload. The count includes the fourth rejection, which happened between the
-        // last `counts` call and the reload.
+        // The block and the rejection count survive a reload. The fourth rejection, just above, is still counted
+        // although `counts` was not called again before the reload.
         let reloaded = apply(&mut proxy, &spec(server, "6s"), 2).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
@@ -166,7 +168,7 @@ fn updated_deny_file_needs_no_reload() {
         let write_list = |text: &str| {
             std::fs::write(&list, text).unwrap();
             let file = std::fs::File::options().write(true).open(&list).unwrap();
-            // Backdate the file, so that it does not look as if it were still being written.
+            // Backdate the file, because a very recently modified file is treated as still being written.
             let mtime = SystemTime::now() - Duration::from_secs(60);
             file.set_modified(mtime).unwrap();
         };

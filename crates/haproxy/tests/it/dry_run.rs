@@ -1,5 +1,6 @@
-//! A *dry run* predicts the route of a request by sending it through a separate, isolated HAProxy. It must predict the
-//! result that a real client gets, or name the rule that it cannot evaluate.
+//! A *dry run* predicts the route of a request by sending the request through a separate, isolated HAProxy. The
+//! prediction is a *trace*. A trace must either match what a real client gets, or list its *differences*: the reasons
+//! why production might behave differently from the dry run.
 
 use std::process::Command;
 
@@ -61,7 +62,8 @@ fn real_status(test: &RouteTest, version: HttpVersion) -> u16 {
     String::from_utf8(output.stdout).unwrap().parse().unwrap()
 }
 
-/// Returns the status that `trace` predicts, or 0 for a closed connection. The test server always responds with 200.
+/// Returns the status that `trace` predicts, or 0 for a closed connection. A request that reaches a server counts as
+/// 200, because the test's backend server always responds with 200.
 fn predicted_status(trace: &RouteTrace) -> u16 {
     match trace.outcome {
         RouteOutcome::Server => 200,
@@ -117,8 +119,9 @@ frontend server
 "
         ));
         apply(&mut proxy, &spec, 1).await;
-        // Each case is a request and its expected statuses: one per HTTP version that the bind accepts, HTTP/1.1 first.
-        // Over HTTP/2, HAProxy sees an absolute URL (`https://…`), so `url_beg /admin` does not match.
+        // Each case is a request and its expected statuses. There is one status for each HTTP version that the bind
+        // accepts, with HTTP/1.1 first. `/admin` is denied only over HTTP/1.1. Over HTTP/2, HAProxy sees an absolute
+        // URL (`https://…`), so `url_beg /admin` does not match.
         let cases: [(&str, &[u16]); 14] = [
             ("https://a.test:8443/", &[200, 200]),
             ("https://a.test:8443/admin", &[403, 200]),
@@ -183,7 +186,7 @@ backend sockets
 }
 
 #[test]
-fn trace_reports_only_differences_relevant_to_the_request() {
+fn trace_lists_only_the_differences_that_affect_the_request() {
     use DryRunDifference as D;
     sandboxed(async || {
         let spec = spec(
@@ -229,7 +232,7 @@ backend chained
     server a abns@second
 ",
         );
-        // Each case is a request, its predicted result, and its *differences*: reasons why production might differ.
+        // Each case is a request, its predicted result, and the differences that its trace must list.
         let cases: [(&str, &str, &[D]); 18] = [
             ("http://a/", "backend app", &[]),
             ("http://a:81/", "backend app", &[D::ProxyProtocol]),

@@ -1,4 +1,4 @@
-//! Applying a configuration under traffic results in no change, a runtime change or a reload.
+//! Tests how a configuration is applied (no change, a runtime change or a reload), and what a reload does to traffic.
 
 use std::net::SocketAddr;
 
@@ -53,7 +53,8 @@ fn least_disruptive_apply_method_is_chosen() {
             "the file matches the running process"
         );
 
-        // Changing a timeout needs a reload. By default, the new process inherits the listening sockets (`pass-fds`).
+        // Changing a timeout needs a reload. By default, the old process passes its listening sockets to the new
+        // process. This *handover* method is called `pass-fds`.
         let timeouts = ", timeouts: {client: 77s}";
         let reloaded = apply(&mut proxy, &spec(timeouts, a, 50), 4).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
@@ -108,7 +109,7 @@ struct TrafficOutcome {
     successes: u64,
 }
 
-/// Reloads five times under traffic. `choice` selects the *handover*: how the new process takes over the ports.
+/// Reloads five times under traffic, with the handover method `choice`.
 async fn reload_under_traffic(choice: HandoverChoice) -> TrafficOutcome {
     let home = Home::new();
     let mut settings = home.settings();
@@ -182,7 +183,8 @@ fn inspector_works_during_reload() {
             inspector.plan(&reweighted).await.unwrap()
         });
         assert_eq!(applied.unwrap().change, ApplyMethod::Reload);
-        // The plan depends on whether the inspector ran before or after the reload.
+        // Before the reload, `reweighted` differs only in a weight, which is a runtime change. After the reload, it
+        // also differs in the timeout. The plan can be made at either time.
         assert!(matches!(
             plan.change,
             ApplyMethod::Runtime | ApplyMethod::Reload

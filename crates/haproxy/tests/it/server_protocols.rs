@@ -12,8 +12,8 @@ use crate::web::{curl, serve, spawn_app};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
-/// Waits until `server` (`backend/name`) has `status`. `process_number` selects the HAProxy process to query. It is 1
-/// at first, and increases with each reload.
+/// Waits until `server` (`backend/name`) has `status`. `process_number` selects the HAProxy process to query. The first
+/// process is number 1, and each reload starts the next number.
 async fn wait_for_status(home: &Home, process_number: u64, server: &str, status: &str) {
     let socket = home
         .path()
@@ -167,7 +167,7 @@ const MYSQL_GREETING: &[u8] = b"\x4a\0\0\0\x0a8.0.36\0\x08\0\0\0abcdefgh\0\xff\x
 fn protocol_specific_health_checks_work() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // (the health check's `type` and other fields, the server's greeting, the server's reply)
+        // Each case has the YAML that follows `type:` in the health check, and a healthy server's greeting and reply.
         let cases: [(&str, &[u8], &[u8]); 7] = [
             ("redis", b"", b"+PONG\r\n"),
             ("redis", b"", b"-NOAUTH Authentication required.\r\n"),
@@ -210,8 +210,8 @@ fn servers_receive_client_address_and_certificate() {
         home.write_certificate("site.pem", "site.example");
         home.write_certificate("ada.pem", "ada");
         home.write_certificate("eve.pem", "eve");
-        // Only `ada.pem` is a trusted client certificate. Both servers point at the frontend `origin`, which responds
-        // with the client's address and the `X-Client` header.
+        // `ada.pem` is a trusted client certificate, and `eve.pem` is not. Both servers of the backend point at the
+        // frontend `origin`, which responds with the client's address and the `X-Client` header.
         let spec = |verify: &str| {
             format!(
                 r#"version: 1
@@ -244,7 +244,7 @@ backends:
         wait_for_status(&home, 1, "app/b", "UP").await;
         // The forged header must never reach a server. HAProxy sets `X-Client` only from a verified certificate.
         let forged = ["-H", "X-Client: CN=root"];
-        // Round robin sends one request to each server. The servers use different versions of the PROXY protocol.
+        // Send two requests, so that round robin covers both servers: `a` uses PROXY protocol v2, and `b` uses v1.
         for _ in 0..2 {
             let cleartext_request = ["--interface", "127.0.0.7", WEB];
             assert_eq!(

@@ -40,8 +40,8 @@ pub struct Backend {
     /// How long connections to a removed server may stay open. Defaults to `global.hard_stop_after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_timeout: Option<TimeSpan>,
-    /// Whether each load balancer prefers the servers in its own zone. If none of them is up, it uses the servers in
-    /// all other zones. Backup servers are used last.
+    /// Whether each node prefers the servers in its own zone. If none of those servers is up, the node uses the servers
+    /// in all other zones. Backup servers are used last.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prefer_own_zone: bool,
     /// Static servers.
@@ -117,8 +117,8 @@ impl Backend {
         Self::HASH_ALGORITHMS.contains(&algorithm)
     }
 
-    /// Returns whether the backend uses consistent hashing, which keeps a client on the same server on all load
-    /// balancers.
+    /// Returns whether the backend uses consistent hashing. With consistent hashing, all nodes send a given client to
+    /// the same server.
     pub fn is_consistent(&self) -> bool {
         self.hash_type == Some(HashType::Consistent)
     }
@@ -155,7 +155,8 @@ pub enum HealthCheckType {
     /// Checks that PostgreSQL responds to a startup message.
     #[serde(alias = "postgres", alias = "postgresql")]
     Pgsql,
-    /// Checks that MySQL or MariaDB sends its greeting. With `user`, the server must accept a passwordless login as that user.
+    /// Checks that MySQL or MariaDB sends its greeting. If `user` is set, the server must also accept a passwordless
+    /// login as that user.
     #[serde(alias = "mariadb")]
     Mysql,
     /// Checks that a mail server responds to `EHLO`.
@@ -201,7 +202,8 @@ pub struct HealthCheck {
     /// The port to check. Defaults to the server's port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// Whether the check uses TLS. Defaults to the server's TLS setting, or to cleartext if the check has its own `port`.
+    /// Whether the check uses TLS. The default is the server's TLS setting. If the check has its own `port`, the
+    /// default is cleartext instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,
 }
@@ -264,10 +266,10 @@ pub struct Server {
     /// Whether the server is a backup, used only when no other server in the backend is up.
     #[serde(default)]
     pub backup: bool,
-    /// The server's availability zone or site, for `prefer_own_zone`. A server without a zone is local to every load balancer.
+    /// The server's availability zone or site, for `prefer_own_zone`. A server without a zone is local to every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Whether `prefer_own_zone` has made this server a backup, because it is outside the load balancer's zone. Each
+    /// Whether `prefer_own_zone` has made this server a backup, because the server is outside the node's zone. Each
     /// node sets this field in its own copy of the spec, just before rendering.
     #[serde(skip)]
     pub is_zone_backup: bool,
@@ -334,8 +336,8 @@ pub struct ServerTls {
     /// Whether to verify the server's certificate and reject the server if verification fails.
     #[serde(default = "ServerTls::default_verify")]
     pub verify: bool,
-    /// The trusted CA file: an entry in `files`, or a file in the node's certificate directory. Defaults to the system trust
-    /// store, which requires HAProxy 2.6.
+    /// The trusted CA file: an entry in `files`, or a file in the node's certificate directory. Defaults to the system
+    /// trust store. That default requires HAProxy 2.6 or later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
     /// The name to send as SNI and to verify in the certificate.

@@ -128,10 +128,12 @@ pub struct Spec {
     /// Server pools, and how traffic is balanced across them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backends: Vec<Backend>,
-    /// Teams that manage their own services in part files. Each team is limited to the hosts and networks of its grant.
+    /// Teams that manage their own services, in one file (a part) per service. Each team is limited to the hosts and
+    /// networks of its grant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub teams: Vec<Team>,
-    /// The current version of each part. These records are stored outside the spec's text, so users cannot set them.
+    /// The current version of each team part. These records are stored outside the spec's text, so users cannot set
+    /// this field.
     #[serde(skip)]
     pub parts: PartRecords,
     /// Emulated AWS load balancers, which can be managed through hafleet's Elastic Load Balancing (ELB) API.
@@ -190,13 +192,13 @@ impl Spec {
         self.traffic_capture.unwrap_or(true)
     }
 
-    /// Returns the values of all `deny_file` fields. Each value is a key of `files` or a path.
+    /// Returns the `deny_file` values of all access rules. Each value is a key of `files` or a path.
     pub fn deny_lists(&self) -> BTreeSet<&str> {
         let rules = self.frontends.iter().flat_map(|frontend| &frontend.access);
         rules.filter_map(|rule| rule.deny_file.as_deref()).collect()
     }
 
-    /// Returns the values of all `deny_file` and `allow_file` fields. Each value is a key of `files` or a path.
+    /// Returns the `deny_file` and `allow_file` values of all access rules. Each value is a key of `files` or a path.
     pub fn address_lists(&self) -> BTreeSet<&str> {
         let rules = self.frontends.iter().flat_map(|frontend| &frontend.access);
         let files = rules.flat_map(|rule| [&rule.allow_file, &rule.deny_file]);
@@ -211,7 +213,7 @@ impl Spec {
                 backend.servers.clear();
                 backend.sources.clear();
             }
-            // Ignore the parts' versions too, because a version changes even if an edit affects only servers.
+            // `parts` holds the version of each team part. Even an edit to only a part's servers changes that version.
             spec.parts.clear();
             spec
         };

@@ -12,15 +12,15 @@ use super::diagnostic::Diagnostic;
 /// A 1-based line and column.
 pub(super) type Position = (u64, u64);
 
-/// The source position of each field path.
+/// The source position of each field, keyed by the field's path, such as `frontends[0].name`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Positions {
     /// The position of each value. For a field that contains a list or a mapping, this is the position of its key.
     values: BTreeMap<String, Position>,
     /// The position of each mapping field's key.
     keys: BTreeMap<String, Position>,
-    /// The first source line of each *block*: a multi-line string whose lines appear unchanged in the source, as in a
-    /// YAML literal (`|`).
+    /// The number of the first source line of each *block*. A block is a multi-line string whose lines appear unchanged
+    /// in the source, as in a YAML literal (`|`).
     blocks: BTreeMap<String, u64>,
 }
 
@@ -48,7 +48,8 @@ impl Positions {
         diagnostic
     }
 
-    /// Like [`Self::locate`], but if the value is a block, points at line `field_line` (1-based) of that block.
+    /// Like [`Self::locate`], but can point at a line inside a block. `field_line` is the 1-based line within the
+    /// string. It is ignored if the value is not a block.
     pub(super) fn locate_line(
         &self,
         diagnostic: Diagnostic,
@@ -131,8 +132,10 @@ impl Node {
     }
 }
 
-/// Returns the source line on which the string `text` starts, or `None` if its line breaks are folded or escaped.
-/// `reported_line` is the line that the parser reports for the string, which is the string's first non-blank line.
+/// Returns the source line on which the multi-line string `text` starts. Returns `None` if the string is not a block,
+/// because its line breaks are folded or escaped in the source.
+///
+/// `reported_line` comes from the parser. It is the string's first non-blank line, so leading blank lines precede it.
 fn block_start(text: &str, reported_line: u64, source: &[&str]) -> Option<u64> {
     let blank_lines = text
         .lines()

@@ -1,4 +1,6 @@
-//! Delivers packets between nodes and tracks the state of their connections. The network is queried in three ways:
+//! Delivers packets between nodes and tracks the state of their connections.
+//!
+//! The code uses three similarly named methods of the simulated network:
 //!
 //! - `can_connect(a, b)`: the port of `b` is open to `a`, regardless of partitions.
 //! - `reaches(a, b)`: no partition drops the packets from `a` to `b`.
@@ -34,7 +36,8 @@ impl World<'_> {
             return;
         }
         let is_up = self.machines[to].process.is_some();
-        // Gossip and replies use a connection opened by either side, but a request needs an outbound connection.
+        // Gossip can use a connection that either side has opened. A request needs a connection that the sender opens,
+        // and a reply returns on the request's connection.
         let is_open = match packet {
             Packet::Gossip { .. } => {
                 self.network.can_connect(from, to) || self.network.can_connect(to, from)
@@ -68,8 +71,8 @@ impl World<'_> {
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, packet: Packet) -> StepResult {
         let now = self.now();
-        // Record the time if packets flow in both directions. The invariant checker uses these times to decide whether
-        // a leader could reach a quorum.
+        // Record when the two nodes last had two-way contact. A reply proves such contact. The invariant checker uses
+        // `last_contact` to decide whether a leader could reach a quorum.
         if matches!(packet, Packet::Reply { .. }) || self.network.is_connected(from, to) {
             self.last_contact[to][from] = now;
         }
@@ -90,7 +93,7 @@ impl World<'_> {
                         process.effects.push(Effect::Send { to: from, packet });
                     }
                 })?;
-                // The gossip may show that a process with a newer generation uses the receiver's node ID.
+                // `newer_generation` is set if the gossip shows that a newer process uses the receiver's node ID.
                 match newer_generation {
                     Some(generation) => self.on_newer_generation(to, generation),
                     None => Ok(()),

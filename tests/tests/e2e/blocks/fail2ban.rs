@@ -114,7 +114,8 @@ impl<'a> Fail2ban<'a> {
             }
             let mut actual = Vec::new();
             for entry in list.networks {
-                // An entry describes the network's longest block, and lists the other owners' blocks in `shorter`.
+                // Each owner has its own block of the network. The entry describes the block that lasts longest, and
+                // lists the remaining blocks in `shorter`.
                 let shorter = entry.shorter.into_iter();
                 let shorter = shorter.map(|block| (block.owner, block.provenance));
                 for (owner, provenance) in shorter.chain([(entry.owner, entry.provenance)]) {
@@ -196,7 +197,7 @@ fn unban_keeps_the_blocks_of_other_jails_machines_and_users() {
 
 #[test]
 #[ignore = "needs root"]
-fn bans_of_any_form_become_blocks_and_survive_a_restart() {
+fn ip_and_cidr_bans_become_blocks_and_survive_a_jail_restart() {
     let fleet = serving_fleet();
     let attacker = fleet.add_external_host(1);
     let web1 = Fail2ban::start(&fleet, "web1");
@@ -204,8 +205,8 @@ fn bans_of_any_form_become_blocks_and_survive_a_restart() {
     web1.run(&format!(
         "set logins banip 2001:db8::1 2001:db8::2 {ATTACKER}"
     ));
-    // The 1000-day ban becomes a permanent block. A ban of an IPv6 address blocks the whole /64. The owner of such a
-    // block includes the banned address, so that two addresses in one /64 have separate blocks.
+    // The 1000-day ban becomes a permanent block. A ban of an IPv6 address blocks the whole /64. The owner label of an
+    // IPv6 block ends with the banned address, so that two addresses in one /64 have separate blocks.
     let still_banned = [
         "10.77.0.200/30 fail2ban/web1/years forever",
         "2001:db8::/64 fail2ban/web1/logins/2001:db8::2 10",
@@ -240,8 +241,8 @@ fn repeated_ban_gets_a_longer_block() {
         web1.log().contains("Unban")
     });
     web1.wait_for_blocks(&[]);
-    // `wait_for_blocks` waits for HAProxy only by comparing revisions. If the block expired before the unban, there is
-    // no new revision, and HAProxy may still enforce the block for a moment.
+    // HAProxy may still enforce the block for a moment. `wait_for_blocks` only waits until the node has applied the
+    // latest blocklist revision, and a block that expires before the unban creates no new revision.
     wait_for("the client is served again", FLEET_TIMEOUT, || {
         send_request(&attacker, fleet.node(1).traffic_address())
     });

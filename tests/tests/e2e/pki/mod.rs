@@ -32,7 +32,8 @@ fn find_node(client: &CliClient<'_>, id: &str) -> Option<v1::NodeStatus> {
     status.nodes.into_iter().find(|node| node.id == id)
 }
 
-/// Returns the certificate that node `number` reports as in use. Its field `ending` means "expires soon".
+/// Waits until node `number` reports the certificate that it uses, and returns the report. In the report, `ending`
+/// means that the certificate expires soon.
 fn wait_for_certificate(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     let id = fleet.node(number).id().to_owned();
     wait_for("the agent reports its certificate", FLEET_TIMEOUT, || {
@@ -89,7 +90,7 @@ fn certificates_are_renewed_without_a_restart() {
         let status = fleet.client().status();
         status.is_ok_and(|status| {
             let mut nodes = status.nodes.iter();
-            // Each node must hold exactly one list, with CRL number 1.
+            // Each node must have exactly one revocation list (CRL), and that list must have sequence number 1.
             nodes.all(|node| node.revocations.values().eq([&1]))
         })
     });
@@ -162,14 +163,14 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
             .elapsed()
             .is_ok_and(|now| now.as_secs().cast_signed() > expires_at)
     });
-    // Open connections stay up, so a restart is needed to force new handshakes.
+    // The expiry does not close open connections. Restart n1 to force new TLS handshakes with n2.
     fleet.restart_agent(1);
     fleet
         .node(2)
         .wait_logged("rejected the TLS handshake: the certificate has expired");
     fleet.node(1).wait_logged("expired or is not valid yet");
     fleet.node(1).wait_logged("hafleet pki renew");
-    // After a renewal the node reconnects without a restart.
+    // Once its certificate is renewed, n2 reconnects without a restart.
     run_pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
     fleet.wait_formed();
 }
@@ -217,7 +218,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     );
     wait_dead(&fleet, &[2, 1], 3);
 
-    // Publishing the same list again changes nothing.
+    // Publishing the same revocation list again changes nothing.
     let list = fleet.ca().directory().join("revocations.pem");
     let publish = |file: &Path| {
         fleet
@@ -296,7 +297,7 @@ fn roles_are_enforced_and_denials_are_audited() {
     for (role, identity) in callers {
         let raw_client = RawPeer::new(fleet.node(1), &identity);
         for (path, required) in rpc_paths_and_rules() {
-            // Other tests cover the permitted calls, with valid arguments.
+            // Make only the calls that must be denied. Other tests cover the permitted calls.
             if !is_allowed(required, role) {
                 let response = raw_client.call(fleet.node(2), path.clone().leak(), vec![vec![]]);
                 let code = response.as_ref().map_err(tonic::Status::code).map(|_| ());
@@ -331,8 +332,8 @@ fn roles_are_enforced_and_denials_are_audited() {
         .expect_code(0)
         .json();
     let is_denied = |record: &&v1::AuditRecord| record.outcome() == audit_record::Outcome::Denied;
-    // Some denials have two records. For a method that team members may call, the receiving node forwards the call to
-    // the leader, and both record its denial. Skip the leader's record, whose `via` field names the forwarding node.
+    // Count each denial once. A method that team members may call is forwarded to the leader before it is denied, so
+    // both the receiving node and the leader record the denial. Only the leader's record has a `via` field.
     let direct = audit.records.iter().filter(|record| record.via.is_empty());
     assert_eq!(direct.filter(is_denied).count(), denied_count);
     let applied: Vec<_> = audit

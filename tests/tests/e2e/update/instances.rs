@@ -91,13 +91,13 @@ fn queries_all_regions_by_default() {
     let result = update(&[]).expect_code(0);
     assert!(result.stderr.contains("ap-south-1"), "{result}");
     fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
-    // The next case skips `us-east-1`, and the command refuses to skip a region that has servers in the current
-    // configuration. Therefore remove that region's instance from the configuration first.
+    // Prepare the next case, which skips `us-east-1`. The command refuses to skip a region that has servers in the
+    // current HAProxy configuration, so remove the `us-east-1` server first.
     fixture.cloud.clear_fault();
     update(&["--region", REGION]).expect_code(0);
 
-    // If listing regions is denied, the command falls back to the region of the EC2 instance that it runs on. This
-    // machine is not an instance, so the command fails.
+    // If listing regions is denied, the command falls back to the region of the EC2 instance that it runs on. The test
+    // machine is not an EC2 instance, so the command fails.
     fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
     update(&[]).expect_failure(EXIT_INVALID, &["AWS_REGION"]);
     fixture.assert_serves_instances(&[&local_instance]);
@@ -118,6 +118,7 @@ fn denied_region_is_not_skipped_if_it_has_configured_servers() {
         fixture.run(command)
     };
     update(&[]).expect_code(0);
+    // Either fault would make the command skip `ap-south-1`, whose instance is now a server in the configuration.
     for fault in [AwsFault::RegionsDenied, AwsFault::AsiaDenied] {
         fixture.cloud.proxy().set_fault(fault);
         update(&[]).expect_failure(
@@ -132,7 +133,7 @@ fn denied_region_is_not_skipped_if_it_has_configured_servers() {
     fixture.assert_serves_instances(&[&local_instance]);
 }
 
-/// Starts a mock of the instance metadata and container credential endpoints, which matches requests by path suffix.
+/// Starts a mock of the instance metadata and container credential endpoints. The mock matches requests by path suffix.
 fn start_metadata_server() -> SocketAddr {
     let credentials = format!(
         r#"{{"Code":"Success","Type":"AWS-HMAC","AccessKeyId":"{ACCESS_KEY_ID}","SecretAccessKey":"s","Token":"t","Expiration":"2099-01-01T00:00:00Z","LastUpdated":"2026-01-01T00:00:00Z"}}"#
@@ -187,7 +188,8 @@ fn uses_the_standard_aws_credential_and_region_chain() {
         .env("AWS_PROFILE", "shop");
     fixture.run(with_profile).expect_code(0);
 
-    // hafleet cannot use an `aws login` session directly. A `credential_process` that exports the credentials works.
+    // A profile with an `aws login` session is rejected, because hafleet cannot use such a session directly. A profile
+    // with a `credential_process` works.
     let key =
         format!(r#"{{"Version": 1, "AccessKeyId": "{ACCESS_KEY_ID}", "SecretAccessKey": "s"}}"#);
     let key = fixture.scratch.file("key.json", &key);

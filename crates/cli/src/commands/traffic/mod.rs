@@ -29,11 +29,12 @@ struct Watch<'a> {
     connection: Connection<'a>,
     /// The time to watch (`--for`), or `None` to watch until a signal arrives.
     duration: Option<Duration>,
-    /// The time at which `duration` expires. The first update starts the timer, so connecting does not count.
+    /// The time at which `duration` expires. The timer starts with the first update, to exclude the time to connect.
     deadline: Option<Instant>,
     interrupt: Signal,
     terminate: Signal,
-    /// Whether any node has reported that its capture is on. If none has, empty output does not mean "no traffic".
+    /// Whether any node has reported that it is capturing requests. Without such a report, empty output does not prove
+    /// that there was no traffic.
     has_captured: bool,
 }
 
@@ -74,7 +75,7 @@ impl<'a> Watch<'a> {
         Ok(Some(update))
     }
 
-    /// Returns the command's result. Fails if no node was capturing, or if the connection is down.
+    /// Returns the command's result. Fails if the connection to the agent is down, or if no node was ever capturing.
     fn finish(self) -> Result<(), Failure> {
         if self.connection.stream.is_none() {
             return Err(Failure::new(
@@ -100,7 +101,8 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Returns the next update. Reconnects if the stream ends, stalls, or fails with anything but `PermissionDenied`.
+    /// Returns the next update. Reconnects if the stream ends, stalls or fails, except that `PermissionDenied` is
+    /// returned as an error.
     async fn next(&mut self) -> Result<v1::TrafficUpdate, Failure> {
         loop {
             if let Some(stream) = &mut self.stream {

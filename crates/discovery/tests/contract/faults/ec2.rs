@@ -173,7 +173,7 @@ async fn classifies_each_fault_and_recovers() {
     cloud.clear_fault();
     running.wait_for_ids(&[&instance]).await;
 
-    // Each fault occurs after a successful response.
+    // Now inject each fault while the source is healthy, and wait for the recovery before the next fault.
     type ErrorPredicate = fn(&SourceError) -> bool;
     let faults: [(AwsFault, ErrorPredicate); 4] = [
         (AwsFault::Down, |error| {
@@ -259,7 +259,7 @@ async fn failed_second_page_is_a_server_error() {
 }
 
 #[tokio::test]
-async fn throttled_sources_wait_at_least_an_interval() {
+async fn throttled_sources_retry_at_most_once_per_interval() {
     let cloud = MockAws::start();
     cloud.add_security_group("web");
     let client = client(&cloud);
@@ -268,7 +268,7 @@ async fn throttled_sources_wait_at_least_an_interval() {
     let start = Instant::now();
     let mut first = start_source(&client, security_group_query("web"), interval);
     let mut second = start_source(&client, security_group_query("api"), interval);
-    // Wait until each source has polled three times. That must take at least two intervals, and makes six API calls.
+    // Wait until each source has polled three times, which makes six API calls in total.
     for running in [&mut first, &mut second] {
         let update = running
             .updates
@@ -278,11 +278,11 @@ async fn throttled_sources_wait_at_least_an_interval() {
             .expect("the source should retry")
             .expect("the source should keep running");
     }
+    // Three polls span at least two intervals. Jitter shortens an interval by up to 10%, hence the factor 0.9.
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
     let calls = cloud.proxy().actions().len() as u128;
-    // Each of the two sources polls once at startup and once per interval. Allow one more poll each as a margin.
-    // The factor 0.9 is there because jitter shortens an interval by up to 10%.
+    // Each of the two sources may make one call at startup, one per elapsed interval, and one more as a margin.
     let max_calls = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
     assert!((6..=max_calls).contains(&calls), "{calls} in {elapsed:?}");
     first.stop().await;

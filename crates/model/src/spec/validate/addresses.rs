@@ -1,4 +1,4 @@
-//! Validation of the `addresses` section, whose entries (`FloatingIp`) are VIPs or Elastic IPs.
+//! Validation of the spec's `addresses` section. Each entry is a [`FloatingIp`]: a virtual IP (VIP) or an Elastic IP.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -51,7 +51,8 @@ impl Validator<'_> {
         address: &FloatingIp,
         vips: &mut VipIndices,
     ) {
-        // Only VIPs have a virtual router. The VRRP ID is `id`, or by default the last byte of the VIP.
+        // Each VIP is a VRRP virtual router, and Elastic IPs are skipped here. `router_id` is the VRRP ID: the entry's
+        // `id` field, or by default the last byte of the VIP.
         let Some((ip, router_id)) = address.virtual_router() else {
             return;
         };
