@@ -30,7 +30,7 @@ const KEY_COMPROMISE: u8 = 1;
 pub struct CaSettings {
     /// The URL of the CA's ACME directory.
     pub directory: String,
-    /// The PEM certificates that verify the CA's server, or `None` for the system trust store.
+    /// The PEM root certificates for the TLS connection to the CA, or `None` for the system trust store.
     pub trust_roots: Option<Arc<str>>,
     /// The contact URLs of the account.
     pub contacts: Vec<String>,
@@ -39,7 +39,8 @@ pub struct CaSettings {
 impl CaSettings {
     /// Returns the settings for the CA `issuer`, in its production (not staging) environment.
     ///
-    /// All certificates in `spec` that use this CA share one account. The account gets the contacts of all of them.
+    /// All certificates in `spec` that use this CA share one account. The account therefore combines the contacts that
+    /// those certificates specify for this CA.
     pub fn new(spec: &Spec, issuer: &AcmeDirectory) -> Self {
         let entries = spec.certificates.iter().flat_map(|order| &order.issuers);
         let same_ca = entries.filter(|entry| entry.directory() == issuer.directory());
@@ -79,7 +80,7 @@ struct DirectoryMeta {
 pub struct Registration {
     /// The account URL, as used in a CAA record's `accounturi` parameter.
     pub account_url: String,
-    /// The URL of the terms that the fleet has accepted.
+    /// The URL of the terms of service that the fleet has accepted.
     pub terms_of_service: Option<String>,
 }
 
@@ -90,6 +91,7 @@ pub struct CaClient {
     pub(crate) directory: Arc<Directory>,
     /// The thumbprint of the account key, which is part of every challenge response.
     pub(crate) thumbprint: String,
+    /// Serializes new orders, and stores account-wide errors such as a rate limit.
     pub(crate) order_gate: OrderGate,
 }
 

@@ -44,7 +44,8 @@ struct Authorization {
     retry_after: Option<Timestamp>,
 }
 
-/// A challenge that the CA offers for a name. All fields have defaults, because unknown types may lack some of them.
+/// A challenge that the CA offers for a name. All fields have defaults, because a challenge of an unknown type may lack
+/// some fields.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct OfferedChallenge {
@@ -60,7 +61,7 @@ impl Authorization {
         self.status == "pending"
     }
 
-    /// Returns the name as written in the spec.
+    /// Returns the name as written in the spec, including the `*.` of a wildcard.
     fn name(&self) -> String {
         let prefix = if self.wildcard == Some(true) {
             "*."
@@ -92,10 +93,10 @@ impl Authorization {
 }
 
 impl CaClient {
-    /// Asks the CA to validate the authorizations at `urls`. Returns [`OrderState::Ready`] once none is pending, or
-    /// [`OrderState::Waiting`] if some are still pending when the [`Poller`] gives up.
+    /// Asks the CA to validate the authorizations at `urls`, and polls them until none is pending. Returns
+    /// [`OrderState::Ready`] on success, or [`OrderState::Waiting`] if polling times out.
     ///
-    /// The first failure does not end the wait, so that the error can list all failing names.
+    /// Polling continues after a challenge has failed, so that the returned error can list all failing names.
     pub(crate) async fn validate(
         &self,
         urls: &[String],
@@ -134,7 +135,7 @@ impl CaClient {
         Ok(())
     }
 
-    /// Refreshes the pending `authorizations` in place, until none is pending or the [`Poller`] gives up.
+    /// Refreshes the pending `authorizations` in place, until none is pending or the [`Poller`] times out.
     async fn poll_while_pending(
         &self,
         authorizations: &mut [Authorization],
@@ -161,7 +162,8 @@ impl CaClient {
         }
     }
 
-    /// Returns the combined errors of the authorizations at `urls`, or `None` if they have none or cannot be fetched.
+    /// Fetches the authorizations at `urls` and combines their errors. Returns `None` if there are no errors, or if the
+    /// fetch fails.
     pub(crate) async fn validation_error(&self, urls: &[String]) -> Option<AcmeError> {
         combine_problems(&self.fetch_authorizations(urls).await.ok()?)
     }
@@ -232,8 +234,7 @@ pub(crate) fn challenge_type(challenge: Challenge) -> &'static str {
     }
 }
 
-/// Combines the errors of all failed challenges. If they are all internal errors of the CA, the names are not at
-/// fault, so the error kind is `Rejected` instead of `ChallengeFailed`.
+/// Combines the errors of all failed challenges into one error. Returns `None` if no challenge has failed.
 fn combine_problems(authorizations: &[Authorization]) -> Option<AcmeError> {
     let (mut failures, mut problem_types) = (Vec::new(), Vec::new());
     for authorization in authorizations {
@@ -257,6 +258,7 @@ fn combine_problems(authorizations: &[Authorization]) -> Option<AcmeError> {
     let kind = if all_are("caa") {
         AcmeErrorKind::ForbiddenByCaa
     } else if all_are("serverInternal") {
+        // Internal errors of the CA are not the fault of the names, so they do not count as `ChallengeFailed`.
         AcmeErrorKind::Rejected
     } else {
         AcmeErrorKind::ChallengeFailed

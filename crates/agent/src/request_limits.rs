@@ -1,5 +1,7 @@
 //! Per-caller limits on request rate, in-flight bytes and the time to receive a request.
 //!
+//! A caller's *in-flight bytes* are the total size of its requests that have no response yet.
+//!
 //! Connection limits are enforced earlier, by [`hafleet_identity::admission`]. An RPC that exceeds a limit fails with
 //! `RESOURCE_EXHAUSTED` or `DEADLINE_EXCEEDED` and a message that names the limit. The connection stays open.
 
@@ -23,8 +25,8 @@ use tonic::transport::Server;
 
 use crate::config::RequestLimits;
 
-/// The gossip RPCs. Their request streams last as long as the connection, so they are exempt from the deadline and the
-/// byte limit. The gossip decoder limits each frame instead.
+/// The gossip RPCs. Their request streams last as long as the connection, so the limits on receive time and in-flight
+/// bytes do not apply to them. The gossip decoder limits the size of each frame instead.
 const GOSSIP_PATHS: [&str; 2] = ["/hafleet.v1.Peer/Gossip", "/hafleet.v1.Peer/GossipBothWays"];
 /// A node's rate limit is this multiple of a user's, because a node relays the requests of many users.
 const NODE_RATE_FACTOR: NonZeroU32 = const { NonZeroU32::new(20).unwrap() };
@@ -32,7 +34,7 @@ const NODE_RATE_FACTOR: NonZeroU32 = const { NonZeroU32::new(20).unwrap() };
 const KEEPALIVE: Duration = Duration::from_secs(20);
 /// The maximum size of a request's headers, in bytes.
 const MAX_HEADERS_LEN: u32 = 16 * 1024;
-/// If `Shared::in_flight` has more entries than this, the entries of idle callers are evicted.
+/// If `Shared::in_flight` has more entries than this, callers that have no request in flight are removed from it.
 const MAX_CALLERS: usize = 1_000;
 
 impl RequestLimits {
@@ -56,7 +58,7 @@ struct Shared {
     limits: RequestLimits,
     user_rates: KeyedRateLimiter<Identity>,
     node_rates: KeyedRateLimiter<Identity>,
-    /// For each caller, the total size in bytes of the requests that are waiting for a response.
+    /// The in-flight bytes of each caller.
     in_flight: Mutex<HashMap<Identity, Arc<AtomicUsize>>>,
     rejections: Mutex<EventCounter>,
 }
@@ -97,7 +99,7 @@ impl Shared {
     fn in_flight_bytes(&self, caller: &Identity) -> Arc<AtomicUsize> {
         let mut in_flight = self.in_flight.lock();
         if in_flight.len() > MAX_CALLERS {
-            // A caller is idle if only this map refers to its counter.
+            // Each request in flight holds a reference to its caller's counter, in addition to this map's reference.
             in_flight.retain(|_, bytes| Arc::strong_count(bytes) > 1);
         }
         Arc::clone(in_flight.entry(caller.clone()).or_default())
@@ -183,7 +185,7 @@ where
 /// The bytes received for one request. They count toward the caller's total until this value is dropped.
 struct InFlightBytes {
     request_bytes: AtomicUsize,
-    /// The bytes of all of the caller's requests.
+    /// The caller's entry in `Shared::in_flight`.
     caller_total: Arc<AtomicUsize>,
 }
 
@@ -194,7 +196,7 @@ impl Drop for InFlightBytes {
     }
 }
 
-/// A request body that enforces the deadline and the limit on in-flight bytes.
+/// A request body that enforces the limits on receive time and in-flight bytes.
 struct LimitedBody {
     deadline: Pin<Box<Sleep>>,
     shared: Arc<Shared>,

@@ -1,4 +1,7 @@
 //! The clap definition of the command line, from which the help, man pages and shell completions are generated.
+//!
+//! Some fields use older terms. `consent` is the `--yes` option, `lasting` is the `--for` option, and `trial` holds the
+//! canary options. In this file, `Issuer` means an ACME CA.
 
 mod aliases;
 
@@ -69,7 +72,8 @@ impl Cli {
     pub(crate) fn format(&self) -> Format {
         match self.output {
             Some(Output::Format(format)) => format,
-            // Only `plan` accepts Markdown, and only `update` accepts a file. Both commands read `output` directly.
+            // These values are not general formats. `plan` handles Markdown and `compat update` handles a file name,
+            // each by reading `self.output` directly.
             Some(Output::Markdown | Output::File(_)) | None => Format::Table,
         }
     }
@@ -665,7 +669,8 @@ mod tests {
     #[test]
     fn released_command_lines_still_parse() {
         use clap::error::ErrorKind::{DisplayHelp, DisplayVersion};
-        // The list for 0.3.0 has these two lines by mistake: they lack a required argument, so 0.3.0 rejects them too.
+        // The recorded list for 0.3.0 includes these two command lines by mistake. They lack a required argument, so
+        // even 0.3.0 rejects them.
         const NEVER_ACCEPTED: [&str; 2] = ["certificate issuer put", "certificate renew"];
         let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
         let releases = std::fs::read_dir(releases).unwrap().flatten();

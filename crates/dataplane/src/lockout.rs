@@ -1,4 +1,7 @@
 //! The guard against blocks and deny lists that would lock out all clients, the fleet's nodes or a trusted proxy.
+//!
+//! A *block* is a network that a user adds with `hafleet block add`. A *deny list* is a file of networks that the spec
+//! refers to. An *objection* is a message that explains why a network must not be denied.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -17,7 +20,7 @@ struct MinPrefixLen {
 /// The shortest IPv4 and IPv6 prefixes that `hafleet block add` accepts. A wider network is probably a typo.
 const WIDEST_BLOCK: MinPrefixLen = MinPrefixLen { v4: 8, v6: 32 };
 /// The shortest IPv4 and IPv6 prefixes that a deny list may contain. These limits are looser than [`WIDEST_BLOCK`],
-/// because published lists of countries or hijacked networks contain whole address allocations.
+/// because public lists legitimately contain very large networks, such as the allocations of a whole country.
 const WIDEST_LIST_ENTRY: MinPrefixLen = MinPrefixLen { v4: 4, v6: 12 };
 
 /// The addresses that must not be denied by accident.
@@ -60,10 +63,11 @@ impl LockoutGuard {
             .or_else(|| self.lockout_reason(network))
     }
 
-    /// Parses the deny list `text`, and skips each new entry that could cause a lockout. An entry is new if the
-    /// `previous` version of the list did not have it.
+    /// Parses the deny list `text`, and skips entries that could cause a lockout. As an exception, an entry is kept if
+    /// the `previous` version of the list already had it.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
-        // Parse `previous` only if needed. It is the output of an earlier parse, so each line starts with a network.
+        // Parse `previous` only if an entry has an objection. `previous` is already normalized to one network at the
+        // start of each line, which is the format that `leading_networks` needs.
         let previous: LazyCell<BTreeSet<_>, _> =
             LazyCell::new(|| NetworkList::leading_networks(previous).collect());
         NetworkList::parse_guarded(text, |network| {
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn deny_list_skips_only_new_lockouts() {
+    fn deny_list_skips_dangerous_entries_unless_previously_listed() {
         // Line 1 is too wide and line 4 covers lb1, so both are skipped. Line 2 covers a trusted proxy, but it is kept
         // because the previous list has it.
         let feed = "128.0.0.0/1\n10.0.0.0/8\n2a0e:1000::/29\n192.0.2.0-192.0.2.99\n6.0.0.0/7\n";

@@ -13,12 +13,16 @@ use crate::text::{Bind, split};
 /// The bind options that name a file or directory (Configuration Manual, section 5.1).
 const FILE_OPTIONS: [&str; 4] = ["crt", "crt-list", "ca-file", "crl-file"];
 
-/// The binds to omit when starting HAProxy. Maps each 0-based line number to its failed addresses and their reasons.
+/// The binds to omit when starting HAProxy.
+///
+/// The outer map's key is the 0-based number of a `bind` line. The inner map has the failure reason for each
+/// unavailable address on that line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnavailableBinds(BTreeMap<usize, BTreeMap<String, String>>);
 
 impl UnavailableBinds {
-    /// Records the binds in `text` that cannot be opened. `check` tests one listener, and returns any error.
+    /// Records the binds in `text` that cannot be opened. `check` returns the reason why a listener cannot be opened,
+    /// or `None` if the listener is available.
     pub fn add(&mut self, text: &str, check: impl Fn(&Listener) -> Option<String>) {
         let listeners_per_line = listeners_by_line(text);
         let lines = text.lines().enumerate();
@@ -34,8 +38,10 @@ impl UnavailableBinds {
         }
     }
 
-    /// Records the binds in `text` that depend on a missing file. `find_missing` receives each file path of a `bind`
-    /// line, and returns the missing file, if any. For a crt-list, the missing file can also be one of its entries.
+    /// Records the binds in `text` that depend on a missing file.
+    ///
+    /// `find_missing` is called with each file path on a `bind` line. It returns that path if the file is missing. If
+    /// the path is a crt-list, it may instead return a missing file that the list refers to.
     pub fn add_missing_files(
         &mut self,
         text: &str,
@@ -73,7 +79,8 @@ impl UnavailableBinds {
         has_new
     }
 
-    /// Returns whether the entry is new. An existing entry keeps its reason.
+    /// Marks `address` on `line` as unavailable. Returns `false`, and keeps the earlier reason, if it was already
+    /// marked.
     fn record(&mut self, line: usize, address: &str, reason: &str) -> bool {
         let addresses = self.0.entry(line).or_default();
         let is_known = addresses.contains_key(address);
@@ -131,8 +138,9 @@ fn with_addresses(line: &str, replacements: &[&str]) -> String {
 
 /// Returns the 0-based line and the address of each bind that an alert refers to.
 ///
-/// An alert with `[FILE:12]` refers to all addresses on line 12. If the alert also has `[ADDRESS:PORT]`, it refers only
-/// to that address. Before HAProxy 2.6, alerts have no line number, so all lines are searched for `[ADDRESS:PORT]`.
+/// - An alert with `[FILE:12]` and `[ADDRESS:PORT]` refers to that address on line 12.
+/// - An alert with only `[FILE:12]` refers to all addresses on line 12.
+/// - An alert with only `[ADDRESS:PORT]` refers to that address on any line. HAProxy before 2.6 omits line numbers.
 fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
     let file_prefix = format!("[{}:", config.display());
     // The alert's line number is 1-based.

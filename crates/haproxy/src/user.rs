@@ -1,7 +1,7 @@
 //! Decides which user HAProxy runs as after it has bound its sockets and read its files.
 //!
-//! When root starts HAProxy, hafleet configures HAProxy to switch to the user `haproxy`, if that user exists. There are
-//! two exceptions: the configuration already specifies a user, or it uses a feature that needs root at runtime.
+//! When root starts HAProxy, hafleet configures HAProxy to switch to the user `haproxy`, if that user exists. hafleet
+//! omits the switch if the configuration already specifies a user, or uses a feature that needs root at runtime.
 
 use std::fs;
 use std::path::Path;
@@ -26,8 +26,8 @@ const REQUIRED_CAPABILITIES: [(u32, &str); 4] = [
     (19, "CAP_SYS_PTRACE"),
 ];
 
-/// Keywords that select the source address, interface, network namespace or mark of outgoing connections (Configuration
-/// Manual, sections 4.2 and 5.2).
+/// Keywords that need root at runtime. They select the source address, interface, network namespace or mark of outgoing
+/// connections (Configuration Manual, sections 4.2 and 5.2).
 const PRIVILEGED_ROUTING_KEYWORDS: [&str; 6] = [
     "usesrc",
     "interface",
@@ -40,7 +40,8 @@ const PRIVILEGED_ROUTING_KEYWORDS: [&str; 6] = [
 /// Whether HAProxy can drop privileges on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PrivilegeDrop {
-    /// HAProxy keeps its user, because it is started by an unprivileged user or may run in a container.
+    /// HAProxy does not switch users, because an unprivileged user starts it. This variant is also used if HAProxy may
+    /// run in a container, where the host's users do not exist.
     NotRoot,
     /// HAProxy can switch to this account.
     Account(Account),
@@ -51,9 +52,10 @@ pub(crate) enum PrivilegeDrop {
 /// The user that HAProxy runs as with a particular configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RunAs<'a> {
-    /// HAProxy switches to the user and group of `account`. If `has_group`, the configuration's own group is kept.
+    /// HAProxy switches to the user and group of `account`.
     Account {
         account: &'a Account,
+        /// Whether the configuration already specifies a group. That group takes precedence over the account's group.
         has_group: bool,
     },
     /// hafleet sets no user. HAProxy runs as the user in its configuration, or else as the user that starts it.
@@ -66,14 +68,15 @@ pub(crate) enum RunAs<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessUser {
     pub uid: u32,
+    /// The reason why the process runs as root. `None` if it runs as another user.
     pub root_reason: Option<String>,
 }
 
 impl PrivilegeDrop {
     /// Determines whether an HAProxy started in `mode` can drop privileges.
     ///
-    /// In service mode, another program such as systemd starts HAProxy. The agent assumes that this program is root if
-    /// HAProxy currently runs as root, or if the current configuration specifies a user.
+    /// In service mode, another program such as systemd starts HAProxy. The agent assumes that this program runs as
+    /// root if HAProxy currently runs as root, or if the current configuration specifies a user.
     pub(crate) fn detect(mode: &ProcessMode, files: &Files) -> Self {
         if !mode.is_service() {
             return Self::for_child_process();
@@ -96,6 +99,7 @@ impl PrivilegeDrop {
         }
     }
 
+    /// Determines whether an HAProxy that the agent itself starts can drop privileges.
     pub(crate) fn for_child_process() -> Self {
         if !rustix::process::geteuid().is_root() {
             return Self::NotRoot;
@@ -108,6 +112,7 @@ impl PrivilegeDrop {
         Self::for_root()
     }
 
+    /// Determines whether an HAProxy that root starts can drop privileges.
     pub(crate) fn for_root() -> Self {
         let Some(account) = find_haproxy_account(Account::all()) else {
             return Self::Unavailable(format!(
@@ -127,6 +132,7 @@ impl PrivilegeDrop {
         Self::Account(account)
     }
 
+    /// Decides which user HAProxy runs as with the configuration `body`.
     pub(crate) fn run_as(&self, body: &str) -> RunAs<'_> {
         let global: Vec<_> = global_keywords(body).collect();
         if global.iter().any(|word| USER_KEYWORDS.contains(word)) {
@@ -221,7 +227,7 @@ fn global_keywords(body: &str) -> impl Iterator<Item = &str> {
     lines.filter_map(|(_, line)| plain_words(line).first().copied())
 }
 
-/// Finds [`HAPROXY_USER`], unless that user is an alias of root.
+/// Finds the account named [`HAPROXY_USER`]. Ignores that account if it has root's UID.
 fn find_haproxy_account(accounts: Vec<Account>) -> Option<Account> {
     let mut accounts = accounts.into_iter();
     accounts.find(|account| account.name == HAPROXY_USER && account.uid != 0)
@@ -299,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn privileged_features_keep_root_with_reason() {
+    fn haproxy_stays_root_if_a_feature_needs_it() {
         for line in [
             "    lua-load /etc/haproxy/x.lua",
             "    option external-check",

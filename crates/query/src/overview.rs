@@ -1,6 +1,8 @@
-//! A single query for every node's view of its backends and servers, which `hafleet top` and the dashboard display.
+//! A single query that returns every node's view of its backends and servers. `hafleet top` and the dashboard display
+//! the result.
 //!
-//! The query is a CEL expression. It returns the cells of HAProxy's statistics as strings, which this module parses.
+//! The query is a CEL expression. For each node, it returns a list of *rows*: one for the node itself, and one for each
+//! frontend, backend and server. A row is a list of strings, called *cells*, which this module parses.
 
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use crate::{Evaluation, Expression, ExpressionError, Missing, ServerState};
 pub struct Overview {
     /// The nodes that responded, sorted by ID.
     pub nodes: Vec<NodeView>,
+    /// The nodes that did not respond.
     pub missing: Vec<Missing>,
 }
 
@@ -47,7 +50,8 @@ pub struct BackendView {
     pub traffic: Traffic,
     #[serde(skip)]
     pub counters: Counters,
-    /// The recent rates and response time. Unknown until a [`PerformanceTracker`](crate::PerformanceTracker) sets them.
+    /// The recent rates and response time. These are unknown until a [`PerformanceTracker`](crate::PerformanceTracker)
+    /// fills them in.
     #[serde(skip)]
     pub performance: Performance,
 }
@@ -94,12 +98,12 @@ impl ServerView {
 /// Traffic counters that can be summed across nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Traffic {
-    /// Current sessions. For a node, client connections.
+    /// The current sessions of a backend or server, or the current client connections of a node.
     pub sessions: u64,
     pub queue: u64,
-    /// New sessions in the last second. For a node, client requests.
+    /// The count for the last second: new sessions of a backend or server, or client requests of a node.
     pub rate: u64,
-    /// Failed requests, each counted once. For a backend or server, the count restarts when HAProxy reloads.
+    /// The number of failed requests. For a backend or server, the count restarts when HAProxy reloads.
     pub errors: u64,
 }
 
@@ -124,7 +128,8 @@ impl Traffic {
     }
 }
 
-/// The numeric columns that the query requests for each row. A cell is empty if HAProxy reports no value.
+/// The numeric columns of `show stat` that every frontend, backend and server row has. A cell is empty if HAProxy
+/// reports no value.
 const COLUMNS: [&str; 8] = [
     "scur", "qcur", "rate", "req_rate", "hrsp_5xx", "econ", "eresp", "stot",
 ];
@@ -134,12 +139,12 @@ const TIMING_COLUMNS: [&str; 5] = ["req_tot", "qtime", "ctime", "rtime", "lastse
 fn parse_counters(kind: RowKind, cells: &[String]) -> Option<Counters> {
     let number = column_lookup(cells)?;
     let value = |column| number(column).unwrap_or_default();
-    // Only HTTP rows have a value for `hrsp_5xx`, so `responses` is `None` in TCP mode.
-    // In HTTP mode, the requests are the responses (`req_tot`) plus the failures. Without `responses`, fall back to the
-    // session count (`stot`), which is less accurate because it also counts each retry.
+    // `req_tot` counts the HTTP responses. It is used only if `hrsp_5xx` has a value, which indicates HTTP mode.
     let responses = number("hrsp_5xx").and(number("req_tot"));
     let failures = value("econ").saturating_add(value("eresp"));
     Some(Counters {
+        // Each request ends in a response or a failure. If the number of responses is unknown, use the session count
+        // (`stot`). That count is less accurate, because it includes retries.
         requests: responses.map_or(value("stot"), |count| count.saturating_add(failures)),
         errors: statistics::count_errors(kind, &number),
         responses: responses.unwrap_or_default(),
@@ -148,7 +153,8 @@ fn parse_counters(kind: RowKind, cells: &[String]) -> Option<Counters> {
     })
 }
 
-// A row consists of its kind, then this many leading cells (such as the name and status), and then `COLUMNS`.
+// The first cell of a row is its kind. These constants count the cells between the kind and `COLUMNS`, such as the name
+// and the status.
 const BACKEND_LEADING_CELLS: usize = 2;
 const SERVER_LEADING_CELLS: usize = 10;
 
@@ -162,8 +168,10 @@ fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
 }
 
 impl Overview {
-    /// Returns a query that agents of all versions accept. The query omits each node's traffic totals, because older
-    /// agents do not report them. [`Overview::from_evaluation`] then sums the rows of the current HAProxy process.
+    /// Returns a query that agents of all versions accept.
+    ///
+    /// The query omits the *node totals* (connections, request rate and errors), because older agents do not report
+    /// them. [`Overview::from_evaluation`] instead computes the totals from the frontend and backend rows.
     ///
     /// # Errors
     /// Fails only if a column has been renamed, which would be a bug.
@@ -172,8 +180,8 @@ impl Overview {
         Self::query_with(absent_node_totals)
     }
 
-    /// Like [`Self::query`], but requests each node's traffic totals. The totals also cover old HAProxy processes that
-    /// are draining or have exited. Older agents reject this query.
+    /// Like [`Self::query`], but also requests the node totals. Unlike the rows, these totals include old HAProxy
+    /// processes that are draining or have exited. Older agents reject this query.
     ///
     /// # Errors
     /// See [`Self::query`].
@@ -183,8 +191,8 @@ impl Overview {
         Self::query_with(&counters.join(", "))
     }
 
-    /// Builds a query that yields rows of strings for each node. The first cell is the row's kind, such as `server`. An
-    /// empty cell means absent or false. `counters` has the CEL expressions for the node's three traffic totals.
+    /// Builds the query. The first cell of each row is the row's kind, such as `server`. An empty cell means absent or
+    /// false. `counters` has the CEL expressions for the three node totals.
     fn query_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str, columns: &[&str]| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
@@ -273,7 +281,7 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
         uptime_seconds: uptime_seconds.parse().ok(),
         ..NodeView::default()
     };
-    // The rows cover only the current HAProxy process.
+    // These sums cover only the current HAProxy process.
     let mut row_totals = TrafficTotals::default();
     for row in rows {
         let (kind, cells) = row.split_first()?;

@@ -36,8 +36,9 @@ pub struct TraceRecord {
     pub part: v1::TracePart,
 }
 
-/// The ID of a revision's trace, which is identical on all nodes. The first 32 hexadecimal digits of the digest are the
-/// trace ID, and the next 16 are the ID of the root span.
+/// Identifies a revision's trace. It is a hash of fields in the revision's header, and is identical on all nodes.
+///
+/// The first 32 hexadecimal digits of the hash are the OpenTelemetry trace ID. The next 16 are the ID of the root span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceId(Digest);
 
@@ -54,12 +55,12 @@ impl TraceId {
         u64::try_from(span_id).unwrap_or_default().to_be_bytes()
     }
 
-    /// Returns the ID as OpenTelemetry encodes it.
+    /// Returns the OpenTelemetry trace ID.
     pub fn to_bytes(self) -> [u8; 16] {
         self.hex_slice(0, TRACE_ID_DIGITS).to_be_bytes()
     }
 
-    /// Parses `digits` hexadecimal digits of the digest, starting at `offset`.
+    /// Parses `digits` hexadecimal digits of the hash, starting at `offset`.
     fn hex_slice(self, offset: usize, digits: usize) -> u128 {
         let text = self.0.to_string();
         let hex = text.get(offset..offset + digits).unwrap_or_default();
@@ -85,7 +86,8 @@ impl Traces {
         (traces, export.then_some(receiver))
     }
 
-    /// Records the `steps` that this node performed for the revision with `header`. `error` is set if the work failed.
+    /// Records the `steps` that this node performed for the revision with `header`. `work` is the activity that the
+    /// steps belong to, such as applying the revision. `error` is set if that activity failed.
     pub fn record(&self, header: &Header, work: Work, steps: &[Step], error: Option<&str>) {
         let record = TraceRecord {
             revision: header.id.revision,
@@ -174,7 +176,8 @@ mod tests {
             started_at: UNIX_EPOCH + Duration::from_millis(1_500),
             duration: Duration::from_millis(20),
         };
-        // Record a failed attempt, its successful retry, and another revision. Only the retry must be returned for 1.2.
+        // For revision 1.2, record a failed attempt and then a successful retry. `parts_for` must return only the
+        // retry, and nothing from revision 1.3.
         for error in [Some("reload failed"), None] {
             traces.record(
                 &header("1.2"),

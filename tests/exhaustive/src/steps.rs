@@ -3,7 +3,15 @@
 //! Nodes, writes and elections are identified by their indices in [`State`]. A *head* is a node's newest revision ID.
 //! Each function returns `None` if its step is not possible in the given state.
 //!
-//! A node that responds to a request for heads *promises* to reject earlier terms. Some tests set
+//! A write has these phases:
+//!
+//! 1. The leader requests the heads of a quorum, and fetches any newer revision. It does this once per term, and then
+//!    records the term in `prepared_term`.
+//! 2. The leader appends the new revision to its own store.
+//! 3. The leader pushes the revision to its peers.
+//! 4. The leader acknowledges the write. The write is *committed* if a quorum has stored it.
+//!
+//! By responding to a request for heads, a node also *promises* to reject earlier terms. Some tests set
 //! `FleetModel::keeps_promises` to `false`, to confirm that the model checker finds the resulting violations.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,8 +100,8 @@ impl FleetModel {
         Some(())
     }
 
-    /// Requests the peer's vote, which is a promise for the term of election `index`, and closes the election. Checks
-    /// that the term has at most one winner (I2).
+    /// Delivers the vote request of election `index`, and closes that election. The peer votes by promising to reject
+    /// earlier terms. Also checks that the election's term has at most one winner (I2).
     fn deliver_vote_request(
         &self,
         state: &mut State,
@@ -104,7 +112,8 @@ impl FleetModel {
         let leader = id(election.candidate)?;
         let term = election.term;
         let voter = state.nodes.get_mut(election.peer)?;
-        // A vote request is a request for heads. Without `keeps_promises`, the peer agrees regardless of the term.
+        // Vote requests use the same handler as requests for heads. If `keeps_promises` is false, the peer always
+        // votes for the candidate.
         let has_promised = voter.update(|documents| match self.keeps_promises {
             true => handlers::heads(documents, &leader, term).is_ok(),
             false => true,
@@ -166,7 +175,7 @@ impl FleetModel {
             true => handlers::heads(documents, &leader, term),
             false => Ok(documents.heads()),
         })?;
-        // The response has one head per document, but the model writes only `KIND`.
+        // The response has one head per document. The model uses only one document, whose kind is `KIND`.
         let head_or_later_term = match response {
             Ok(heads) => Ok(heads
                 .into_iter()
@@ -184,7 +193,7 @@ impl FleetModel {
 
     /// Recreates the production state machine of a write in progress, because the model does not store that machine.
     fn write_machine(&self, write_state: &WriteState) -> Option<PendingWrite> {
-        // `prepared_term` affects only the first step, which `begin_write` has already performed.
+        // `prepared_term` affects only the first `WriteStep`, which `begin_write` has already performed.
         let prepared_term = None;
         let (machine, _first_step) = write_state.machine(self.bounds.nodes, prepared_term)?;
         Some(machine)
@@ -317,7 +326,8 @@ impl FleetModel {
             PushStatus::NotStored { later_term } => {
                 step_down_for_later_term(state, leader_index, later_term)
             }
-            // This does not occur: the model's histories are so short that the first push has the whole ancestry.
+            // A peer requests a retry if a push lists too few ancestors of the revision. That never happens here,
+            // because the model's histories are short enough to be listed in full.
             PushStatus::Retry => None,
         }
     }

@@ -144,7 +144,7 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     let blocked_host = fleet.add_external_host(1);
     run_ok(fleet, "block add 10.77.0.201 --for 1h");
     run_ok(fleet, "server maint app/s0 -m corrupt-disk");
-    // This `--wait` also covers the `server maint` above, because both overrides are in one document.
+    // This `--wait` also waits for the `server maint` above, because both changes are in the overrides document.
     run_ok(fleet, "server weight app/s1 7 --for 1h --wait 60s");
 
     // `s0` is in maintenance, so only `s1` (which responds with `backend 8002`) and the discovered server are left.
@@ -174,7 +174,7 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
         );
     };
 
-    // Drain a node that the new fleet will not have, and then back up.
+    // Drain n2, and then back up. The new fleet will have other node IDs, so the restore must warn about this drain.
     wait_until("DNS lists the original nodes", FLEET_TIMEOUT, || {
         acme.knot.addresses("shop.example.com.") == node_addresses(fleet)
     });
@@ -207,7 +207,7 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     assert_same_responses(&acme);
     assert_eq!(override_counts(fleet), original_override_counts);
 
-    // The hold survives a new spec and a new leader.
+    // The restored fleet is on hold, and stays on hold after a spec change and a leader change.
     fleet.apply_and_wait(1, &format!("{spec}# edited\n"));
     acme.restart_leader();
     run(fleet, "certificate renew c0").expect_failure(EXIT_REFUSED, &["on hold"]);
@@ -258,7 +258,8 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     acme.wait_served("www.example.com", Some(&certificate));
 }
 
-/// The encrypted secrets must contain the TLS certificate and the ACME account, but not the intermediate CA.
+/// Asserts that the backup at `path` has no plaintext keys. Once decrypted, its secrets must contain the TLS
+/// certificate and the ACME account, but not the intermediate CA.
 fn assert_secrets_are_encrypted_and_exclude_the_ca(path: &str, key: &AgeKey) {
     let text = fs::read_to_string(path).unwrap();
     assert!(!text.contains("PRIVATE KEY"));
@@ -279,8 +280,11 @@ fn assert_secrets_are_encrypted_and_exclude_the_ca(path: &str, key: &AgeKey) {
     assert!(secrets.acme().is_some() && secrets.intermediate_ca().is_none());
 }
 
-/// With the same root CA, the restored fleet considers itself the owner of the old fleet's DNS records. Only the hold
-/// stops it from changing them. The users' certificates also stay valid, so their revocations must be restored.
+/// Reusing the root CA has two consequences:
+///
+/// - The restored fleet considers itself the owner of the old fleet's DNS records. Only the hold prevents changes to
+///   those records.
+/// - The users' certificates stay valid, so the restore must bring back their revocations.
 #[test]
 #[ignore = "needs root"]
 fn restore_with_the_same_root_ca_keeps_revocations_and_dns_records() {
@@ -332,13 +336,15 @@ fn restore_with_the_same_root_ca_keeps_revocations_and_dns_records() {
 fn elastic_ip_moves_only_after_the_take_over() {
     let mut cloud = ElasticIpFleet::start(1);
     let allocation_id = cloud.allocation_ids[0].clone();
-    // The new fleet will run on n1's EC2 instance. Place the Elastic IP elsewhere, so that the take-over must move it.
+    // The new fleet will run on n1's EC2 instance. Drain n1, so that the Elastic IP starts on another instance and the
+    // take-over has to move it.
     run_ok(&cloud.fleet, "node drain n1");
     cloud.fleet.apply_and_wait(1, &cloud.spec());
     let holder = cloud.wait_held_by(&allocation_id, &[2, 3]);
     let backup = back_up(&cloud.fleet);
 
-    // Replace the fleet with a single node on that instance, and give the node its secondary private IPs.
+    // Replace the fleet with a single node on n1's instance. Give the node the secondary private IPs to which Elastic
+    // IPs are mapped.
     drop(cloud.fleet.replace_nodes(1, RootCa::New));
     cloud.set_configured(1, true);
     start_agents(&cloud.fleet);
@@ -385,6 +391,7 @@ fn backup_is_admin_only_and_warns_about_omissions() {
         fs::metadata(&path).unwrap().permissions().mode() & 0o777,
         0o600
     );
+    // `backup` refuses to overwrite a file that is not a backup.
     run(&fleet, &format!("backup {}", key.identity_path))
         .expect_failure(EXIT_INVALID, &["not a backup file"]);
 
@@ -464,7 +471,7 @@ fn rejected_restore_changes_nothing() {
         run(&fleet, &format!("restore {file} --key {key} --yes"))
             .expect_failure(EXIT_INVALID, &[error]);
     }
-    // Nothing changes either without a key, without a confirmation, or in a dry run.
+    // A valid backup is not restored either if `--key` is missing, if the user does not confirm, or with `--dry-run`.
     run(&fleet, &format!("restore {path} --yes")).expect_failure(EXIT_INVALID, &["--key"]);
     let arguments = ["restore", &path, "--key", key_path];
     fleet
@@ -489,7 +496,7 @@ fn rejected_restore_changes_nothing() {
 
     // An accepted restore skips the overrides that have expired since the backup.
     let with_expired_weight = modified_backup(|backup| {
-        // Move each expiry time into the past. Only the weight override has one.
+        // Move each expiry time into the past. Only the weight override of `s1` has an expiry time.
         for server in backup.overrides.servers.values_mut() {
             if let Some(until_ms) = &mut server.provenance.until_ms {
                 *until_ms = 1;

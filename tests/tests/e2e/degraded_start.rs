@@ -1,5 +1,5 @@
-//! A booting node starts HAProxy with its last configuration even if its agent cannot join the fleet. The agent then
-//! runs in a *degraded* state, and joins automatically once the cause is fixed.
+//! Tests that a booting node starts HAProxy with its last configuration, even if its agent cannot join the fleet. Such
+//! an agent is *degraded*: it manages HAProxy in standalone mode, and joins automatically once the cause is fixed.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -30,8 +30,8 @@ fn power_off(fleet: &Fleet) {
     }
 }
 
-/// Starts the agent of [`NODE`], and asserts that the node soon responds with `marker`. A marker is a response header
-/// value that identifies the spec, as in `fleet.spec(marker)`.
+/// Starts the agent of [`NODE`], and asserts that the node soon serves the spec `fleet.spec(marker)`. That spec adds
+/// `marker` to every response as a header value.
 fn boot_and_expect_served(fleet: &Fleet, marker: &str) {
     let started = Instant::now();
     fleet.node(NODE).start_agent();
@@ -44,7 +44,8 @@ fn boot_and_expect_served(fleet: &Fleet, marker: &str) {
     assert!(time_to_serve < MAX_TIME_TO_SERVE, "{time_to_serve:?}");
 }
 
-/// Waits until the agent of [`NODE`] has logged that it cannot join, and its status file `apart.json` has `reason`.
+/// Waits until the agent of [`NODE`] has logged that it cannot join, and has written `reason` to `apart.json`. That
+/// file exists only while the agent is degraded.
 fn wait_degraded(fleet: &Fleet, reason: &str) {
     let node = fleet.node(NODE);
     let path = node.settings().data_dir().join("apart.json");
@@ -260,8 +261,8 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     let settings = fleet.node(NODE).settings();
     let node_certificate = settings.identity_dir.join("cert.pem");
 
-    // The power loss deletes the in-memory `www.pem`. The agent lacks its node certificate and cannot join, so it must
-    // restore `www.pem` from its own store.
+    // The power loss deletes the in-memory `www.pem`. The test also hides the node certificate, so that the agent
+    // cannot join the fleet. The agent must therefore restore `www.pem` from its own store.
     power_off(&fleet);
     let moved = node_certificate.with_extension("aside");
     fs::rename(&node_certificate, &moved).expect("certificate should be moved");
@@ -364,7 +365,8 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
                 .is_some()
         });
     }
-    // The `unread-pipe` case is meaningful only if the log filled the pipe, which holds 64 KiB.
+    // The `unread-pipe` case could block the agent only if the pipe was full. Verify that the log came close to the
+    // pipe's capacity of 64 KiB.
     let mut buffer = vec![0; 1 << 20];
     let mut length = 0;
     while let Ok(read @ 1..) = unread_pipe.read(&mut buffer[length..]) {

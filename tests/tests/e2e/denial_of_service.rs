@@ -1,5 +1,5 @@
-//! Denial-of-service attempts on the agent port: random bytes at each protocol layer, connection floods and
-//! deliberately slow peers. The fleet must keep working, and no node may be considered dead.
+//! Tests denial-of-service attempts on the agent port: random bytes at each protocol layer, connection floods and
+//! deliberately slow peers. The fleet must keep working, and all agents must keep reporting every node as live.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -72,7 +72,7 @@ impl AttackState<'_> {
             };
             let mut bytes = rng.bytes(4_000);
             if rng.next_u64().is_multiple_of(2) {
-                // The header of a record that contains a ClientHello (RFC 8446 section 5.1).
+                // The first bytes of a TLS record that contains a ClientHello (RFC 8446 section 5.1).
                 let header = [22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3];
                 bytes.splice(0..0, header);
             }
@@ -305,8 +305,8 @@ fn configured_limits_are_enforced() {
         .start();
     let attacker = fleet.add_external_host(0);
     let target = agent_address(&fleet, 1);
-    // `handshakes_per_address` is 5, so the agent immediately closes five of ten idle connections. The others stay open
-    // until the handshake timeout.
+    // Open ten connections that never start a TLS handshake. `handshakes_per_address` is 5, so the agent immediately
+    // closes five of them. The other five stay open until the handshake timeout.
     let closed = attacker.run(|| {
         let connect = |_| TcpStream::connect(target).expect("the port is open");
         let streams: Vec<_> = (0..10).map(connect).collect();

@@ -1,4 +1,5 @@
-//! DNS records track the nodes in service through failures, and records that the fleet does not own are never modified.
+//! Tests that DNS records list the nodes in service, even during failures. Also tests that the fleet never modifies
+//! records that it does not own.
 
 use std::time::Duration;
 
@@ -12,8 +13,10 @@ use rustix::process::Signal;
 
 use crate::{ANSWER_NO, EXIT_REFUSED, EXIT_TIMED_OUT, NO_EXTRA_RECORD_FIELDS};
 
-/// Returns the DNS state of node `id`. `Doubtful` means that the node may still be up, for example because its HAProxy
-/// serves while its agent is unreachable. The leader neither adds such a node to DNS nor removes it.
+/// Returns the DNS state of node `id`.
+///
+/// `Doubtful` means that the node may still be up. For example, its agent is unreachable, but its HAProxy still serves.
+/// The leader neither adds a doubtful node to DNS nor removes it.
 fn dns_state(list: &v1::ListDnsResponse, id: &str) -> Standing {
     let node = list.nodes.iter().find(|node| node.id == id);
     node.map_or(Standing::Unspecified, v1::DnsNode::standing)
@@ -84,7 +87,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
         let is_removed = dns_fleet.addresses().len() == 2;
         assert!(is_removed, "the agent exited before its node had left DNS");
         dns_fleet.wait_published(&others);
-        // The leader probes the node and finds that HAProxy still serves. It must not add the node to DNS again.
+        // The leader probes the node and finds that HAProxy still serves. The node must stay out of DNS anyway.
         let (leader, id) = (fleet.wait_leader_among(&others), fleet.node(number).id());
         dns_fleet.wait_dns_list(leader, |list| dns_state(list, id) == Standing::Doubtful);
         assert_eq!(dns_fleet.addresses().len(), 2);
@@ -146,7 +149,7 @@ fn node_stays_in_dns_until_its_haproxy_dies_too() {
 
 #[test]
 #[ignore = "needs root"]
-fn foreign_records_are_untouched_until_adopted() {
+fn preexisting_records_are_untouched_until_adopted() {
     let dns_fleet = DnsFleet::prepare("shop", 3, Route53Fixture::start());
     let fleet = &dns_fleet.fleet;
     let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
@@ -215,7 +218,8 @@ fn min_published_keeps_drained_and_dead_nodes_in_dns() {
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
 
-    // `min_published` keeps the drained node in DNS. The node is not safe to stop, so `node drain --wait` times out.
+    // `min_published` keeps the drained node in DNS. `node drain --wait` waits for the node to leave DNS, so it times
+    // out.
     let id = fleet.node(follower).id().to_owned();
     let args = ["node", "drain", &id, "--wait", "5s"];
     let timed_out = fleet.client().run(&args).expect_code(EXIT_TIMED_OUT);
@@ -223,7 +227,7 @@ fn min_published_keeps_drained_and_dead_nodes_in_dns() {
     dns_fleet.wait_published(&fleet.node_numbers());
     dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
 
-    // Dead nodes stay in DNS too, if removing them would leave too few.
+    // Dead nodes stay in DNS too, if removing them would leave fewer than `min_published` nodes.
     dns_fleet.publish(", min_published: 2");
     for lost in dns_fleet.others(leader) {
         dns_fleet.kill_node(lost);
@@ -269,7 +273,8 @@ fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let (fleet, route53) = (&dns_fleet.fleet, &dns_fleet.service.route53);
     let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
-    // A repeated drain also waits for the TTL. Each command starts its timer when it first sees the node out of DNS.
+    // The second drain finds the node already out of DNS, but also waits for the TTL. Each command measures the TTL
+    // from the moment that it first sees the node out of DNS.
     for _ in 0..2 {
         assert_drain_waits_for_ttl(&dns_fleet, follower);
     }

@@ -75,16 +75,16 @@ fn tolerates_disk_and_clock_faults() {
     ]);
 }
 
-/// Upgrades the leader last, as the manual recommends. After each step, the test writes the spec and the overrides
-/// through every node, so that agents of both versions handle writes.
+/// Upgrades one node at a time, with the leader last, as the manual recommends. After each upgrade, the test writes the
+/// spec and the overrides through every node, so that agents of both versions handle writes.
 #[test]
 #[ignore = "needs root"]
 fn rolling_upgrade_loses_no_requests_or_writes() {
     let fleet = Fleet::builder().previous_version().start();
     let runner = FaultRunner::new(fleet);
-    // Each override sets a higher weight, so the final weight identifies the last write.
+    // Each write of the overrides gives one server a higher weight, so the final weight identifies the last write.
     let mut weight = 0;
-    // The `[]` argument lists the nodes that may lose requests: none.
+    // The second argument lists the nodes that may lose requests. It is empty, so no request may fail.
     let verdict = runner.run_scenario("a rolling upgrade", [], || {
         let mut outdated: BTreeSet<_> = runner.fleet().node_numbers().into_iter().collect();
         while let Some(number) = next_to_upgrade(runner.fleet(), &outdated) {
@@ -178,7 +178,8 @@ fn replicates_a_five_megabyte_spec() {
     rejected.expect_stderr(&["16777216"]);
 }
 
-/// Applies `spec` until it is accepted. A large spec can delay the leader's heartbeats, and a write then briefly fails.
+/// Applies `spec` through node `number`, and returns the revision. Retries are needed because a large spec can delay
+/// the leader's heartbeats, which briefly makes writes fail.
 fn apply_with_retries(fleet: &Fleet, number: usize, spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
         let output = fleet.client_for(number).apply(spec, &[]);

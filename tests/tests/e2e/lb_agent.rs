@@ -1,4 +1,5 @@
-//! The HTTP API that emulates lb-agent, another HAProxy manager. Clients post a haproxy.cfg and query server states.
+//! Tests the HTTP API that emulates lb-agent, another HAProxy manager. Clients post a haproxy.cfg and query server
+//! states.
 //!
 //! A posted file becomes the fleet's spec. With `scope = "node"` in `agent.toml`, the file instead becomes the
 //! receiving node's *local configuration* (`own_configuration` in the gRPC API). That node then ignores the spec.
@@ -31,8 +32,10 @@ struct Response {
     body: Value,
 }
 
-/// Starts a fleet with `section` appended to `[lb_agent]` in `agent.toml`. In `section`, `{pki}` expands to the
-/// certificate directory and `{address}` to the node's address. The user `ada` is an admin, and `vic` is a viewer.
+/// Starts a fleet whose `agent.toml` has the lines of `section` under `[lb_agent]`. In `section`, `{pki}` expands to
+/// the certificate directory, and `{address}` expands to the node's address.
+///
+/// The user `ada` is an admin, and `vic` is a viewer.
 fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(move |settings| {
         let pki = settings
@@ -80,7 +83,7 @@ fn curl(fleet: &Fleet, number: usize, arguments: &[&str]) -> Response {
     curl_with(fleet, number, Command::new("curl"), arguments)
 }
 
-/// Like [`curl`], but with a `command` that starts curl, for example as another user.
+/// Like [`curl`], but the caller supplies the `command` that starts curl, for example to run curl as another user.
 fn curl_with(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str]) -> Response {
     let client = CliClient {
         namespace: Some(fleet.node(number).namespace()),
@@ -116,8 +119,10 @@ fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> Resp
     curl(fleet, number, &arguments)
 }
 
-/// Returns a copy of `config` that loads a Lua script, and the path of a file that the script creates. The script
-/// cannot write during validation, which is sandboxed. If the file exists, the live HAProxy has loaded the script.
+/// Returns a copy of `config` that loads a Lua script, and the path of a file that the script creates.
+///
+/// The file's existence proves that the live HAProxy has loaded the script. Validation also runs the script, but in a
+/// sandbox that prevents the write.
 fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     let loaded_file = fleet.scratch().path().join("loaded");
     let text =
@@ -160,7 +165,7 @@ fn state_and_description(response: &Response, server: &str) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn python_requests_client_works_unchanged() {
+fn python_client_for_lb_agent_works_unchanged() {
     let Some(python) = python() else {
         return;
     };
@@ -412,7 +417,7 @@ fn public_listener_requires_a_token_or_certificate() {
 
 #[test]
 #[ignore = "needs root"]
-fn node_keeps_its_local_config_until_follow_fleet() {
+fn local_config_persists_until_the_follow_fleet_command() {
     let fleet = start_fleet(3, "scope = \"node\"");
     let config = node_config(&fleet, 2, "local", 8001);
     assert_eq!(post(&fleet, 2, &config, &[]), success_response());
@@ -486,7 +491,8 @@ fn node_keeps_its_local_config_until_follow_fleet() {
         Terminal::run_with_confirmation(&fleet.client_for(1), &follow, warning, ANSWER_NO);
     assert_eq!(exit_code, Some(EXIT_REFUSED));
     fleet.client_for(1).run(&follow).expect_code(0);
-    // Node 1 sees the change immediately, so that a subsequent `apply --wait` would also wait for node 2.
+    // Node 1 must know immediately that node 2 follows the spec again. Otherwise, an `apply --wait` through node 1
+    // would not wait for node 2.
     assert_eq!(local_config_of(&fleet, 2, 1), None);
     fleet.wait_served_by(&[2], "fleet");
     fleet.wait_converged(&fleet.spec_revision(1));
@@ -549,11 +555,13 @@ fn only_root_and_listed_local_users_may_write() {
         );
     }
 
-    // The agent identifies a local caller by the owner of its socket. The kernel reports root as the owner of a closed
-    // socket, and the agent must not trust that. Suspend the agent, so that the socket is closed before the agent sees
-    // it. The body is one byte short, because the agent might never process a complete request from a closed socket.
+    // The agent identifies a local caller by the owner of the caller's socket. The kernel reports root as the owner of
+    // any closed socket, so the agent must reject a caller whose socket is already closed. The test suspends the agent,
+    // so that the socket is closed before the agent accepts the connection.
     fleet.suspend_agent(1);
     let config = config_with("closed");
+    // The body is one byte shorter than its `Content-Length`. If the request were complete, the agent might discard it
+    // together with the closed connection, without checking the caller.
     let request = format!(
         "POST /reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{config}",
         config.len() + 1

@@ -1,5 +1,8 @@
-//! Runs the commands of the manual's main how-to pages, in order, on a fleet like the one that each page assumes.
-//! `run_until` runs a page up to and including the given command, so that the test can check the state at that point.
+//! Runs the commands of the manual's main how-to pages, in order. Each test first sets up the fleet that its page
+//! assumes.
+//!
+//! `run_until` continues the page up to and including the next occurrence of the given command. The test can then check
+//! the state at that point.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,9 +20,9 @@ use hafleet_tests::{repeat_for, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUESTS_PER_SECOND: u32 = 100;
-/// The last octet of the VIP that the user's own keepalived manages in `keepalived.md`.
+/// The last octet of the *existing VIP* in `keepalived.md`. The user's own keepalived manages this VIP.
 const EXISTING_VIP_OCTET: u8 = 10;
-/// The last octet of the VIP that hafleet manages in `keepalived.md`.
+/// The last octet of the *managed VIP* in `keepalived.md`. hafleet manages this VIP.
 const MANAGED_VIP_OCTET: u8 = 20;
 
 #[test]
@@ -100,7 +103,8 @@ fn upgrading_page_upgrades_without_failed_requests() {
     }
     let site = Site::for_docs();
     let shared = site.shared_dir();
-    // Package 2 contains this build. Package 1 contains the previous release, or this build if there is none.
+    // Package 1 contains the previous release, and package 2 contains this build. If no previous release is available,
+    // both contain this build. Each machine sees the `shared` directory as /srv.
     build_deb(&shared, 1, &previous);
     build_deb(&shared, 2, &hafleet_binary());
     let mut runner = DocRunner::new("upgrading.md", site, BTreeMap::new());
@@ -124,7 +128,7 @@ fn upgrading_page_upgrades_without_failed_requests() {
         &FLEET_HOSTS.map(|name| runner.machine(name)),
         REQUESTS_PER_SECOND,
     );
-    // The leader is upgraded last.
+    // The page runs `apt install` once per node, in this order. lb1 is the leader, and is upgraded last.
     for name in ["lb2", "lb3", "lb1"] {
         runner.run_until("apt install ./hafleet_*.deb");
         let print_running_binary =
@@ -152,7 +156,7 @@ fn api_page_calls_the_api_from_python() {
         &site.shared_dir().join("proto"),
     );
     let mut bin_dir = python.parent().expect("the binary has a parent directory");
-    // Each machine has a private /tmp, so a Python environment there must be copied to the shared directory.
+    // The machines cannot see the host's /tmp. Copy a Python environment from there to the shared directory (/srv).
     if bin_dir.starts_with("/tmp") {
         copy_recursively(bin_dir.parent().unwrap(), &site.shared_dir().join("venv"));
         bin_dir = Path::new("/srv/venv/bin");
@@ -211,7 +215,7 @@ fn keepalived_page_fails_over_both_vips() {
     let Some(mut runner) = DocRunner::with_adopted("keepalived.md", &["lb1", "lb2"]) else {
         return;
     };
-    // The page assumes that the user already runs keepalived with the VIP 192.0.2.10.
+    // The page assumes that the user already runs keepalived with the existing VIP, 192.0.2.10.
     let keepalived_conf = "vrrp_instance web {\n interface eth0\n state BACKUP\n virtual_router_id 51\n virtual_ipaddress {\n 192.0.2.10/24\n }\n}\n";
     let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nNotifyAccess=all\n\
                 ExecStart=/usr/sbin/keepalived --dont-fork\nExecReload=/bin/kill -HUP $MAINPID\n";
@@ -222,14 +226,15 @@ fn keepalived_page_fails_over_both_vips() {
         systemd.systemctl_checked(&["daemon-reload"]);
         systemd.systemctl_checked(&["start", "keepalived"]);
     }
-    // The page first adds a VIP that hafleet manages. A drain moves that VIP, and an undrain does not move it back.
+    // The page first adds the managed VIP. A drain moves that VIP to lb2, and an undrain does not move it back.
     runner.run_until("hafleet status");
     wait_managed_vip(&runner, &["lb1", "lb2"]);
     runner.run_until("hafleet node drain lb1");
     wait_managed_vip(&runner, &["lb2"]);
     runner.run_until("hafleet node undrain lb1");
     wait_managed_vip(&runner, &["lb2"]);
-    // The page then makes the user's keepalived poll the agent's `/ready`. The user's VIP moves back after an undrain.
+    // The page then configures the user's keepalived to poll the agent's `/ready`. A drain now moves the existing VIP
+    // to lb2, and an undrain moves it back.
     runner.run_until("hafleet node drain lb1");
     wait_existing_vip(&runner, "lb2");
     runner.run_until("hafleet node undrain lb1");
@@ -238,7 +243,7 @@ fn keepalived_page_fails_over_both_vips() {
     for name in ["lb1", "lb2"] {
         runner.run_command(name, "systemctl stop hafleet");
     }
-    // With both agents stopped, give keepalived's health checks 10 s to fail. lb1 must still hold the user's VIP.
+    // With both agents stopped, give keepalived's health checks 10 s to fail. lb1 must still hold the existing VIP.
     repeat_for(Instant::now(), Duration::from_secs(10), || ());
     wait_existing_vip(&runner, "lb1");
 }
@@ -251,7 +256,8 @@ fn wait_managed_vip(runner: &DocRunner, names: &[&str]) {
     wait_vip_served_by_one_of(runner, MANAGED_VIP_OCTET, names);
 }
 
-/// Waits until exactly one machine holds the VIP and serves HTTP on it. That machine must be in `names`.
+/// Waits until exactly one machine holds the VIP that ends in `last_octet`, and serves HTTP on it. That machine must be
+/// in `names`.
 fn wait_vip_served_by_one_of(runner: &DocRunner, last_octet: u8, names: &[&str]) {
     wait_for("the VIP is on the expected machine", WAIT_TIMEOUT, || {
         let holds_vip = |name: &&str| {

@@ -1,4 +1,7 @@
-//! An agent that runs as a non-root user with only the two Linux capabilities that its systemd unit grants.
+//! Tests an agent that runs as a non-root user, with only the two Linux capabilities that its systemd unit grants.
+//!
+//! A *handover* is the method by which a new HAProxy process takes over the listening ports during a reload. The
+//! methods are `pass-fds`, `drop-syn` and `migrate`.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -82,14 +85,15 @@ fn uid_and_capabilities(pid: u32) -> (u32, u64) {
     (field("Uid:").parse().expect("a numeric UID"), mask)
 }
 
-/// Starts the agent and applies two specs that serve port 80. Returns each successful reload's *handover*: the method
-/// by which the new HAProxy process took over the port.
+/// Starts the agent and applies two specs that serve port 80. Returns the handovers of all successful reloads, joined
+/// into one string.
 fn serve_and_reload(fleet: &Fleet) -> String {
     fleet.node(1).start_agent();
     fleet.wait_formed();
     let agent = fleet.node(1).agent_process();
     assert_eq!(uid_and_capabilities(agent.pid), (UID, CAPABILITY_MASK));
-    // These files expose the agent's secrets. Root must own them, to hide them from processes with this UID (proc(5)).
+    // These files under /proc expose the agent's secrets. They must be owned by root, so that other processes of the
+    // agent's user cannot read them (proc(5)).
     for file in ["environ", "mem"] {
         let path = format!("/proc/{}/{file}", agent.pid);
         let owner = fs::metadata(path).expect("the process runs").uid();
@@ -162,9 +166,9 @@ fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
         "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
          listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n"
     );
-    // The agent's lb-agent API (port 6666) trusts local root processes. This HAProxy runs as root and forwards a remote
-    // request to that API. The agent must reject the request. The difficulty is that a non-root agent cannot inspect
-    // a root process's sockets, and so cannot see directly that the connection comes from HAProxy.
+    // The agent's lb-agent API, an HTTP API on port 6666, trusts local root processes. This HAProxy runs as root and
+    // forwards a remote request to that API. The agent must reject the request, even though a non-root agent cannot
+    // inspect a root process's sockets to see that the connection comes from HAProxy.
     let mut root_haproxy = Command::new("haproxy");
     root_haproxy
         .args(["-db", "-f"])

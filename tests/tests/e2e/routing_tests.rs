@@ -1,5 +1,8 @@
-//! Tests of `hafleet route` and of routing tests (the spec's `tests`). Both report what a real client would get, and
-//! cite the line numbers of the matching rules. In the output, `served` means that the request would reach a server.
+//! Tests two features that simulate a request: `hafleet route`, and *routing tests* (the spec's `tests` section). Both
+//! features report what a real client would get, and cite the line numbers of the matching rules.
+//!
+//! In the output, `served` means that the request would reach a server. In the comments below, "test" always means a
+//! routing test.
 
 use hafleet_api::v1;
 use hafleet_tests::certificate::TestCertificate;
@@ -15,7 +18,7 @@ fn route(fleet: &Fleet, arguments: &[&str]) -> v1::GetRouteResponse {
 
 #[test]
 #[ignore = "needs root"]
-fn routing_failure_over_http2_blocks_apply_unless_preexisting() {
+fn only_new_http2_routing_test_failures_block_apply() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
     let directory = fleet.scratch().directory("certificate");
@@ -25,7 +28,7 @@ fn routing_failure_over_http2_blocks_apply_unless_preexisting() {
         .run(&["certificate", "put", "a.pem", &pem, &key])
         .expect_code(0);
     let url = "https://a.test:8443/admin";
-    // The spec has a rule that denies `/admin`, and a test for that rule. `fetch` is the rule's HAProxy matcher.
+    // The spec has a rule that denies `/admin`, and a test for that rule. `fetch` is the rule's ACL criterion.
     let spec = |fetch: &str| {
         format!(
             "version: 1
@@ -61,7 +64,8 @@ tests:
         is_reported.then_some(()).ok_or(status)
     });
 
-    // A test that already fails does not block unrelated changes, but does not count as passed either.
+    // The test now fails in the committed spec too. Such a test does not block unrelated changes. It must not be
+    // reported as passed, however.
     let unrelated = format!("# Moves every line.\n{flawed}global: {{maxconn: 500}}\n");
     let applied = client.apply(&unrelated, &[]).expect_code(0);
     applied.expect_stderr(&[difference, "already fails"]);
@@ -80,7 +84,7 @@ tests:
 
 #[test]
 #[ignore = "needs root"]
-fn blocklist_and_maintenance_affect_route_but_not_routing_tests() {
+fn blocklist_and_maintenance_affect_the_route_command_but_not_routing_tests() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
     let url = "http://a.test:8080/";
@@ -128,7 +132,8 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
 fn reported_line_numbers_refer_to_the_users_file() {
     let fleet = Fleet::builder().nodes(1).start();
     let url = "http://a.test:8080/b";
-    // The rule marked `# here` denies `url`. The loop below checks the rule's reported line number in four formats.
+    // The rule marked `# here` denies `url`. The loop below embeds this configuration in four kinds of input file, and
+    // checks the line number that is reported for the rule.
     let configuration = "\
 defaults
     mode http
@@ -179,7 +184,7 @@ frontend web
             line as u64,
             "{name}"
         );
-        // The test on line 5 expects status 200, so `apply` fails, and cites the lines of both the test and the rule.
+        // The test on line 5 expects status 200, so `apply` fails. The error cites the lines of the test and the rule.
         if name.ends_with(".yaml") {
             let rejected = fleet.client().run(&["apply", path]);
             rejected.expect_failure(

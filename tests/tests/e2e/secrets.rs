@@ -1,5 +1,6 @@
 //! TLS private keys must reach every node, but never appear in plaintext on disk, in logs, in output or on the network.
-//! The keys are replicated in the secrets document, which is encrypted with the *fleet key*.
+//! The private keys are replicated in the secrets document. That document is encrypted with a separate key, the *fleet
+//! key*, which the nodes share with each other.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -57,7 +58,8 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
     fleet.spec(marker).replacen("    binds:\n", &bind, 1)
 }
 
-/// Uploads a new certificate for `name` through node `number`, and returns a unique fragment of its private key.
+/// Generates a certificate for the host `name`, and uploads it as `www.pem` through node `number`. Returns a unique
+/// fragment of the certificate's private key.
 fn put_certificate(fleet: &Fleet, number: usize, name: &str) -> String {
     let certificate =
         TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
@@ -208,7 +210,7 @@ fn private_key_reaches_every_node_without_leaking() {
     }
     assert_only_in_memory(&fleet, &key_fragment);
     // Each packet capture must contain a response to an HTTP client, which shows that capturing works. No capture may
-    // contain the key, or strings that would reveal unencrypted traffic between agents.
+    // contain the private key. The other strings below would indicate unencrypted traffic between agents.
     fleet.wait_served("first");
     for (number, capture) in fleet.node_numbers().into_iter().zip(&captures) {
         assert!(
@@ -229,7 +231,7 @@ fn private_key_reaches_every_node_without_leaking() {
     }
     drop(captures);
 
-    // A core dump would contain the keys, so the agent disables core dumps.
+    // A core dump would contain private keys, so the agent disables core dumps.
     let pid = fleet.node(1).agent_process().pid;
     let limits =
         fs::read_to_string(format!("/proc/{pid}/limits")).expect("the process limits are readable");
@@ -272,8 +274,8 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
     assert!(!exit_status.core_dumped(), "{exit_status}");
 }
 
-/// Sends a plaintext secrets document to node `number`, as a leader from before encryption was added would. Returns a
-/// fragment of the private key.
+/// Sends node `number` a plaintext secrets document with a certificate for the host `name`. This imitates a leader of
+/// an old version, which did not encrypt secrets. Returns a fragment of the private key.
 fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let certificate =
         TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
@@ -329,7 +331,7 @@ fn plaintext_secrets_are_encrypted_and_erased_automatically() {
     fleet.apply_and_wait(1, &spec(&fleet, "first"));
     for number in fleet.node_numbers() {
         wait_presented(&fleet, number, "old.example.com");
-        // Each node erases the plaintext that it received before the leader encrypted the document.
+        // The node may have received the plaintext revision before the leader encrypted it. It must erase that copy.
         let data = fleet.node(number).settings().data_dir();
         wait_until("the plaintext is erased", FLEET_TIMEOUT, || {
             files_containing(&data, &key_fragment).is_empty()
@@ -446,7 +448,8 @@ fn new_fleet_key_is_withheld_from_a_just_revoked_node() {
     }
     assert_eq!(fleet_key_counts(&fleet)[revoked - 1], 1);
 
-    // Revoke a second node without another rotation. The security check must report that it still has the fleet key.
+    // Revoke a second node without another rotation. The security check must report that this node still has the
+    // current fleet key.
     let is_reported = || {
         let check = client.run(&["check", "security"]).stdout;
         check.contains("[secrets-of-revoked]")
@@ -460,7 +463,8 @@ fn new_fleet_key_is_withheld_from_a_just_revoked_node() {
     );
 }
 
-/// Returns the number of fleet keys that each node stores. Each key's entry in the file has one `share` field.
+/// Returns the number of fleet keys that each node stores. It counts the `share` fields in `fleet-keys.json`, because
+/// each key has exactly one such field.
 fn fleet_key_counts(fleet: &Fleet) -> Vec<usize> {
     let count_keys = |number: usize| {
         let path = fleet

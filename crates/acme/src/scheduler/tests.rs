@@ -1,11 +1,17 @@
 //! Tests the scheduler over simulated days. Unless a test says otherwise, certificates are valid for 90 days.
 //!
-//! `leader.world` scripts the simulated DNS and two CAs, `FIRST` and `SECOND`. `STAGING` is the staging environment of
-//! `FIRST`. `leader.count` counts logged requests of one kind, `run_for(duration, step)` advances the clock in steps,
-//! and `restart` simulates a leader change.
+//! `TestLeader` drives the scheduler against simulated DNS and two CAs, `FIRST` and `SECOND`. `STAGING` is the staging
+//! environment of `FIRST`. The tests use these members of `TestLeader`:
 //!
-//! The *preflight* check runs before an order, and verifies that a name points to the fleet. A renewal is *urgent* once
-//! the certificate is 60 days old.
+//! - `world` sets the behaviour of DNS and the CAs.
+//! - `count(kind)` counts the requests that the CAs have received, such as `order` or `issue`.
+//! - `writes` counts the writes to the secrets document.
+//! - `run_for(duration, step)` advances the clock in steps.
+//! - `restart()` simulates a leader change.
+//!
+//! The *preflight* check runs before an order, and verifies that a name points to the fleet. A *renewal window* is the
+//! period in which the CA suggests renewing a certificate. The scheduler learns it by querying *renewal information*.
+//! A renewal is *urgent* once the certificate is 60 days old.
 
 use hafleet_model::secrets::{IssuanceRecord, OrderProblem};
 
@@ -48,6 +54,7 @@ fn no_address() -> PreflightOutcome {
     PreflightOutcome::Failed("no address".to_owned())
 }
 
+/// Returns the outcome for a name that resolves but is unreachable. `digest` stands for the name's addresses.
 fn inconclusive(digest: impl Into<String>) -> PreflightOutcome {
     PreflightOutcome::Inconclusive {
         digest: digest.into(),
@@ -63,7 +70,8 @@ fn only_changes_to_names_key_profile_or_ca_cause_a_new_order() {
         leader.apply(&format!("{{name: a.example, {fields}}}"));
         leader.count("issue")
     };
-    // No new order: the issuing CA is still listed, although it has a new position, name and contact.
+    // `FIRST` issued the certificate and is still listed, so no order is needed. Its new position in the list, its new
+    // name and its contact do not matter.
     let with_contact =
         format!("{{name: renamed, directory: '{FIRST}', contact: 'mailto:a@example.com'}}");
     assert_eq!(
@@ -103,7 +111,7 @@ fn certificate_from_old_version_is_kept_until_its_profile_changes() {
         |profile: &str| format!("{{names: [a.example], issuers: [FIRST], profile: {profile}}}");
     let mut leader = TestLeader::new();
     leader.apply(&with_profile("classic"));
-    // Reduce the issuance record to the fields that hafleet 0.3.0 stores.
+    // Make the certificate's record look as if hafleet 0.3.0 had written it. That version lacks these two fields.
     let mut account = leader.secrets.acme().unwrap().clone();
     let record = account.issued.get_mut(&name()).unwrap();
     *record = IssuanceRecord {
@@ -123,7 +131,8 @@ fn certificate_from_old_version_is_kept_until_its_profile_changes() {
 #[test]
 fn unexpected_certificate_contents_do_not_cause_an_order_loop() {
     let names = |names: &[&str]| Some(names.iter().map(ToString::to_string).collect());
-    // `validity` holds the start and end of the validity period, relative to issuance. `None` means the default.
+    // Each case gives the names and the validity period that the CA puts into the certificate. `None` means the normal
+    // value. The period is relative to issuance. `is_kept` is whether the scheduler should store the certificate.
     for (case, issued_names, validity, is_kept) in [
         (
             "an added name",
@@ -169,7 +178,8 @@ fn renewal_window_in_the_past_causes_immediate_renewal_but_no_loop() {
     leader.world.window = Some(RenewalWindow { start, end });
     leader.run_for(MINUTE * 2, MINUTE);
     assert_eq!(leader.count("issue"), 1);
-    // The CA suggests the same past window for every new certificate. The scheduler keeps such renewals 36 hours apart.
+    // The CA suggests the same past window for every new certificate. To avoid a loop, the scheduler waits 36 hours
+    // between such renewals.
     leader.run_for(DAY * 7, MINUTE * 10);
     assert!(leader.count("issue") <= 5, "{}", leader.count("issue"));
 }
@@ -193,9 +203,9 @@ fn renewal_info_is_retried_soon_and_not_queried_after_expiry() {
 
 #[test]
 fn certificate_is_issued_soon_after_dns_is_fixed_even_after_days() {
-    // `before` is the preflight outcome with broken DNS: the name has no address, or points to a parked domain's host.
-    // `after` is the outcome with correct DNS: the check passes, or the leader cannot reach the fleet's own address.
+    // With broken DNS, the name either has no address or points to an unrelated host.
     for before in [no_address(), inconclusive("parked")] {
+        // With correct DNS, the preflight check passes, unless the leader cannot reach the fleet's public address.
         for after in [PreflightOutcome::Confirmed, inconclusive("fleet")] {
             let mut leader = TestLeader::new();
             break_dns(&mut leader, before.clone());
@@ -223,7 +233,7 @@ fn flapping_dns_does_not_bypass_the_backoff() {
     // `SECOND` has no staging environment, so only production orders are counted.
     leader.set_spec("{names: [a.example], issuers: [SECOND]}");
     for minute in 0..24 * 60 {
-        // Every second check passes, as if only one of several name servers had the right records.
+        // Every other preflight check passes, as if only one of several name servers had the right records.
         let outcome = match minute % 2 {
             0 => inconclusive(minute.to_string()),
             _ => PreflightOutcome::Confirmed,
@@ -251,10 +261,11 @@ fn failing_preflight_delays_first_order_by_ten_minutes() {
 }
 
 #[test]
-fn slow_orders_do_not_hold_up_the_queue() {
+fn slow_orders_do_not_delay_other_orders() {
     let mut leader = TestLeader::new();
     leader.set_spec(&many_certificates(MAX_ACTIVE_ORDERS * 2));
-    // Starts the due tasks and counts the order tasks among them. Order tasks never finish; all other tasks do.
+    // Starts the due tasks, and returns how many of them are orders. The orders are left unfinished, to simulate slow
+    // orders. All other tasks run to completion.
     let start_orders = |leader: &mut TestLeader| {
         let mut started = 0;
         for task in leader.scheduler.start_tasks(leader.now) {
@@ -268,13 +279,13 @@ fn slow_orders_do_not_hold_up_the_queue() {
         }
         started
     };
-    // The first call only connects and runs preflight checks. The second fills all order slots, and the third finds
-    // no free slot.
+    // The scheduler has `MAX_ACTIVE_ORDERS` slots for orders. The first call only connects and runs preflight checks.
+    // The second call fills all slots, and the third call finds no free slot.
     assert_eq!(
         [(); 3].map(|()| start_orders(&mut leader)),
         [0, MAX_ACTIVE_ORDERS, 0]
     );
-    // An order that has become slow no longer occupies a slot.
+    // An order that is older than `SLOW_ORDER_AGE` no longer occupies a slot.
     leader.now += SLOW_ORDER_AGE;
     assert_eq!(start_orders(&mut leader), MAX_ACTIVE_ORDERS);
 }
@@ -322,7 +333,7 @@ fn retry_after_survives_restarts_and_changed_settings() {
 }
 
 #[test]
-fn account_limit_pauses_all_certificates_without_counting_against_them() {
+fn account_rate_limit_pauses_orders_without_per_certificate_backoff() {
     let mut leader = TestLeader::new();
     leader.set_spec(&many_certificates(100));
     // Account failures do not count against the certificates. If they did, these four would cause a backoff of one day.
@@ -333,8 +344,8 @@ fn account_limit_pauses_all_certificates_without_counting_against_them() {
             .insert(FIRST, error_until(AccountRateLimited, leader.now + MINUTE));
         leader.log.clear();
         leader.run_until_idle();
-        // The scheduler starts one full batch of orders before it learns of the error. In production, `CaClient` blocks
-        // all of them except the first.
+        // The scheduler starts `MAX_ACTIVE_ORDERS` orders before it learns of the error. In production, `CaClient`
+        // would send only the first of them to the CA.
         assert_eq!(leader.count("order"), MAX_ACTIVE_ORDERS);
         leader.now += MINUTE;
     }
@@ -363,7 +374,7 @@ fn urgent_renewal_has_priority_over_new_certificates() {
 }
 
 #[test]
-fn short_retry_after_during_an_outage_causes_few_writes() {
+fn short_retry_after_delays_do_not_cause_frequent_writes() {
     let mut leader = TestLeader::new();
     leader
         .world
@@ -429,7 +440,7 @@ fn slow_order_is_resumed_by_the_next_leader() {
 }
 
 #[test]
-fn order_that_fails_to_resume_is_abandoned_only_if_another_ca_is_available() {
+fn resume_error_abandons_the_order_only_if_another_ca_is_available() {
     for (certificate, expected_orders) in [(ONE_CA, vec![FIRST]), (TWO_CAS, vec![FIRST, SECOND])] {
         let mut leader = TestLeader::new();
         leader.world.resume_errors.insert(FIRST, error(Unreachable));
@@ -463,7 +474,8 @@ fn revocation_also_covers_the_certificate_of_a_pending_order() {
         .scheduler
         .expedite(&name(), is_compromised, leader.now);
     leader.run_for(MINUTE * 2, MINUTE);
-    // The pending order's key counts as compromised, so its certificate is replaced and queued for revocation.
+    // The key of the pending order also counts as compromised. When that order completes, the scheduler orders a second
+    // certificate, and queues the first for revocation.
     assert_eq!(leader.count("issue"), 2);
     assert_eq!(leader.secrets.acme().unwrap().to_revoke.len(), 1);
 }

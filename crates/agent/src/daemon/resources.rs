@@ -33,7 +33,7 @@ pub(crate) struct AgentResources {
     pub(crate) http: Option<(HttpConfig, Port)>,
     /// The join tokens, and the port on which new nodes redeem them.
     pub(crate) joins: (TokenStore, Port),
-    /// The registry from which each [`Port`] above was created.
+    /// Collects the bind errors of each [`Port`] above.
     pub(crate) ports: Ports,
     pub(crate) local_config: LocalConfigStore,
     pub(crate) audit: AuditLog,
@@ -41,7 +41,9 @@ pub(crate) struct AgentResources {
     pub(crate) vault: Vault,
     pub(crate) cluster: Cluster,
     pub(crate) peers: PeerServer,
+    /// Keeps the node's reported addresses in sync with the EC2 instance metadata.
     pub(crate) addresses_loop: AddressesLoop,
+    /// Retries the lookup of this node's EC2 instance, if the lookup failed at startup.
     pub(crate) instance_loop: InstanceLoop,
 }
 
@@ -192,7 +194,8 @@ fn open_lb_agent(
     if !token_errors.is_empty() {
         return Err(AgentError::LbAgent(token_errors.join("; ")));
     }
-    // Only warn: the agent must tolerate an invalid certificate anyway, because one can expire while the agent runs.
+    // An invalid certificate causes only a warning. A certificate can also expire while the agent runs, so the agent
+    // has to tolerate that state anyway.
     for problem in certificate_errors {
         tracing::warn!(problem, "an lb_agent certificate is invalid");
     }
@@ -200,7 +203,8 @@ fn open_lb_agent(
     Ok(Some((lb_agent.clone(), port)))
 }
 
-/// Opens the store for the node-local configuration. A node that has one runs it instead of the fleet's spec.
+/// Opens the file for the *local configuration*. If a node has a local configuration, the node runs that configuration
+/// instead of the fleet's spec.
 pub(super) fn open_local_config(config: &Config) -> Result<LocalConfigStore, AgentError> {
     let path = config.data_dir.join("own-configuration.json");
     LocalConfigStore::open(path.clone()).map_err(|source| AgentError::LocalConfig {
@@ -227,7 +231,9 @@ fn open_revocations(
 }
 
 /// Opens the join tokens and the port on which new nodes join. Also validates this node's own intermediate CA, if any.
-/// In `agent.toml` and `AgentError`, `issuer` refers to both the intermediate CA and the join listener.
+///
+/// The `[issuer]` section of `agent.toml` configures both that port and that CA. `AgentError::Issuer` is named after
+/// the section.
 fn open_joins(
     config: &Config,
     credentials: &Credentials,

@@ -1,7 +1,8 @@
 //! Standalone mode, in which the agent manages the local HAProxy without a fleet.
 //!
-//! At startup, the agent first restores HAProxy's last configuration. That needs no node certificate, store or peers.
-//! Until it can join its fleet, the agent keeps HAProxy running, reports the error and retries.
+//! At startup, the agent first ensures that HAProxy runs with its last configuration. This step needs no node
+//! certificate, store or peers. The agent then tries to join its fleet. While joining fails, the agent keeps HAProxy
+//! running, reports the error and retries.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum delay between attempts to join the fleet.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The retry delay is at least this multiple of the last attempt's duration, because opening a large store is slow.
+/// The retry delay is at least this multiple of the last attempt's duration. This limits the time spent on slow
+/// attempts, such as those that open a large store.
 const RETRY_DELAY_FACTOR: u32 = 10;
 
 /// The local HAProxy, before the agent has joined its fleet.
@@ -38,7 +40,8 @@ impl Standalone {
     /// Attaches to the running HAProxy, or starts HAProxy with its last configuration.
     ///
     /// # Errors
-    /// Fails if the HAProxy binary or its directories are unusable. A failure to start HAProxy is retried instead.
+    /// Fails if the HAProxy binary or its directories are unusable. If HAProxy merely fails to start, this function
+    /// still succeeds, and the agent retries the start later.
     pub(crate) async fn start(config: &Config) -> Result<Self, AgentError> {
         notify::extend_start_timeout();
         create_directories(config)?;
@@ -61,8 +64,8 @@ impl Standalone {
             last_error: None,
         };
         if config.haproxy.process().is_service() {
-            // HAProxy runs as a separate service, whose unit may be ordered after the agent's unit. systemd then starts
-            // HAProxy only once the agent is ready. Report readiness first, to avoid a deadlock.
+            // HAProxy runs as a separate service, and systemd may delay that service until the agent is ready. Report
+            // readiness before waiting for HAProxy, to avoid a deadlock.
             notify::ready();
         }
         standalone.ensure_haproxy_running().await;
@@ -132,8 +135,10 @@ impl Standalone {
         }
     }
 
-    /// Restarts HAProxy if it is down. An earlier start may have left out parts of the configuration that did not work.
-    /// If so, tries to add those parts again.
+    /// Restarts HAProxy if it is down.
+    ///
+    /// HAProxy may also be running an incomplete configuration, because some resources were missing when it started. In
+    /// that case, reloads the complete configuration once those resources are available.
     async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;
@@ -162,8 +167,8 @@ impl Standalone {
     }
 }
 
-/// Rewrites the fleet's certificate files from the local store. The files are lost when their in-memory file system is
-/// cleared, for example by a reboot. If this node cannot decrypt a certificate on its own, HAProxy starts without it.
+/// Rewrites the fleet's certificate files from the local store. The files are on an in-memory file system, so a reboot
+/// deletes them. If this node cannot decrypt a certificate without its peers, HAProxy starts without that certificate.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
     let restore = || -> Result<(), String> {
         let store = open_store(config).map_err(|error| with_causes(&error))?;

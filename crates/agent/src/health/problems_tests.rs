@@ -1,4 +1,7 @@
 //! Tests of the problems that are derived from node reports.
+//!
+//! Each problem has an ID, a symptom, a cause and a remedy. A spec is *blamed* for a failure if the cause names that
+//! spec, or if the remedy is to roll it back.
 #[path = "problems_certificate_tests.rs"]
 mod certificates;
 
@@ -22,7 +25,9 @@ use hafleet_model::{Digest, DocumentKind, FleetName, Revision, RevisionId, Term}
 use super::*;
 use crate::health::overrides::STALE_OVERRIDE_MS;
 
+/// The current time in these tests, in Unix milliseconds.
 const NOW: i64 = 1_800_000_000_000;
+// The values of the `is_down` argument of `backend_failure`.
 const ALL_DOWN: bool = true;
 const SOME_DOWN: bool = false;
 
@@ -86,7 +91,7 @@ fn fleet() -> (View, Header) {
     (view, spec)
 }
 
-/// Returns the fleet's problems, assuming that `spec` has changed every backend.
+/// Returns the fleet's problems. For every backend, `spec` counts as the last revision that changed that backend.
 fn detect(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
     detect_in(&HealthSnapshot {
         view,
@@ -122,8 +127,9 @@ fn ids_and_symptoms(view: &View, spec: &Header) -> Vec<(String, String)> {
     pairs.collect()
 }
 
-/// Returns a failure of a backend with two servers. With `ALL_DOWN`, no server is up, and with `SOME_DOWN`, one server
-/// is up. `down` lists only the servers that failed their health check, not those that were taken out of service.
+/// Returns a failure of a backend with two servers. With `ALL_DOWN`, no server is up. With `SOME_DOWN`, one is up.
+///
+/// `down` lists the servers that failed their health check. It omits servers that an override took out of service.
 fn backend_failure(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> DegradedBackend {
     DegradedBackend {
         backend: backend.into(),
@@ -205,7 +211,9 @@ fn provenance_since(since_ms: i64) -> Provenance {
 }
 
 /// Returns overrides in which `nodes` are the canaries of a rollout without waves. The rollout started 2 s after `spec`
-/// was written. An empty `nodes` means that the rollout is suspended.
+/// was written.
+///
+/// If `nodes` is empty, the rollout is *suspended*: it still exists, but no node runs its candidate.
 fn with_canary(spec: &Header, nodes: &[&str]) -> Overrides {
     let mut patch = rollout::SpecPatch::between("a", "b");
     patch.base = spec.id.digest;
@@ -256,7 +264,8 @@ fn canary_failure_is_not_blamed_on_the_spec() {
 fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
     let (mut view, spec) = fleet();
     let since_ms = spec.written_at_ms + 10_000;
-    // Makes all nodes report `failure`. The server `path` gets an override of its state or weight, dated `set_at_ms`.
+    // Returns whether the spec is blamed when all nodes report `failure`. The server `path` has an override of its
+    // `state` or `weight`, which was set at `set_at_ms`.
     let mut is_spec_blamed = |failure: &DegradedBackend, path: &str, state, weight, set_at_ms| {
         report_failure(&mut view, &[0, 1, 2], failure);
         let provenance = provenance_since(set_at_ms);
@@ -281,7 +290,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
     };
     let (drain, maint) = (Some(AdminState::Drain), Some(AdminState::Maint));
 
-    // These three overrides explain the outage, because they took a server out of service just when it began.
+    // These three overrides explain the outage, because each took a server out of service just as the outage began.
     assert!(!is_spec_blamed(
         &none_failed,
         "site/s1",
@@ -304,7 +313,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         since_ms
     ));
 
-    // The remaining overrides do not explain the outage. This one is on another backend.
+    // The remaining overrides do not explain the outage. This drain is on another backend.
     assert!(is_spec_blamed(
         &none_failed,
         "api/s1",
@@ -422,7 +431,7 @@ fn dead_node_and_lost_quorum_are_one_problem_each() {
         [("node-silent".into(), expected.into())]
     );
 
-    // While there is a quorum, a missing leader is a problem of its own.
+    // While there is a quorum, a missing leader is reported as a separate problem.
     view.leadership.leader = None;
     let problems = ids_and_symptoms(&view, &spec);
     assert!(problems.iter().any(|(id, _)| id == "no-leader"));
@@ -469,7 +478,7 @@ fn remedy_is_to_rejoin_if_peers_reject_this_node() {
 }
 
 #[test]
-fn revoked_peer_is_advised_to_rejoin_not_restart() {
+fn remedy_for_a_revoked_peer_is_to_rejoin_not_restart() {
     let (mut view, spec) = fleet();
     let error = ConnectError::RejectedLocally {
         target: view.members[2].report.address.to_string(),
@@ -556,7 +565,8 @@ fn automatic_rollback_is_reported_for_a_day_or_until_next_spec() {
         problems.first().map(|problem| problem.symptom.clone())
     };
 
-    // Make the spec older than each of the following rollbacks. `STALE_OVERRIDE_MS` is one day.
+    // A rollback is reported only if a regression caused it, and only for `STALE_OVERRIDE_MS`, which is one day. The
+    // rollback must also be newer than the spec, so backdate the spec first.
     spec.written_at_ms = NOW - 2 * STALE_OVERRIDE_MS;
     let expected = "The canary spec by ada on lb3 was rolled back";
     assert_eq!(
@@ -604,7 +614,8 @@ fn paused_rollout_warns_after_an_hour() {
                 until_ms: None,
             },
         };
-        // Backdate the pause. A rollout derives the time of its pause from its deadline, which `renew` sets.
+        // Backdate the pause. A rollout does not store when it was paused, but derives that time from its deadline.
+        // `renew` sets the deadline relative to the given time.
         rollout.renew(NOW - paused_ms);
         let overrides = Overrides {
             rollout: Some(Arc::new(rollout)),
@@ -803,7 +814,7 @@ fn stale_server_overrides_are_grouped_by_backend() {
     set_maintenance("site/s1", 72, None);
     set_maintenance("site/s2", 30, None);
 
-    // Neither override of `api` is stale: one is recent, and the other has an expiry.
+    // An override is stale if it is older than a day and has no expiry. Neither override of `api` is stale.
     set_maintenance("api/s1", 1, None);
     set_maintenance("api/s2", 72, Some(NOW + 1));
     let problems = detect(&view, &spec, &overrides);

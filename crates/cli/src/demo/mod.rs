@@ -1,8 +1,8 @@
 //! `hafleet demo`: runs a complete fleet on the local machine, for experiments.
 //!
-//! Each node is an agent process with its own HAProxy, on its own loopback address starting at 127.0.0.11. Four small
-//! backend servers receive the traffic of simulated clients. All files are in one directory, and all processes stop when
-//! the command exits.
+//! Each node is an agent process with its own HAProxy. The nodes have consecutive loopback addresses, starting at
+//! 127.0.0.11. Four small backend servers receive the traffic of simulated clients. All files are in one directory, and
+//! all processes stop when the command exits.
 
 mod agents;
 mod backends;
@@ -33,7 +33,7 @@ const DEFAULT_SPEC: &str = include_str!("../../../../examples/demo.yaml");
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts the fleet, prints usage hints, and shuts the fleet down on a signal or after `--for`.
+/// Starts the fleet and prints usage hints. Stops the fleet on a signal, or once the `--for` duration has elapsed.
 pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     let spec = match &args.spec {
@@ -84,7 +84,7 @@ async fn run_fleet(
     let status = wait_for_revision(&mut client, &revision, agents).await?;
     let request = client.request(v1::CreateLoginRequest {});
     let login = into_message(client.admin.create_login(request).await)?;
-    // The simulated clients know only the default spec's port and routes.
+    // Start the simulated clients only with the default spec, because they rely on its port and routes.
     let simulated_clients = args.spec.is_none().then(|| traffic::start(layout.nodes()));
     let hints = if simulated_clients.is_some() {
         traffic::hints()
@@ -239,7 +239,8 @@ fn ready_text(
     )
 }
 
-/// Returns the shell command that adds this binary's directory to `PATH`. Returns an empty string if `PATH` has it.
+/// Returns the shell command that adds this binary's directory to `PATH`, or an empty string if the directory is
+/// already in `PATH`.
 fn path_export() -> String {
     let binary = std::env::current_exe().unwrap_or_default();
     let directory = binary.parent().unwrap_or(Path::new("."));

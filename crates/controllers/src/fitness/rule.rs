@@ -1,7 +1,7 @@
 //! The state machine that decides when a node is unfit to lead. It does no I/O, and the caller supplies the time.
 //!
-//! A leader steps down once a fault has outlasted its *grace period*. The node then stays unfit for a period called the
-//! *hold*, which is unrelated to the hold of a restored fleet.
+//! A leader steps down once a fault has outlasted its *grace period*. The node then stays unfit for a backoff period,
+//! called the *hold*. In this file, "hold" never refers to the hold of a restored fleet.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 
 use super::resources::Resource;
 
-/// How long access must be denied before the leader steps down. Access may fail briefly while credentials are renewed.
+/// The grace period for denied access. Access may fail briefly while credentials are renewed.
 const DENIED_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// How long a disk must keep hanging, after its check has timed out, before the leader steps down.
+/// The grace period for a hung disk. It is short because the disk check has already waited for its own timeout.
 const HUNG_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// The grace period for an unreachable service. It is long because a new leader does not help if the service is down.
 const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -77,7 +77,7 @@ pub(crate) struct FitnessRule {
     failing_since: BTreeMap<Job, Instant>,
     hold: Option<Hold>,
     hold_backoff: Backoff,
-    /// The time since which this node has led without faults.
+    /// The start of the current period in which this node has led without faults.
     healthy_since: Option<Instant>,
     next_deadline: Option<Instant>,
 }
@@ -95,8 +95,8 @@ impl Default for FitnessRule {
 }
 
 impl JobFault {
-    /// Converts an AWS or Kubernetes error to a fault, if this node's credentials or network may be the cause. Other
-    /// errors would occur on every node, so they return `None`.
+    /// Converts an AWS or Kubernetes error to a fault, if this node's credentials or network may be the cause. Returns
+    /// `None` for other errors, because those would occur on every node.
     pub(crate) fn from_aws(error: &SourceError) -> Option<Self> {
         match error {
             SourceError::Denied { .. } => Some(Self::Denied(error.to_string())),
@@ -191,7 +191,7 @@ impl FitnessRule {
         Some(reason)
     }
 
-    /// Ends the hold early if the fleet no longer needs the resource that this node failed to access. Also resets the
+    /// Ends the hold early if it was caused by a resource that the fleet no longer needs. In that case, also resets the
     /// hold's length and all grace periods.
     pub(crate) fn release_hold_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
         let cause = self

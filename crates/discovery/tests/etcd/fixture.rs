@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 /// How long a test waits for an expected event. The value is generous, because the machine may be busy.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The prefix under which [`EtcdFixture::add`] writes servers.
+/// The key prefix under which [`EtcdFixture::add`] registers backend servers.
 pub(crate) const PREFIX: &str = "/hafleet/test/backends/web/";
 
 const CLIENT_PORT: u16 = 2379;
@@ -114,6 +114,7 @@ impl EtcdFixture {
         fixture
     }
 
+    /// Starts a single member that also serves etcd's legacy v2 API.
     pub(crate) async fn with_version2() -> Self {
         let mut fixture = Self::stopped(1);
         fixture.is_v2_enabled = true;
@@ -292,7 +293,8 @@ impl EtcdFixture {
         SocketAddr::new(self.members[0].address, CLIENT_PORT)
     }
 
-    /// Waits until the members have exactly `expected` client connections in total, counting every local process.
+    /// Waits until the members have exactly `expected` client connections in total. Connections from any process on
+    /// this machine count.
     pub(crate) async fn wait_for_connections(&self, expected: usize) {
         let wait = async {
             while self.connection_count() != expected {
@@ -425,7 +427,8 @@ impl EtcdFixture {
     }
 }
 
-/// Returns an unused loopback address. It is derived from the PID and a counter, so that tests do not collide.
+/// Returns an unused loopback address. The address contains the PID and a counter, so that concurrent tests get
+/// different addresses.
 fn free_address() -> IpAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [_, _, high, low] = std::process::id().to_be_bytes();

@@ -1,7 +1,10 @@
 //! The control loop of one DNS zone. Each *round* reads the zone, decides what to change, and writes the changes.
 //!
 //! A name's *ownership record* is a TXT record that identifies the leader that last wrote the name. That leader holds a
-//! *lease* on the name, and renews the lease by rewriting the ownership record.
+//! *lease* on the name, and renews the lease by rewriting the ownership record. A *rival* is any other leader, for
+//! example on the other side of a partition.
+//!
+//! Changes are sent to the DNS provider in *batches*. The provider accepts or rejects each batch as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,8 +34,8 @@ const FULL_READ_INTERVAL: Duration = Duration::from_secs(55);
 /// The minimum delay between two rounds of a zone. A round that leaves changes pending is repeated after this delay.
 const MIN_ROUND_DELAY: Duration = Duration::from_millis(500);
 
-/// The maximum number of decide-and-write passes per round. If the provider rejects a batch, its removals are retried
-/// in one pass and its other changes in another.
+/// The maximum number of times that one round decides and writes. A rejected batch needs extra passes: one to retry its
+/// removals, and another to retry its other changes.
 const MAX_PASSES: usize = 4;
 
 pub(super) struct ZoneReconciler {
@@ -42,11 +45,13 @@ pub(super) struct ZoneReconciler {
     pub(super) records: Option<Vec<RecordSet>>,
     /// The start of the last full read.
     full_read_at: Option<Instant>,
-    /// The last read, full or partial, without this leader's later writes. Status output shows these records.
+    /// The result of the last read, of either the whole zone or individual names. Unlike `records`, it does not include
+    /// this leader's later writes. Status output shows this result.
     pub(super) last_read: Option<LastRead>,
-    /// The time since which at least one member has been unreachable, or `None` if all members are reachable.
+    /// The time since which at least one fleet member has been unreachable, or `None` if all members are reachable.
     pub(super) degraded_since: Option<Instant>,
-    /// The longest remaining lease that another leader holds in any zone. Set only if this leader has no quorum.
+    /// The longest remaining lease that a rival holds in any zone. Set only if this leader has no quorum. This leader
+    /// then takes over no name until that lease has expired.
     pub(super) rival_lease: Option<Duration>,
     pub(super) name_states: BTreeMap<String, NameState>,
     /// The names whose records an operator has deleted. They stay unpublished until an operator adopts them again.
@@ -58,6 +63,7 @@ pub(super) struct ZoneReconciler {
     pub(super) authorized_identities: BTreeSet<String>,
     /// Whether the round left changes pending, because of a concurrent writer, a rejected batch or a time limit.
     pub(super) is_unfinished: bool,
+    /// Manages the provider's health checks for this zone.
     pub(super) checks: CheckReconciler,
     rng: StdRng,
 }
@@ -85,8 +91,11 @@ impl ZoneReconciler {
 
     /// Runs one round unless the zone is backing off. An error starts a backoff and is stored in `retry`.
     ///
-    /// `spec_names` are the names that the spec publishes in this zone. The fleet's other names are deleted, but only
-    /// if `all_zones_resolved` is true. While any zone's ID is unknown, `spec_names` may be incomplete.
+    /// `spec_names` are the names that the spec publishes in this zone. If the fleet owns any other name in the zone,
+    /// the round deletes that name.
+    ///
+    /// `all_zones_resolved` means that the provider's ID is known for every zone in the spec. If it is false,
+    /// `spec_names` may be incomplete, so the round deletes no name.
     pub(super) async fn run_round(
         &mut self,
         input: &PublicationInput,
@@ -108,7 +117,8 @@ impl ZoneReconciler {
         }
     }
 
-    /// Reads the zone if that is due, and returns the longest remaining lease of another leader. Writes nothing.
+    /// Reads the zone if a read is due, and returns the longest remaining lease of a rival in this zone. Writes no
+    /// records.
     pub(super) async fn refresh_longest_rival_lease(
         &mut self,
         input: &PublicationInput,
@@ -119,7 +129,7 @@ impl ZoneReconciler {
         if should_read && let Err(error) = self.read().await {
             self.back_off(&error);
         }
-        // Clear the previous result first. While it is set, `decide` reports `Lease::Wait` even for unleased names.
+        // Clear `rival_lease` first. If it were set, `decide` would report `Lease::Wait` even for unleased names.
         self.rival_lease = None;
         self.decide(input, spec_names, all_zones_resolved);
         let leases = self
@@ -128,7 +138,7 @@ impl ZoneReconciler {
             .iter()
             .filter_map(|decision| match decision.lease {
                 Lease::Wait(remaining) => Some(remaining),
-                // The last writer has the same or a higher term. Assume that its full lease remains.
+                // A rival with the same or a higher term wrote the name last. Assume that its full lease remains.
                 Lease::Tied { .. } | Lease::Superseded { .. } => {
                     Some(input.publication.lease_ttl.duration())
                 }
@@ -195,7 +205,7 @@ impl ZoneReconciler {
             self.read().await?;
             self.decide(input, spec_names, all_zones_resolved);
         }
-        // Health checks are synced in the background, and a finished sync can change the decisions.
+        // A background task creates and updates the health checks. Its result can change the decisions.
         let has_check_task_finished = self.checks.collect_result();
         if has_check_task_finished {
             self.decide(input, spec_names, all_zones_resolved);
@@ -209,7 +219,7 @@ impl ZoneReconciler {
                 break;
             }
             self.write(input, pending).await?;
-            // Decide again, so that the status is current and changes that waited for removals can follow.
+            // Decide again, to update the status and to find the changes for the next pass.
             self.decide(input, spec_names, all_zones_resolved);
         }
 
@@ -251,7 +261,7 @@ impl ZoneReconciler {
             let is_write_confirmed =
                 state.observe_and_confirm_write(current.ownership.as_ref(), started);
             if is_write_confirmed {
-                // The response with the change ID was lost, so the change's propagation cannot be polled.
+                // Polling a change's propagation needs the change ID, which was in the lost response.
                 state.record_change(None);
             }
         }
@@ -318,10 +328,12 @@ impl ZoneReconciler {
             let is_new = !self.name_states.contains_key(&decision.name);
             let state = self.name_states.entry(decision.name.clone()).or_default();
             if is_new {
-                // Start timing the lease of the name's last writer. A new state has no writes to confirm.
+                // Start timing the lease of the name's last writer. The result is ignored, because a new `NameState`
+                // has no write to confirm.
                 state.observe_and_confirm_write(decision.current.ownership.as_ref(), read_at);
             }
-            // A rejection isolates a name from other names' batches. End that once nothing is left to write or retry.
+            // After the provider rejects a name's change, that name is sent in separate batches. Let the name share
+            // batches again once it has nothing left to write or retry.
             if decision.action == Action::Skip && !state.has_rejection(Instant::now()) {
                 state.isolation = Isolation::ShareAll;
             }
@@ -335,7 +347,7 @@ impl ZoneReconciler {
                 .is_none_or(|at| Instant::now() >= at)
     }
 
-    /// Returns when the next full read is due: after the regular interval, or when another leader's lease may expire.
+    /// Returns when the next full read is due: after the regular interval, or earlier if a rival's lease may expire.
     /// Returns `None` if the zone has never been read.
     fn next_read_at(&self, input: &PublicationInput) -> Option<Instant> {
         let lease_ttl = input.publication.lease_ttl.duration();
@@ -350,8 +362,8 @@ impl ZoneReconciler {
         });
         let read_at = self.full_read_at?;
         let mut expiries = expiries.peekable();
-        // Read more often while waiting for another leader's lease to expire. The lease timer starts only when a read
-        // shows that leader's last write, so infrequent reads would prolong the wait.
+        // Read more often while waiting for a rival's lease to expire. This leader times the lease from the read that
+        // first shows the rival's last write, so infrequent reads would prolong the wait.
         let is_waiting_for_lease = expiries.peek().is_some();
         let interval = match is_waiting_for_lease {
             true => FULL_READ_INTERVAL.min(lease_ttl / 4),
@@ -362,7 +374,7 @@ impl ZoneReconciler {
         expiries.chain([read_at + interval]).min()
     }
 
-    /// Returns whether any name with a pending write was not last written by this leader.
+    /// Returns whether this leader is about to write a name that it was not the last to write.
     fn depends_on_other_writer(&self) -> bool {
         self.decisions.names.iter().any(|decision| {
             let state = self.name_states.get(&decision.name);

@@ -121,8 +121,9 @@ pub(super) fn delete(
     Ok(json!({}))
 }
 
-/// Returns the request's `PolicyNames`. If a name refers to a predefined TLS policy that `balancer` lacks, adds that
-/// policy to `balancer`. Fails if any other name is unknown.
+/// Returns the request's `PolicyNames`. Fails unless each name is a policy of `balancer` or a predefined TLS policy.
+///
+/// Adds the named predefined policies to `balancer`, if it does not have them yet.
 fn resolve_and_add_policies(
     form: &Form,
     balancer: &mut LoadBalancer,
@@ -144,7 +145,7 @@ pub(super) fn set_for_listener(
     _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, ElbError> {
-    // Report a missing listener before a missing policy.
+    // Check the listener first. If both the listener and a policy are missing, the error must name the listener.
     requested_listener(form, balancer)?;
     let names = resolve_and_add_policies(form, balancer)?;
     let selected = names.iter().filter_map(|name| balancer.policy(name));

@@ -20,7 +20,7 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const MAX_CLOCK_SKEW_SECS: i64 = 300;
 const MAX_PRESIGNED_URL_LIFETIME_SECS: i64 = 7 * 24 * 3600;
 
-/// The unverified signature of a request, with its parameters.
+/// The signature of a request and its parameters, as parsed from the request and not yet verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RequestSignature {
     pub(super) access_key_id: String,
@@ -98,8 +98,9 @@ impl RequestSignature {
         Err(ElbError::new(403, "SignatureDoesNotMatch", message))
     }
 
-    /// Checks that the signature is neither expired nor from the future. A presigned URL states its own lifetime. A
-    /// signature in a header expires after `MAX_CLOCK_SKEW_SECS`.
+    /// Checks that the signature has not expired, and is at most `MAX_CLOCK_SKEW_SECS` in the future.
+    ///
+    /// A presigned URL states its own lifetime. A signature in a header has a lifetime of `MAX_CLOCK_SKEW_SECS`.
     fn verify_time(&self, now: Timestamp) -> Result<(), ElbError> {
         let parsed = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.date).ok();
         let signed_at = parsed.and_then(|date| date.to_zoned(TimeZone::UTC).ok());

@@ -1,6 +1,9 @@
-//! Tests how the instances of an ELB load balancer become servers. An instance is given as an IP address, a host name,
-//! or the name of a backend's server. An invalid instance is reported and removed. The exception is a literal loopback
-//! address, which is reported but kept.
+//! Tests how the instances of an ELB load balancer become HAProxy servers. An instance is given as an IP address, a
+//! host name, or the name of a server in one of the spec's backends.
+//!
+//! An instance is *invalid* if it points at an agent port or at loopback, or if its host name does not resolve. An
+//! invalid instance is reported, and gets no server. As an exception, an instance that is given as a loopback IP
+//! address is reported but keeps its server, unless it points at an agent port.
 
 use hafleet_model::spec::load;
 
@@ -39,7 +42,7 @@ fn address_context() -> AddressContext {
 }
 
 /// Registers `instance` on `port`, and returns `(server address, error message)`. The address is `None` if the instance
-/// was removed. The message is empty if the instance is valid.
+/// gets no server. The message is empty if the instance is valid.
 fn compose_instance(instance: &str, port: u16) -> (Option<String>, String) {
     let (spec, endpoints) = (spec(instance, port), Endpoints::default());
     let effective = compose(&spec, &endpoints, None, &address_context());
@@ -52,7 +55,7 @@ fn compose_instance(instance: &str, port: u16) -> (Option<String>, String) {
 }
 
 #[test]
-fn application_addresses_are_allowed() {
+fn instances_that_point_at_applications_are_allowed() {
     let allowed = |address: &str| (Some(address.to_owned()), String::new());
     assert_eq!(compose_instance("192.0.2.7", 6666), allowed("192.0.2.7"));
     assert_eq!(compose_instance("192.0.2.11", 8080), allowed("192.0.2.11"));
@@ -106,7 +109,7 @@ fn literal_loopback_is_kept_but_resolved_loopback_is_removed() {
     let (address, error) = compose_instance("127.0.0.5", 8080);
     assert_eq!(address.as_deref(), Some("127.0.0.5"));
     assert!(error.contains("127.0.0.5:8080 is a loopback"), "{error}");
-    // Loopback is allowed only on a port that a backend uses: `web1` has port 9000, not 8080.
+    // `web1` has a loopback address, which is allowed only with `web1`'s own port, 9000.
     assert!(compose_instance("web1", 8080).1.contains("127.0.0.21:8080"));
     for (name, expected) in [
         ("here.example.com", "127.0.0.1:8080 is a loopback"),
@@ -119,7 +122,7 @@ fn literal_loopback_is_kept_but_resolved_loopback_is_removed() {
 }
 
 #[test]
-fn instance_naming_a_discovered_server_cannot_use_an_agent_port() {
+fn agent_ports_are_forbidden_for_discovered_servers() {
     let endpoint = Endpoint {
         name: "web3".into(),
         address: [192, 0, 2, 11].into(),
@@ -142,7 +145,7 @@ fn instance_naming_a_discovered_server_cannot_use_an_agent_port() {
 }
 
 #[test]
-fn only_host_names_of_instances_need_resolving() {
+fn host_names_lists_only_names_that_instances_use() {
     let names = |instance: &str| {
         let text = SPEC.replace("192.0.2.11", "web2.example");
         let text = text.replace("PORT", "80").replace("INSTANCE", instance);

@@ -1,4 +1,6 @@
-//! Tests of which parts of a `haproxy.cfg` become spec fields, and which are kept as raw text and reported in `notes`.
+//! Tests the import of a `haproxy.cfg` as a spec. Supported directives become spec fields. Other directives are kept as
+//! text in `raw` fields, and the import's `notes` explain why. As a last resort, the whole file is kept *verbatim* in
+//! the spec's `haproxy_cfg` field.
 
 use proptest::prelude::*;
 
@@ -25,7 +27,8 @@ fn value_at<'s>(import: &'s Import, path: &str) -> &'s Value {
     value.unwrap_or_else(|| panic!("no {path} in {import:#?}"))
 }
 
-/// A `defaults` section with tabs and mixed duration units. It sets every setting for which hafleet has a default.
+/// A `defaults` section with tabs and mixed duration units. It specifies every setting for which hafleet has its own
+/// default, so the import does not have to override those defaults.
 const DEFAULTS: &str = "\
 defaults
 \tmode\thttp
@@ -140,7 +143,7 @@ fn bind_names_are_dropped_unless_used() {
 }
 
 #[test]
-fn unsupported_parts_are_kept_raw_and_reported() {
+fn unsupported_directives_are_kept_raw_and_reported() {
     // Each of these sections has something that a spec's fields cannot express:
     // - frontend web: a certificate outside the node's certificate directory;
     // - backend hashed: an algorithm that depends on server order, with servers that are not sorted by name;
@@ -148,7 +151,7 @@ fn unsupported_parts_are_kept_raw_and_reported() {
     // - backend differ: servers with different health checks;
     // - frontend agent: the same name as a backend;
     // - frontend socket: no TCP bind;
-    // - backend asked: a negated `http-check expect` (the only case that produces no note);
+    // - backend asked: a negated `http-check expect`, which is kept as a raw line without a note;
     // - listen all: a spec has no `listen` sections;
     // - backend last: it inherits from a different `defaults` section.
     let import = imported(&format!(
@@ -167,7 +170,7 @@ fn unsupported_parts_are_kept_raw_and_reported() {
         .notes
         .iter()
         .map(|note| {
-            // Keep only the section and the outcome, and drop the reason.
+            // Shorten each note to "<section>: <what was kept>", without the reason.
             let summary = note.message.split(", because ").next().unwrap();
             summary.split(": ").take(2).collect::<Vec<_>>().join(": ")
         })
@@ -279,7 +282,7 @@ fn last_httpchk_wins() {
 }
 
 #[test]
-fn unusual_files_are_kept_verbatim_or_imported_without_notes() {
+fn unusual_files_are_imported_either_fully_or_verbatim() {
     for text in [
         "",
         "\u{0}",
@@ -296,7 +299,7 @@ fn unusual_files_are_kept_verbatim_or_imported_without_notes() {
         );
     }
 
-    // A spec cannot express one `defaults` section that inherits from another, so the whole file stays raw.
+    // A spec cannot express a `defaults` section that inherits from another, so the whole file is kept verbatim.
     let import = imported("defaults a\ndefaults b from a\nfrontend x from a\n bind :80\n");
     assert!(
         import.notes[0]

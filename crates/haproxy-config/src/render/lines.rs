@@ -1,4 +1,4 @@
-//! A builder for the lines of `haproxy.cfg`, which records the *origin* of each line: its path in the spec.
+//! A builder for the lines of `haproxy.cfg`. It records the *origin* of each line, which is a field path in the spec.
 //!
 //! The builder also produces the *reload signature*: the configuration without the settings that the Runtime API can
 //! change. A changed signature requires a reload.
@@ -6,6 +6,9 @@
 //! Keywords are passed as `&'static str`. Values from a spec go through [`Line::word`] and related methods, which quote
 //! them. Passing a spec value as a keyword is a type error, which prevents injection. Only [`Lines::verbatim`], for
 //! `raw` fields, copies text unchanged.
+//!
+//! Quoting does not protect a value inside an HAProxy expression. Such a value must be a *valid name*, which consists
+//! of ASCII letters, digits and the characters `-_.:`.
 
 use std::fmt::{self, Display, Write as _};
 use std::sync::Arc;
@@ -31,12 +34,12 @@ pub(super) struct Lines {
     file_registry: FileRegistry,
 }
 
-/// The part of the spec that a line came from.
+/// The spec field that a line came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// A path in the spec, such as `frontends[0].binds[1]`.
+    /// A field path, such as `frontends[0].binds[1]`.
     Path(String),
-    /// The path of a backend, and the index of one of its servers.
+    /// The field path of a backend, and the index of one of its servers.
     Server(Arc<str>, usize),
 }
 
@@ -153,7 +156,8 @@ impl Lines {
         }
     }
 
-    /// Writes a section made of `header` and copies of earlier lines. The reload signature omits this section.
+    /// Writes a backend template, which consists of `header` and copies of earlier lines. The reload signature omits
+    /// this section.
     pub(super) fn repeat_as_section(&mut self, header: &str, excerpts: [&Excerpt; 2]) {
         // The empty line and the header come from no particular field, so their origin is the empty path.
         self.push("", None, String::new());
@@ -165,8 +169,10 @@ impl Lines {
         }
     }
 
-    /// Writes a server's line. `id` must be the ID that HAProxy would assign anyway. The caller updates the reload
-    /// signature separately, with [`Self::add_server_to_signature`].
+    /// Writes a server's line, with an `id` option if `id` is set. The ID must equal the server's position in its
+    /// backend, counted from 1, which is the ID that HAProxy assigns by default.
+    ///
+    /// The caller updates the reload signature separately, with [`Self::add_server_to_signature`].
     pub(super) fn server(&mut self, origin: Origin, line: &ServerLine, id: Option<usize>) {
         match line.id_offset.zip(id) {
             Some((offset, id)) => {
@@ -180,8 +186,8 @@ impl Lines {
         self.origins.push(origin);
     }
 
-    /// Adds a server to the reload signature. Callers add servers in name order, so that the order in the text does not
-    /// affect the signature.
+    /// Adds a server to the reload signature. Callers add servers in name order, so that the order of the `server`
+    /// lines in `haproxy.cfg` does not affect the signature.
     pub(super) fn add_server_to_signature(&mut self, line: &ServerLine) {
         if let Some(signature_text) = &line.signature_text {
             push_line(&mut self.signature_text, signature_text);
@@ -300,14 +306,14 @@ impl<'a> Line<'a> {
         self.word(escape_log_format(value))
     }
 
-    /// Appends a value that the Runtime API can change. The reload signature gets a placeholder.
+    /// Appends a value that the Runtime API can change. The reload signature gets the placeholder `_` instead.
     pub(super) fn runtime_value(mut self, value: impl Display) -> Self {
         let word = self.quoted(&value.to_string());
         self.append(&word, "_");
         self
     }
 
-    /// Reports an error at `path` unless `name` is a *valid name*, meaning that it is safe to use inside an expression.
+    /// Reports an error at the field `path` unless `name` is a valid name. Appends nothing.
     pub(super) fn validate_name(self, path: &str, name: &str) -> Self {
         super::validate_name(self.lines, path, name);
         self
@@ -319,28 +325,31 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Appends `before`, the path of the generated map `file`, and `after` as one word. `file` must be a valid name.
-    pub(super) fn map_lookup(self, before: &'static str, file: &str, after: &'static str) -> Self {
+    /// Appends one word that consists of `prefix`, the path of the generated map `file`, and `suffix`. `file` must be a
+    /// valid name.
+    pub(super) fn map_lookup(self, prefix: &'static str, file: &str, suffix: &'static str) -> Self {
         self.expression(
             &[file],
-            &format!("{before}'${{{MAPS_DIR_VAR}}}/{file}'{after}"),
+            &format!("{prefix}'${{{MAPS_DIR_VAR}}}/{file}'{suffix}"),
         )
     }
 
-    /// Appends an expression that looks up the integer for `key` in the generated map `file`, followed by `after`.
+    /// Appends an expression that looks up the integer for `key` in the generated map `file`, followed by `suffix`.
     /// `key` and `file` must be valid names.
-    pub(super) fn number_lookup(self, key: &str, file: &str, after: &'static str) -> Self {
-        let lookup = format!("str({key}),map_str_int('${{{MAPS_DIR_VAR}}}/{file}'){after}");
+    pub(super) fn number_lookup(self, key: &str, file: &str, suffix: &'static str) -> Self {
+        let lookup = format!("str({key}),map_str_int('${{{MAPS_DIR_VAR}}}/{file}'){suffix}");
         self.expression(&[key, file], &lookup)
     }
 
-    /// Appends the path of an *auxiliary file*, such as a generated error page. `file` must be a valid name.
+    /// Appends the path of a generated file in the maps directory, such as an error page. `file` must be a valid name.
     pub(super) fn aux_file(self, file: &str) -> Self {
         self.expression(&[file], &format!("${{{MAPS_DIR_VAR}}}/{file}"))
     }
 
-    /// Like [`Self::aux_file`], for a `crt-list` whose entries the Runtime API can change. `fixed_entry` is the entry
-    /// that HAProxy cannot remove at runtime. The reload signature includes only that entry.
+    /// Like [`Self::aux_file`], for a `crt-list` whose entries the Runtime API can change.
+    ///
+    /// `fixed_entry` is the list's first entry, which HAProxy cannot remove at runtime. The reload signature includes
+    /// only that entry, so changes to the other entries need no reload.
     pub(super) fn runtime_aux_file(self, file: &str, fixed_entry: &str) -> Self {
         // `aux_file` also adds the path to the signature. Replace that path with `fixed_entry` and a placeholder.
         let signature_len = self.signature_text.len();
@@ -363,7 +372,7 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Appends the path of the spec file `name`, or `fallback` if the spec has no such file.
+    /// Appends the path of the file `name` from the spec's `files`. Appends `fallback` if the spec has no such file.
     pub(super) fn file(mut self, name: &str, purpose: FilePurpose, fallback: impl Display) -> Self {
         if !self.lines.file_registry.register(name, purpose) {
             return self.word(fallback);
@@ -373,8 +382,8 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Appends the pattern file `name` inside the braces of an anonymous ACL. If the spec has no such file, `name` is
-    /// treated as a path on the node.
+    /// Appends the path of the pattern file `name`, inside the braces of an anonymous ACL. If `name` is not in the
+    /// spec's `files`, it is treated as a path on the node.
     pub(super) fn pattern_file(self, name: &str) -> Self {
         let purpose = FilePurpose::Patterns(PatternUsage::from_line_prefix(&self.text));
         match self.lines.file_registry.register(name, purpose) {
@@ -394,7 +403,8 @@ impl<'a> Line<'a> {
         if is_set { self.literal(keyword) } else { self }
     }
 
-    /// Sets whether the following words are left out of the reload signature, because the Runtime API can change them.
+    /// Sets whether words appended from now on are left out of the reload signature. Use this for words that the
+    /// Runtime API can change.
     pub(super) fn outside_signature(mut self, is_outside: bool) -> Self {
         self.is_outside_signature = is_outside;
         self
@@ -414,8 +424,8 @@ impl<'a> Line<'a> {
             .push(&self.text, Some(&self.signature_text), self.origin);
     }
 
-    /// Writes the line, but leaves it out of the reload signature. Use this for a line whose feature can be switched
-    /// off through the Runtime API, so that removing the line needs no reload.
+    /// Writes the line, but leaves it out of the reload signature. Removing the line then causes no reload. Use this
+    /// only if the Runtime API can disable the line's effect.
     pub(super) fn end_outside_signature(self) {
         self.lines.push(&self.text, None, self.origin);
     }

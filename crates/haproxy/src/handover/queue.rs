@@ -2,8 +2,11 @@
 //! protocol is defined in `linux/netfilter/nfnetlink_queue.h`.
 //!
 //! The packets stay in the kernel, which sends the agent a notification for each one. The agent discards these
-//! notifications to keep its socket from filling up, and releases all packets with one batch verdict. If the agent
-//! exits, the kernel drops the held packets and lets new ones pass. Clients retransmit a dropped SYN after 1 s.
+//! notifications to keep its socket from filling up. It releases all packets with one *batch verdict*, a message that
+//! accepts every packet up to a given ID.
+//!
+//! If the agent exits, the kernel drops the held packets and lets new packets pass. Clients retransmit a dropped SYN
+//! after 1 s.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,7 +18,6 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 // These constants have the names and values of the kernel's headers.
 const NFNL_SUBSYS_QUEUE: u16 = 3;
 const NFQNL_MSG_CONFIG: u16 = 2;
-/// A verdict for all packets up to a given ID.
 const NFQNL_MSG_VERDICT_BATCH: u16 = 3;
 const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
@@ -33,11 +35,12 @@ const NFQNL_CFG_CMD_BIND: u8 = 1;
 const NFQNL_COPY_META: u8 = 1;
 const NF_ACCEPT: u32 = 1;
 
-/// A packet ID for a batch verdict that covers all held packets. A short-lived queue never assigns a higher ID.
+/// The packet ID in the batch verdict. It covers all held packets, because a queue is closed long before its IDs get
+/// this high.
 const MAX_PACKET_ID: u32 = 0x7fff_ffff;
-/// The queue length. Further packets pass without being held.
+/// The capacity of the queue. If the queue is full, further packets pass without being held.
 const MAX_HELD_PACKETS: u32 = 65_536;
-/// Space for the notifications of a full queue, in bytes. The kernel may grant less.
+/// The requested size of the receive buffer, which fits the notifications of a full queue. The kernel may grant less.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 /// How many consecutive queue numbers to try, because other programs may have bound some of them.
@@ -59,7 +62,7 @@ impl SynQueue {
                 Ok(socket) => return Ok(Self { socket, number }),
                 Err(error) => last_error = error,
             }
-            // Try the next number only if the error can mean that another program has bound this one.
+            // `EBUSY` and `EPERM` can both mean that another program has bound this number. Other errors are final.
             let in_use_codes = [
                 rustix::io::Errno::BUSY.raw_os_error(),
                 rustix::io::Errno::PERM.raw_os_error(),
@@ -164,7 +167,8 @@ fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::
     loop {
         let (_, length) = rustix::net::recv(socket, &mut buffer[..], RecvFlags::empty())?;
         let response = buffer.get(..length).unwrap_or_default();
-        // Bytes 4..6 are the message type. Skip packet notifications.
+        // Bytes 4..6 are the message type. An acknowledgement has the type `NLMSG_ERROR`. Skip other messages, which
+        // are packet notifications.
         if response.get(4..6) != Some(&NLMSG_ERROR.to_ne_bytes()) {
             continue;
         }

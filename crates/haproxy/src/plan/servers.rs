@@ -1,4 +1,9 @@
-//! Plans runtime changes to servers. A server's *form* is its set of options that cannot be changed at runtime.
+//! Plans runtime changes to servers.
+//!
+//! A server's *form* is the set of its options that cannot be changed at runtime (`fixed_options`).
+//!
+//! A server leaves a running HAProxy in two stages. It is first *removed*, which puts it in maintenance. It is
+//! *deleted* later, once its last connection has closed. Between the two stages, the server is *leaving*.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -51,8 +56,8 @@ fn compare_existing_backend(
     for server in &backend.servers {
         let applied_form = forms.get(&*server.name).copied();
         let was_applied = applied_form.is_some();
-        // An older agent may have recorded the same options in a different format. If the whole configuration is
-        // unchanged, the form is therefore unchanged too, whatever the record says.
+        // An unchanged configuration implies an unchanged form. Do not rely on the recorded form in that case, because
+        // an older agent may have recorded the same options in a different format.
         let keeps_form =
             applied_form == Some(&*server.fixed_options) || (is_unchanged && was_applied);
         match running.servers.get(&server.backend, &server.name) {
@@ -90,11 +95,11 @@ fn compare_existing_backend(
 
 /// Requires a reload if slow start would throttle a new server while no other server is up.
 ///
-/// Slow start reduces the `maxconn` of a server that comes up at runtime. A reload avoids that, because a new process
-/// skips slow start. A server counts as new if:
+/// HAProxy's slow start temporarily reduces the `maxconn` of a server that comes up at runtime. A reload avoids that,
+/// because a new process skips slow start. A server counts as new if:
 ///
 /// - HAProxy does not have it yet;
-/// - it was removed, and returns before HAProxy has deleted it; or
+/// - it is leaving, but is back in the configuration; or
 /// - it is down and gets a new address.
 fn check_slow_start(
     running: &RuntimeState,
@@ -129,15 +134,16 @@ pub(super) fn slow_start_reason(target: &ServerRef) -> String {
     format!("slow start would reduce the maxconn of new server {target}, and no other server is up")
 }
 
-/// Checks whether HAProxy's existing server of the same name can be reused as `server`. The existing server must be a
-/// removed server that HAProxy has not deleted yet, and must have the same form. The error is the reason for a reload.
+/// Checks whether HAProxy's existing server of the same name can be reused as `server`. The existing server must be
+/// leaving, and must have the same form. The error is the reason for a reload.
 fn check_reusable(
     applied: &AppliedConfig,
     backend: &RenderedBackend,
     server: &RenderedServer,
 ) -> Result<(), String> {
     let target = ServerRef::for_server(server);
-    // A reused backup would keep its old position in the failover order.
+    // If there are several backup servers, their order matters. A reused backup server would keep its old position in
+    // that order, which may be wrong.
     let has_backup_order = backend.backups.len() > 1 && backend.backups.contains(&server.name);
     match applied.leaving_form(&target) {
         Some(form) if *form == server.fixed_options && !has_backup_order => Ok(()),
@@ -150,7 +156,7 @@ fn check_reusable(
     }
 }
 
-/// Returns the steps that put a removed server back in service with the settings of `server`.
+/// Returns the steps that put a leaving server back in service with the settings of `server`.
 fn steps_to_reuse(
     server: &RenderedServer,
     state: &ServerState,
@@ -162,15 +168,16 @@ fn steps_to_reuse(
         // Removing the server put it in maintenance.
         requested_admin: AdminState::Maint,
     };
-    // The removed server's state is expected to differ. Use a separate builder, to discard its reports of drift.
+    // A leaving server is expected to differ from `server`, so the differences are not drift. Use a separate builder,
+    // and keep only its steps.
     let mut builder = PlanBuilder::default();
     compare_server(&mut builder, server, state, history);
     checks.compare(&mut builder, server, state)?;
     Ok(builder.steps)
 }
 
-/// Returns a reload reason if the desired order of the backup servers cannot be reached at runtime. Existing servers
-/// keep their order, and the plan appends new servers in name order.
+/// Requires a reload unless runtime changes would produce the desired order of the backup servers. At runtime, existing
+/// servers keep their order, and new servers are appended in name order.
 fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Result<(), String> {
     let Some(applied_by_backend) = &applied.backups else {
         // An older agent did not record the order.
@@ -352,8 +359,8 @@ fn remove_surplus_servers(
                 running.version
             ));
         }
-        // A server that is not in the applied configuration is drift, unless it is in maintenance. In that case, an
-        // earlier plan removed it, and its deletion is pending.
+        // If the agent did not apply this server, someone else added it, which is drift. The exception is a server in
+        // maintenance, which is assumed to be leaving after an earlier plan removed it.
         if !was_applied(&state.name) && state.admin() != AdminState::Maint {
             builder.drift.push(format!("server {target} was added"));
         }

@@ -1,8 +1,9 @@
 //! Streams HAProxy's log from its in-memory ring buffer through the runtime socket (`show events`; Management Guide,
 //! section 9.3).
 //!
-//! No other program can read or write this log. Streaming works regardless of HAProxy's `user` and `chroot` settings.
-//! The buffer also gives a restarted agent the lines that were logged while the agent was down.
+//! The ring buffer is private to HAProxy, so no other program can read or write it directly. Streaming works regardless
+//! of HAProxy's `user` and `chroot` settings. The buffer also gives a restarted agent the lines that were logged while
+//! the agent was down.
 
 use std::io;
 use std::path::PathBuf;
@@ -37,11 +38,12 @@ impl LogEvent {
 }
 
 impl Inspector {
-    /// Sends HAProxy's `ring@buf0` log to `lines`, until the receiver or the [`super::Proxy`] is dropped. Lines up to
-    /// `last_timestamp` are skipped; an empty string skips nothing.
+    /// Sends HAProxy's `ring@buf0` log to `lines`, until the receiver or the [`super::Proxy`] is dropped. Skips the
+    /// buffered lines up to and including `last_timestamp`. If `last_timestamp` is empty, no line is skipped.
     ///
-    /// After a reload, the old process's log is followed until its last client disconnects. The open log connection
-    /// delays that process's exit by a few seconds. Its idle server connections stay open during that time.
+    /// After a reload, this also follows the old process's log, until that process has no clients left. The log
+    /// connection keeps the old process alive for a few more seconds. The old process's idle connections to backend
+    /// servers therefore also stay open for that time.
     pub async fn follow_logs(&self, mut last_timestamp: String, lines: mpsc::Sender<LogEvent>) {
         let mut active = self.watch_active();
         let mut newest_followed = None;
@@ -99,8 +101,9 @@ impl LogFollower {
         let active = self.active.clone();
         // With `-w`, `show events` waits for new lines after it has sent the buffered ones.
         let mut ring = RingReader::follow(stream, "buf0 -w", self.process, active).await?;
-        // HAProxy first replays its buffer, so skip the lines that were already delivered. After the replay, stop
-        // comparing timestamps, because new lines can be out of order: threads log concurrently, and clocks change.
+        // HAProxy first replays its buffer. During the replay, skip the lines that were already delivered. After the
+        // replay, forward every line regardless of its timestamp. New lines can be out of order, because threads log
+        // concurrently and the clock can change.
         let mut is_replaying = !self.last_timestamp.is_empty();
         // The replay ends at the first line that is newer than `last_timestamp`, or at this deadline.
         let replay_deadline = Instant::now() + POLL_INTERVAL;
@@ -168,7 +171,7 @@ mod tests {
 
     #[tokio::test]
     async fn skips_only_already_delivered_lines() {
-        // Line `d` repeats a timestamp and line `e` is out of order, but neither was delivered before.
+        // Line `d` has the same timestamp as `c`, and `e` has an earlier timestamp. Both must still be forwarded.
         let output = b"\n<6>05:01 a\n<6>05:02 b\n<6>05:04 c\n<6>05:04 d\n<6>05:03 e\n";
         assert_eq!(forwarded("", output).await, ["a", "b", "c", "d", "e"]);
         assert_eq!(forwarded("05:02", output).await, ["c", "d", "e"]);

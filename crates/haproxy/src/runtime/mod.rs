@@ -73,7 +73,8 @@ const INITIAL_REPLY_CAPACITY: usize = 2 * 1024;
 
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-// The arguments of `show stat` are a proxy ID, a row type mask and a server ID. The ID -1 selects all.
+// The arguments of `show stat` are a proxy ID, a row type mask (1: frontends, 4: servers) and a server ID. The ID -1
+// selects all proxies or all servers.
 const SHOW_FRONTEND_STATS: &str = "show stat -1 1 -1";
 const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 
@@ -90,7 +91,7 @@ trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for T {}
 
-/// Connects to a UNIX stats socket, and waits while its listen backlog is full. The caller applies the timeout.
+/// Connects to a UNIX runtime socket, and waits while its listen backlog is full. The caller applies the timeout.
 ///
 /// HAProxy's backlog holds about ten connections. Unlike a TCP socket, a UNIX socket with a full backlog rejects
 /// connections immediately. Without the wait, a busy HAProxy would appear to be down.
@@ -116,7 +117,7 @@ fn boxed(stream: impl Stream + 'static) -> Box<dyn Stream> {
 #[derive(Debug, Clone)]
 pub struct RuntimeSocket {
     kind: SocketKind,
-    /// The path of a UNIX socket, or the address of a TCP socket as text. The latter is used only in error messages.
+    /// The path of a UNIX socket. For a TCP socket, this holds the address as text, for use in error messages.
     path: PathBuf,
     timeout: Duration,
     max_reply: usize,
@@ -143,7 +144,8 @@ impl RuntimeSocket {
         }
     }
 
-    /// Creates a client that reaches the active worker through the master CLI at `path`. It does not support sessions.
+    /// Creates a client that reaches the active worker through the master CLI at `path`. Such a client cannot open a
+    /// [`Session`].
     fn via_master(path: impl Into<PathBuf>) -> Self {
         Self {
             kind: SocketKind::Master,
@@ -175,8 +177,8 @@ impl RuntimeSocket {
         self.query_with_payload(command, None).await
     }
 
-    /// Like [`Self::query`], with an optional payload (`<<`, Management Guide, section 9.3). The payload must not
-    /// contain an empty line or end with a newline.
+    /// Like [`Self::query`], with an optional multi-line payload after `<<` (Management Guide, section 9.3). The
+    /// payload must not contain an empty line or end with a newline.
     async fn query_with_payload(
         &self,
         command: &Command,

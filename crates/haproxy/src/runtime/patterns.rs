@@ -1,5 +1,8 @@
 //! Bulk updates of maps and ACL lists, which HAProxy calls *patterns*. Commands are sent in batches, so updating
 //! 100,000 entries takes a third of a second and does not interrupt traffic.
+//!
+//! A map or ACL list can have several *versions* in HAProxy. Only the live version affects traffic. A new version is
+//! created with `prepare`, filled with entries, and made live with `commit`, which deletes all older versions.
 
 use std::path::Path;
 
@@ -10,8 +13,9 @@ use crate::patterns::{Entry, PatternEdit, entries};
 /// The maximum batch size in bytes. A command must fit into HAProxy's buffer (`tune.bufsize`, 16 KiB by default).
 const MAX_BATCH_BYTES: usize = 8 * 1024;
 
-/// The replies to `del map` and `set map` for a missing key. An HAProxy rule or an operator may have deleted the key.
+/// The reply to `del map` for a missing key. An HAProxy rule or an operator may have deleted the key.
 const DELETED_KEY_NOT_FOUND: &str = "Key not found.";
+/// The reply to `set map` for a missing key.
 const UPDATED_KEY_NOT_FOUND: &str = "entry not found.";
 
 /// A reference to a map or ACL list that a process has loaded.
@@ -37,8 +41,10 @@ impl PatternRef {
 pub(crate) struct LoadedPatterns(Vec<(&'static str, LoadedMap)>);
 
 impl LoadedPatterns {
-    /// Finds the map or ACL list that was loaded from the file `name`, and returns it with its [`LoadedMap::counters`].
-    /// `name` is either the full path, or the end of a path under `root`.
+    /// Finds the map or ACL list that was loaded from the file `name`. `name` is either the file's full path, or the
+    /// last components of a path under `root`.
+    ///
+    /// Also returns the [`LoadedMap::counters`], which callers compare to detect changes.
     pub(crate) fn find(&self, root: &Path, name: &Path) -> Option<(PatternRef, &str)> {
         let (kind, loaded) = self.0.iter().find(|(_, LoadedMap { path, .. })| {
             path == name || (path.ends_with(name) && path.starts_with(root))
@@ -85,8 +91,8 @@ impl RuntimeSocket {
         self.query(&reject_if_invalid(show)?).await
     }
 
-    /// Prepares the map `patterns` for `edit` by deleting the keys that `edit` will add. Otherwise `add map` would
-    /// duplicate an existing key, and the older value would win.
+    /// Deletes from the map `patterns` the keys that `edit` will add. If such a key already existed, `add map` would
+    /// create a duplicate, and lookups would keep returning the older value.
     pub(crate) async fn delete_added_keys(
         &self,
         patterns: &PatternRef,
@@ -101,8 +107,8 @@ impl RuntimeSocket {
         }
     }
 
-    /// Applies `edit` to `patterns`, with additions before removals. Changing or removing a missing key is not an
-    /// error. After an error, an incremental edit may be partially applied.
+    /// Applies `edit` to `patterns`, with additions before removals. A key to change or remove may be missing in
+    /// HAProxy. If this method fails, an incremental edit may be partially applied.
     pub(crate) async fn edit_patterns(
         &self,
         patterns: &PatternRef,
@@ -114,7 +120,7 @@ impl RuntimeSocket {
                 changed,
                 removed,
             } => {
-                // If a key to change no longer exists in HAProxy, add it again.
+                // `set_values` returns the changed entries whose keys are missing in HAProxy. Add those entries again.
                 let mut additions = self.set_values(patterns, changed).await?;
                 additions.extend(added.iter().map(|(key, value)| (&**key, &**value)));
                 let live_version = None;
@@ -154,9 +160,9 @@ impl RuntimeSocket {
         patterns: &PatternRef,
         entries: Vec<Entry<'_>>,
     ) -> Result<(), RuntimeError> {
-        // `commit` invalidates HAProxy's lookup cache only if it deletes an entry of an older version. If the map is
-        // empty, there is nothing to delete, and HAProxy would keep its cached misses. Therefore first create a
-        // throwaway version with one entry for `commit` to delete.
+        // HAProxy caches lookups, including misses. `commit` clears that cache only if it deletes at least one entry
+        // of an older version. The live version may be empty, so first create a throwaway version with one entry for
+        // `commit` to delete.
         if let Some(entry) = entries.first() {
             self.prepare_version(patterns, vec![*entry]).await?;
         }

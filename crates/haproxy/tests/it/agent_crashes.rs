@@ -1,6 +1,11 @@
-//! Kills (SIGKILL) or freezes (SIGSTOP) the agent at every step of a *handover*, in which a reload moves traffic to the
-//! new HAProxy process. Connections must recover, and the next agent must clean up. Each test uses one handover
-//! strategy. The agent under test is a child process that runs [`child_agent`].
+//! Kills (SIGKILL) or freezes (SIGSTOP) the agent at every step of a reload. New connections must soon succeed again,
+//! and the next agent must clean up. The agent under test is a child process that runs [`child_agent`].
+//!
+//! During a reload, a *handover* moves traffic to the new HAProxy process. Each test uses one handover strategy:
+//!
+//! - `pass-fds` passes the listening sockets to the new process.
+//! - `migrate` lets the kernel move queued connections to the new process.
+//! - `hold-syn` and `drop-syn` install firewall rules that hold or drop SYN packets until the new process listens.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -106,7 +111,8 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         }
         agent.wait().unwrap();
 
-        // The next agent removes the firewall rules and any extra HAProxy process.
+        // The interrupted reload may have left firewall rules and an extra HAProxy process. The next agent must remove
+        // both.
         let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
         assert_eq!(
             hafleet_rules(),
@@ -115,8 +121,8 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         );
         traffic.wait_for_responses(20).await;
         let failures = traffic.stop().await;
-        // Stopping an extra HAProxy process discards its accept queue, so each client may lose one connection. The
-        // strategies `pass-fds` and `migrate` preserve the queue, and must lose no connection.
+        // When the next agent stops the extra process, the connections in that process's accept queue are lost. Each
+        // client may therefore fail once. `pass-fds` and `migrate` preserve the queue, and must lose no connection.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
         let max_failures = if is_lossless { 0 } else { CLIENTS };
         assert!(
@@ -132,7 +138,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
     // After all the crashes, a normal reload must still work. Changing the client timeout forces a reload.
     let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
     let applied = apply(&mut proxy, &spec(app_port, 99), 3).await;
-    // If the handover had a problem, its description contains "; but <problem>".
+    // `applied.handover` describes the handover. It would end in "; but <problem>" if anything had gone wrong.
     assert!(!applied.handover.unwrap().contains("; but "));
     proxy.stop(Duration::from_secs(2)).await;
 }

@@ -1,9 +1,13 @@
 //! A *handover* moves the listeners from the old process to the new one during a reload. These tests run each strategy
-//! (`HandoverChoice`) under traffic with each firewall. No connection may be lost, and no rule may be left behind.
+//! (`HandoverChoice`) under traffic. No connection may be lost, and no firewall rule may be left behind.
 //!
-//! `pass-fds` passes the listening sockets to the new process. With `migrate`, the kernel moves queued connections to
-//! the new sockets. `hold-syn` and `drop-syn` use a firewall to delay new connections. HAProxy's `noreuseport` option
-//! prevents the two processes from binding the same port.
+//! The strategies are:
+//!
+//! - `pass-fds` passes the listening sockets to the new process.
+//! - `migrate` lets the kernel move queued connections to the new process's sockets.
+//! - `hold-syn` and `drop-syn` install firewall rules that delay new connections until the new process listens.
+//!
+//! Some tests set HAProxy's `noreuseport` option, which prevents the two processes from binding the same port.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -22,7 +26,8 @@ use crate::web::{Traffic, served_by, spawn_app};
 
 /// The server port for specs that get no requests.
 const UNUSED_PORT: u16 = 9;
-/// The file that exists while firewall rules may be installed. The `hold-syn` strategy uses the same file name.
+/// The name of the marker file that exists while firewall rules may be installed. Despite the name, `hold-syn` also
+/// uses this file.
 const RULES_MARKER: &str = "drop-syn";
 
 fn web_ipv4() -> SocketAddr {
@@ -33,7 +38,8 @@ fn web_ipv6() -> SocketAddr {
     "[::1]:8082".parse().unwrap()
 }
 
-/// Builds a spec with the raw `global_line`, which may be empty. Changing the timeout forces a reload.
+/// Builds a spec whose `global` section has the raw line `global_line`, which may be empty. Tests change
+/// `client_timeout_secs` to force a reload.
 fn spec(app_port: u16, client_timeout_secs: u64, global_line: &str) -> String {
     format!(
         "version: 1\nglobal: {{raw: [{global_line}]}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, \
@@ -78,7 +84,7 @@ async fn reload_under_traffic(settings: Settings, global_line: &str) -> String {
         .await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         handover = applied.handover.unwrap();
-        // A handover's description reports any problem after "; but ".
+        // The description would end in "; but <problem>" if anything had gone wrong.
         assert!(!handover.contains("; but "), "{handover}");
     }
     ipv4.wait_for_responses(60).await;
@@ -142,7 +148,7 @@ fn migrate_enables_sysctl_and_loses_no_connections() {
 
 #[test]
 #[ignore = "needs root"]
-fn auto_passes_sockets_and_enables_migration() {
+fn default_strategy_passes_sockets_and_enables_kernel_migration() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let handover = reload_under_traffic(home.settings(), "").await;
@@ -151,8 +157,8 @@ fn auto_passes_sockets_and_enables_migration() {
             "{handover}"
         );
         let home = Home::new();
-        // HAProxy 2.6 does not recognise a passed IPv6 socket, and `noreuseport` prevents it from binding a new socket
-        // to the same port. On that version, the agent falls back from `pass-fds` to `hold-syn`.
+        // With `noreuseport`, `pass-fds` does not work on HAProxy 2.6. That version ignores a passed IPv6 socket, and
+        // cannot bind a second socket to the same port. The agent then falls back to `hold-syn`.
         let handover = reload_under_traffic(home.settings(), "noreuseport").await;
         let is_expected = handover.starts_with("pass-fds: ") || handover.starts_with("hold-syn: ");
         assert!(is_expected, "{handover}");
@@ -201,7 +207,8 @@ fn failed_start_with_noreuseport_restores_last_configuration() {
         assert_eq!(home.config(), before);
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
         let restored_pid = proxy.observe().await.pid.unwrap();
-        // `noreuseport` forced the old process to stop first, so a new process now runs the last configuration.
+        // Because of `noreuseport`, the old process was stopped before the failed start. The agent therefore had to
+        // start another process with the last working configuration.
         assert_ne!(restored_pid, first.pid);
         drop(proxy);
         let mut proxy = home.open().await;
@@ -251,7 +258,7 @@ fn hold_syn_without_nft_queue_support_fails_safely() {
                 assert!(matches!(error, ApplyError::Handover(_)), "{error}");
                 assert!(is_running(first.pid) && !error.is_permanent());
                 let message = hafleet_model::with_causes(&error);
-                // The error must come from missing kernel support, not from a syntax error in hafleet's rule.
+                // This kernel lacks nftables queues. The error must say so, and must not be a syntax error in the rule.
                 let is_kernel_error = message.contains("Could not process rule");
                 assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }

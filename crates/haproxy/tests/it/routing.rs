@@ -14,7 +14,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Starts one server per name. Returns a `backends` section with one backend per server, named after that server.
+/// Starts one server per name. Returns a `backends` section that has a backend of the same name for each server.
 async fn spawn_backends(names: &[&'static str]) -> String {
     let mut text = "backends:\n".to_owned();
     for name in names {
@@ -128,7 +128,7 @@ fn cookie_makes_sessions_sticky() {
             cookie.starts_with(&format!("SRV={}", first.body)) && cookie.contains("HttpOnly"),
             "{cookie}"
         );
-        // The cookie selects the server. The sequence is irregular, so that round robin cannot produce it by chance.
+        // The cookie selects the server. The order below does not alternate, so round robin cannot pass the test.
         for server in ["a", "b", "a", "a", "b"] {
             let response = http_get(web(), "x", "/", &format!("Cookie: SRV={server}\r\n"))
                 .await

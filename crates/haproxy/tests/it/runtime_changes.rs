@@ -1,4 +1,7 @@
-//! Tests of changes that need no reload: servers, routes and drift repair. The number passed to `apply` is a revision.
+//! Tests of changes that need no reload: servers, routes and drift repair. *Drift* is a change that someone other than
+//! the agent made to the running HAProxy.
+//!
+//! The last argument of `apply` is the sequence number of the spec's revision.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -65,7 +68,7 @@ fn server_ids_by_name(servers_state: &str) -> BTreeMap<String, String> {
 #[test]
 fn explicit_server_ids_match_those_haproxy_assigns() {
     sandboxed(async || {
-        // HAProxy assigns the IDs in the first run. The second run reaches the threshold, so the renderer assigns them.
+        // The first run stays below the threshold, so HAProxy assigns the IDs. In the second run, the renderer does.
         let mut ids_by_run = Vec::new();
         for count in [EXPLICIT_IDS_THRESHOLD - 1, EXPLICIT_IDS_THRESHOLD] {
             let (home, mut proxy) = Home::with_proxy().await;
@@ -83,8 +86,8 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
         }
         let (assigned_ids, explicit_ids) = (&ids_by_run[0], &ids_by_run[1]);
         assert!(assigned_ids.len() >= 499);
-        // IDs follow the alphabetical order of the server names. Only the second run has `s500`, which sorts right
-        // after `s50` and shifts all later IDs. Therefore compare only the names that sort before `s50`.
+        // IDs follow the alphabetical order of the server names. The second run has one more server, `s500`. That name
+        // sorts right after `s50`, and shifts all later IDs. Therefore compare only the names that sort before `s50`.
         let ids_before_s50 = |ids: &BTreeMap<String, String>| -> Vec<_> {
             let ids = ids.iter().take_while(|(name, _)| *name < &"s50".to_owned());
             ids.map(|(name, id)| (name.clone(), id.clone())).collect()
@@ -296,7 +299,7 @@ fn drift_is_repaired_and_reported() {
         }
         assert_eq!(served_by(web(), "x", "/").await, "a");
         assert_eq!(served_by(web(), "o.com", "/").await, "other");
-        // The next apply finds no drift, and clears the report.
+        // The next apply finds no drift, so `proxy.drift()` is empty again.
         let unchanged = apply(&mut proxy, &desired, 1).await;
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
         assert_eq!(proxy.drift(), Vec::<String>::new());
@@ -364,7 +367,7 @@ fn reload_keeps_server_health_unless_the_address_changed() {
     });
 }
 
-/// The printed duration is meaningful only in a release build.
+/// This test also prints how long the change took. That figure is representative only in a release build.
 #[test]
 fn adding_server_to_large_backend_is_fast() {
     sandboxed(async || {

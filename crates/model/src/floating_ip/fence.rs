@@ -1,29 +1,33 @@
 //! The rules that decide when a leader may move an Elastic IP (invariant I21).
 //!
-//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. When a leader sees that
-//! another EC2 client has moved an address, it reacts as follows:
+//! During a partition, a second leader (a *rival*) can exist. A leader can detect a rival in two ways:
 //!
-//! - With a quorum, it waits briefly before it moves that address.
-//! - Without a quorum, it moves no address until it regains a quorum.
+//! - EC2 reports that another EC2 client has moved an address.
+//! - The rival holds a DNS *ownership record*. Such a record is a lease on a DNS name. The holder keeps renewing the
+//!   lease, which otherwise expires after the *lease TTL*.
 //!
-//! DNS gives a second sign of a rival leader. The leader that manages DNS keeps renewing its *ownership records*, which
-//! act as leases. A leader without a quorum may move an address only if all of the following are also true:
+//! A leader with a quorum may move any address. It only waits briefly if another client has just moved that address.
 //!
-//! - It owns every ownership record.
-//! - It lost its quorum at least one lease TTL ago.
+//! A leader without a quorum may move an address only if all of the following are true:
+//!
+//! - No other client has moved any address since this leader lost its quorum.
+//! - This leader holds every ownership record.
+//! - This leader lost its quorum at least one lease TTL ago.
 //! - The address last changed at least one lease TTL ago.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long a leader with a quorum waits before it moves an address that another EC2 client has just moved. If two
-/// leaders both believe that they have a quorum, they detect the conflict within this time.
+/// How long a leader with a quorum waits before it moves an address that another EC2 client has just moved. Two leaders
+/// may both believe that they have a quorum. The wait gives them time to detect that conflict.
 const OTHER_CLIENT_MOVE_HOLD: Duration = Duration::from_secs(10);
 
 /// How long after a move EC2 may still report the old association (Amazon EC2 Developer Guide, "Eventual consistency").
 const MAX_STALENESS: Duration = Duration::from_secs(10);
 
-/// Decides when a leader may move each Elastic IP. `A` identifies an *association*, an address's link to an instance.
+/// Decides when a leader may move each Elastic IP.
+///
+/// An *association* links an address to an EC2 instance. The type `A` identifies an association.
 #[derive(Debug)]
 pub struct Fence<A> {
     addresses: BTreeMap<String, Observation<A>>,
@@ -44,7 +48,8 @@ struct Observation<A> {
 /// The EC2 client that made the last change to an address.
 #[derive(Debug)]
 enum Mover<A> {
-    /// The address has not moved during this term, or it was disassociated, for example by an instance's termination.
+    /// No move has been seen during this term. This variant is also used if the address has lost its association, for
+    /// example because the instance was terminated.
     Unknown,
     ThisLeader {
         /// The association before the move, which EC2 may still report for `MAX_STALENESS`.
@@ -58,7 +63,7 @@ enum Mover<A> {
 pub enum HoldReason {
     #[error("another client has just moved it")]
     RecentlyMoved,
-    /// This leader does not own all DNS ownership records, so another leader may be active and renewing them.
+    /// This leader does not hold all DNS ownership records, so a rival may be active and renewing them.
     #[error("the leader has no quorum, and does not hold the DNS ownership records")]
     DnsNotHeld,
     #[error("the leader has no quorum, and another leader is moving addresses")]
@@ -87,8 +92,10 @@ impl<A: Clone + Eq> Fence<A> {
         }
     }
 
-    /// Records the association that EC2 reports for the address `id`. EC2 may still report the state from before this
-    /// leader's own move. In that case, `reported` is overwritten with the association that the move created.
+    /// Records the association that EC2 reports for the address `id`.
+    ///
+    /// Shortly after this leader's own move, EC2 may still report an outdated association. This method then corrects
+    /// `reported` to the association that the move created.
     pub fn observe(&mut self, id: &str, reported: &mut Option<A>, has_quorum: bool, now: Instant) {
         if has_quorum {
             self.has_rival = false;
@@ -131,7 +138,7 @@ impl<A: Clone + Eq> Fence<A> {
 
     /// Returns why the address `id` must not move at `now`, or `None` if it may move.
     ///
-    /// `holds_dns` is whether this leader owns every DNS ownership record, which shows that no rival is renewing them.
+    /// `holds_dns` is whether this leader holds every DNS ownership record, which shows that no rival is renewing them.
     pub fn hold_reason(
         &self,
         id: &str,
@@ -160,8 +167,9 @@ impl<A: Clone + Eq> Fence<A> {
 }
 
 impl<A: Eq> Observation<A> {
-    /// Returns whether `reported` may predate this leader's recent move. A stale report shows the previous association,
-    /// or no association, which is the state between the move's two API calls.
+    /// Returns whether `reported` may be outdated, because this leader has recently moved the address. An outdated
+    /// report shows either the previous association or none. An address has no association between the two API calls
+    /// of a move.
     fn is_stale(&self, reported: Option<&A>, now: Instant) -> bool {
         let Mover::ThisLeader { previous } = &self.mover else {
             return false;
@@ -181,7 +189,8 @@ mod tests {
     const QUORUM: bool = true;
     const NO_QUORUM: bool = false;
 
-    /// Returns why `ADDRESS` must not move, for a leader that has the DNS ownership records. Associations are `u8`s.
+    /// Returns why `ADDRESS` must not move, for a leader that holds the DNS ownership records. In these tests, a `u8`
+    /// identifies an association.
     fn hold_reason_at(fence: &Fence<u8>, now: Instant) -> Option<HoldReason> {
         let holds_dns = true;
         fence.hold_reason(ADDRESS, holds_dns, TTL, now)

@@ -1,7 +1,11 @@
 //! Arguments of `hafleet pki`.
 //!
-//! Some fields and flags use older terms. `authority` is the root CA, `person` is a user, and `lasting` is a validity
-//! period. `issuer` is an intermediate CA, or the node that holds such a CA.
+//! Some fields and flags use older terms:
+//!
+//! - `authority` is the root CA.
+//! - `person` is a user.
+//! - `lasting` is a validity period.
+//! - `issuer` is an intermediate CA. As a flag, it identifies the node that holds the intermediate CA.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -143,7 +147,7 @@ pub(crate) struct NodeIntermediateArgs {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("revocation_subjects").required(true).multiple(true))]
 pub(crate) struct RevokeArgs {
-    // The CA directory also holds the CRL.
+    // These options locate the root CA's directory, which also holds the revocation list.
     #[command(flatten)]
     pub authority: RootCaArgs,
     /// Revoke all current certificates of this node. Can be repeated

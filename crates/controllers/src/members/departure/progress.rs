@@ -1,7 +1,8 @@
 //! Decides when a drained node can be stopped.
 //!
 //! The node must be out of DNS and resolver caches, hold no floating IP (a VIP or Elastic IP), and have no connections.
-//! This module does no I/O: the caller supplies the responses of the leader and the node, and the time.
+//!
+//! This module does no I/O. The caller supplies the time, the leader's DNS status, and the node's own status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use hafleet_api::v1;
 use hafleet_model::NodeId;
 use tokio::time::Instant;
 
-/// The assumed propagation time of a DNS change that an earlier leader made. The current leader cannot track such a
-/// change. Route 53 normally propagates changes within 60 s (Developer Guide, "Adding records").
+/// The time to allow for a DNS change to propagate, if an earlier leader made the change. The current leader cannot
+/// query the progress of such a change. Route 53 normally needs at most 60 s (Developer Guide, "Adding records").
 const ASSUMED_PROPAGATION_TIME: Duration = Duration::from_secs(60);
 
 /// The drain progress of one node.
@@ -99,8 +100,8 @@ impl Departure {
 
     /// Updates the history of `name`, and returns the progress of the node's removal from that name.
     ///
-    /// `name.changed_at` is set once the current leader has changed the records, and `name.in_sync_at` once that change
-    /// has reached all name servers.
+    /// `name.changed_at` is set once the current leader has changed the records. `name.in_sync_at` is set once that
+    /// change has reached all name servers.
     fn observe_name(&mut self, name: &v1::DnsName, now: Instant) -> DnsProgress {
         let key = (name.zone.clone(), name.name.clone());
         let history = self.history.entry(key).or_default();
@@ -175,7 +176,7 @@ impl Departure {
     pub(super) fn message(&self) -> v1::Departure {
         v1::Departure {
             node_id: self.node.clone(),
-            // Despite its name, this field is true only if the node also holds no floating IP.
+            // Despite its name, `out_of_dns` also requires that the node holds no floating IP.
             out_of_dns: self.gets_no_new_clients(),
             may_stop: self.may_stop(),
             remembered_for: match &self.dns {
@@ -252,7 +253,8 @@ impl DnsProgress {
     }
 }
 
-/// Returns whether `name` can contain node addresses: it has a non-alias A or AAAA record, or no records yet.
+/// Returns whether `name` may contain node addresses. That is the case if it has a non-alias A or AAAA record, or if
+/// none of its records are known yet.
 fn may_have_addresses(name: &v1::DnsName) -> bool {
     let mut sets = name.published.iter().chain(&name.wanted).peekable();
     sets.peek().is_none() || sets.any(is_address_record)
@@ -268,7 +270,7 @@ fn round_up_to_10s(remaining: Duration) -> Duration {
     Duration::from_secs(10).mul_f64(tens.ceil())
 }
 
-/// Appends the reasons why the leader is deferring its changes to a DNS name.
+/// Appends the reasons why the leader is deferring ("holding back") its changes to a DNS name.
 fn with_held_back_reasons(message: &str, reasons: &[String]) -> String {
     match reasons {
         [] => message.to_owned(),
@@ -426,7 +428,8 @@ mod tests {
             departure.summary().contains("no credentials"),
             "{departure:?}"
         );
-        // No name lists the node and the TTL passes, but the leader counts the node as in service.
+        // No DNS name lists the node, and the TTL expires. The node still must not stop, because the leader considers
+        // it to be in service.
         let mut in_service = dns_status(vec![dns_name(&[])]);
         in_service.nodes.push(v1::DnsNode {
             id: "lb1".into(),

@@ -1,4 +1,7 @@
 //! Queries HAProxy's statistics, servers and certificates.
+//!
+//! The *active process* is the HAProxy process that accepts new connections. An *old process* is one that a reload has
+//! replaced. It keeps serving its remaining clients.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +15,8 @@ use crate::render;
 use crate::render::RenderedBackend;
 use crate::runtime::{Command, RuntimeError, RuntimeSocket, ServedCertificate};
 
-/// The timeout for a traffic query. It is short because concurrent callers wait for it.
+/// The timeout for a traffic query. It is short because traffic queries run one at a time, so a slow query delays all
+/// other callers.
 const TRAFFIC_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The unparsed statistics of one process.
@@ -25,10 +29,10 @@ pub struct RawStats {
 }
 
 impl Inspector {
-    /// Returns the current client traffic of the active process and of the *old* processes, which reloads replaced.
+    /// Returns the client traffic of the active process and all old processes combined.
     ///
-    /// The first call starts polling old processes. An old process is polled until its last client disconnects. The
-    /// polling delays the exit of that process by up to a second.
+    /// After the first call, the agent polls each old process until its last client disconnects. The polling delays the
+    /// exit of that process by up to a second.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
@@ -45,7 +49,8 @@ impl Inspector {
                 None => None,
             };
             let inspector = self.clone();
-            // Use a separate task, because the old processes' counters would be lost if the caller were cancelled.
+            // Run this in a separate task, which continues if the caller is cancelled. Cancelling it midway would lose
+            // the old processes' counters.
             let sum_task = tokio::spawn(async move {
                 let live_process = || inspector.live_process().map(|current| current.process);
                 inspector
@@ -74,8 +79,10 @@ impl Inspector {
         }
     }
 
-    /// Returns `(name, is_managed_by_fleet)` for the certificate `file`. The spec refers to the certificate by `name`,
-    /// a path relative to the fleet's or the node's certificate directory. A file elsewhere keeps its full path.
+    /// Returns `(name, is_managed_by_fleet)` for the certificate `file`.
+    ///
+    /// If `file` is in the fleet's or the node's certificate directory, `name` is the path relative to that directory.
+    /// The spec uses this name. For any other file, `name` is the full path.
     pub fn certificate_name(&self, file: &str) -> (String, bool) {
         let relative_to = |dir: &Path| {
             let name = Path::new(file).strip_prefix(dir).ok()?;
@@ -167,13 +174,14 @@ impl Inspector {
         self.shared.old_stats.raw_stats().await
     }
 
-    /// Returns how many servers of `backend` should be taking requests, or `None` if the spec does not determine it.
+    /// Returns how many servers of `backend` should be taking requests. Returns `None` if this agent has not applied
+    /// such a backend to the active process.
     pub fn expected_servers(&self, backend: &str) -> Option<u64> {
         self.with_applied_backend(backend, RenderedBackend::expected_servers)
     }
 
-    /// Returns the [last resorts](RenderedBackend::last_resorts) of `backend`: servers that can get requests although
-    /// their weight is 0. Returns `None` unless the backend has `prefer_own_zone`.
+    /// Returns the [last resorts](RenderedBackend::last_resorts) of `backend`. These backup servers have weight 0, but
+    /// get requests if no other server is usable. Returns `None` unless the backend has `prefer_own_zone`.
     pub fn last_resorts(&self, backend: &str) -> Option<Vec<Arc<str>>> {
         self.with_applied_backend(backend, RenderedBackend::last_resorts)?
     }

@@ -1,5 +1,7 @@
 //! Finds conflicts among a team's parts, and between parts and the admin's spec.
 //!
+//! The *admin's spec* is the spec before any parts are merged into it. Error messages call it "the fleet's spec".
+//!
 //! Parts of different teams cannot conflict, because each team has its own hosts and its own prefix for backend names.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +23,7 @@ pub(super) fn proxy_names(spec: &Spec) -> BTreeSet<&str> {
     raw.chain(frontends).chain(backends).collect()
 }
 
-/// Reports the conflicts in one team's `parts`. `reserved` has the names that the admin's spec already uses.
+/// Reports the conflicts in one team's `parts`. `reserved` is the result of [`proxy_names`] for the admin's spec.
 pub(super) fn conflicts(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) -> Vec<Diagnostic> {
     let backends = duplicates(
         parts,
@@ -76,10 +78,10 @@ fn never_coexist<T>(_: &T, _: &T) -> bool {
     false
 }
 
-/// Reports each pair of items that have the same `key`, unless `can_coexist` returns `true` for the pair. `field` is
-/// the name of the list that holds the items, such as `routes`. `problem` is the end of the error message.
+/// Reports items that have the same `key` as an earlier item, unless `can_coexist` returns `true` for the two items.
+/// Both items get an error that names the other item, because the user may be changing either part.
 ///
-/// Each item of the pair gets an error that names the other item, because the user may be changing either part.
+/// `field` is the name of the list that holds the items, such as `routes`. `problem` is the end of the error message.
 fn duplicates<'a, T: 'a, K: Ord>(
     parts: &'a [Arc<LoadedPart>],
     (field, problem): (&str, &str),
