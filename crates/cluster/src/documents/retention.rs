@@ -61,14 +61,11 @@ impl RevisionSize {
             )
         };
         let mut sizes: BTreeMap<_, _> = body_lengths.map(with_size).collect();
-        // A revision without attachments is always ordinary, so the default values above are already correct for it.
-        let mut headers = headers
-            .filter(|header| !header.attachments.is_empty())
-            .peekable();
-        if headers.peek().is_none() {
-            return Ok(sizes);
-        }
-        let attachment_lengths = store.attachment_lengths()?;
+        let headers: Vec<_> = headers.collect();
+        let attachment_lengths = match headers.iter().all(|header| header.attachments.is_empty()) {
+            true => BTreeMap::new(),
+            false => store.attachment_lengths()?,
+        };
         for header in headers {
             if let Some(size) = sizes.get_mut(&header.id) {
                 size.is_skipped_by_rollback = is_skipped_by_rollback(header);

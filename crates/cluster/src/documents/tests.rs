@@ -481,7 +481,8 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
 #[test]
 fn feed_updates_do_not_evict_the_rollback_target() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, HISTORY_LIMIT).with_history_bytes(450);
+    let open_store = || open(&directory, HISTORY_LIMIT).with_history_bytes(450);
+    let mut documents = open_store();
     let long_body = |letter: &str| letter.repeat(100);
     for letter in ["a", "b", "c"] {
         append(&documents, 1, &long_body(letter));
@@ -496,6 +497,9 @@ fn feed_updates_do_not_evict_the_rollback_target() {
             Ok::<_, StoreError>(Document::new(header, long_body(letter).as_str()).unwrap())
         });
         appended.unwrap();
+        // Feed updates must still be recognised after a restart.
+        drop(documents);
+        documents = open_store();
     }
     let history = documents.history(KIND).unwrap().into_iter().rev();
     let stored = history.filter_map(|header| documents.revision_by_id(KIND, header.id).unwrap());
