@@ -100,7 +100,7 @@ pub(crate) fn current_spec(changes: &Changes) -> String {
     changes.fleet.specs.document().unwrap().body().to_owned()
 }
 
-/// Starts a manual canary of [`candidate`] on the only node.
+/// Starts a manual canary, which is a rollout without planned waves. The fleet's only node runs [`candidate`].
 async fn start_canary(changes: &Changes) -> Arc<Rollout> {
     let new_rollout = NewRollout {
         nodes: [changes.fleet.node.clone()].into(),
@@ -153,7 +153,7 @@ async fn edit_during_a_rollout_applies_to_the_candidate_and_survives_promotion()
     add_server(&changes).await.unwrap();
     assert!(current_spec(&changes).contains("s2") && !current_spec(&changes).contains("maxconn"));
 
-    // The candidate is stored as a patch to the spec. A canary may not have received the edited spec yet, so the
+    // The candidate is stored as a patch to the spec. A canary node may not have received the edited spec yet, so the
     // rollout also keeps the patch for `BASE` (invariant I19).
     let (stored_rollout, edited_candidate) = changes.fleet.rollout().unwrap();
     let patch_for_base = stored_rollout
@@ -238,7 +238,7 @@ async fn single_node_fleet_commits_immediately_and_abort_restores_previous_spec(
 async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     let (_node, changes) = start_leader().await;
     let (fleet, rollout) = (&changes.fleet, start_canary(&changes).await);
-    // Simulate a canary whose HAProxy rejected the candidate. A canary gossips that error in `local_config`.
+    // Simulate a canary node whose HAProxy rejected the candidate. The node gossips that error in `local_config`.
     fleet.cluster.update_report(|report| {
         report.canary = Some(CanaryState {
             candidate: rollout.submitted_digest,
@@ -263,7 +263,7 @@ async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     assert_eq!(current_spec(&changes), BASE);
 }
 
-/// Runs `call` so that any attempt to parse a spec times out.
+/// Runs `call` on a runtime on which every attempt to parse a spec times out.
 fn run_past_parse_deadline<T>(call: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder

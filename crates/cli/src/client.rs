@@ -31,8 +31,8 @@ pub(crate) fn record_start_time() {
     LazyLock::force(&STARTED_AT);
 }
 
-/// Returns the time since the command started. Write requests carry this value in an optional field, and
-/// `hafleet spec explain` shows it as the time spent in the CLI.
+/// Returns the time since the command started. Write requests carry this value, and `hafleet spec explain` shows it as
+/// the time spent in the CLI. The result is always `Some`, to match the type of the optional request field.
 pub(crate) fn elapsed_since_start() -> Option<pbjson_types::Duration> {
     Some(STARTED_AT.elapsed().into())
 }
@@ -69,7 +69,8 @@ impl Client {
         let warning_period = expiry_warning_period(certificate.lifetime(), MAX_USER_EXPIRY_WARNING);
         let expires_soon = certificate.not_after <= Timestamp::now() + warning_period;
         match identity::renew(&mut client, &files).await {
-            // Reconnect with the new certificate. Otherwise the agent would warn that the old one expires soon.
+            // Reconnect with the new certificate. On the existing connection, the agent would still see the old
+            // certificate, and warn that it expires soon.
             Ok(()) if expires_soon => {
                 let (renewed, _) = load_credentials(target.identity.as_deref())?;
                 client = Self::connect_as(&renewed, target).await?;
@@ -80,7 +81,8 @@ impl Client {
                     "{file} expires at {expiry} and could not be renewed: {failure}"
                 ));
             }
-            // The old certificate is valid for a while yet. If the renewal failed, a later command retries it.
+            // The old certificate does not expire soon, so keep the connection. If the renewal failed, a later command
+            // retries it.
             _ => {}
         }
         Ok(client)
@@ -119,8 +121,8 @@ impl Client {
 
     /// Sleeps between two polls, then fails if the client certificate has expired.
     ///
-    /// Every poll fails after the expiry, but some loops ignore failed polls. This error ends such a loop, which could
-    /// otherwise run until its deadline without noticing a rollback.
+    /// Once the certificate has expired, every poll fails. A loop that ignores failed polls would then run until its
+    /// deadline, and would not notice a rollback. The error from this method ends such a loop early.
     pub(crate) async fn pause(&self, interval: Duration) -> Result<(), Failure> {
         tokio::time::sleep(interval).await;
         if Timestamp::now() < self.expires_at {

@@ -5,10 +5,11 @@
 //! broken update is *held back*, which means that the previous copy stays in effect:
 //!
 //! - A deny list is held back if it is missing, empty or has lost most of its networks, because a failed download must
-//!   not admit every client. An operator accepts a shrunken list by reloading the node.
+//!   not admit every client. An operator approves a shrunken list with `hafleet node reload`.
 //! - An allow list may shrink, but is held back if a line is invalid.
 //!
-//! A *lockout entry* is a deny list entry that would lock out all clients, a node or a trusted proxy.
+//! A *lockout entry* is a deny list entry that would lock out all clients, a node or a trusted proxy. If an update adds
+//! such an entry, the entry is skipped unless an operator runs `hafleet node reload --force-lists`.
 //!
 //! An *embedded* list is stored in the spec's `files` instead of at a local path. `hafleet-changes` checks the updates
 //! of embedded lists, and calls [`ListsCache::record_rejection`] when it rejects an update.
@@ -85,7 +86,8 @@ struct RejectedUpdate {
 struct TrackedList {
     /// The converted content for HAProxy, or `None` until a version has been accepted.
     text: Option<Arc<str>>,
-    /// The list file's digest, if an agent older than 0.4.0 produced `text`. See [`Self::detect_legacy_conversion`].
+    /// Set while `text` is a conversion by an agent older than 0.4.0. Holds the digest of the list file that was
+    /// converted. See [`Self::detect_legacy_conversion`].
     legacy_source_digest: Option<Digest>,
     /// The file's fingerprint at the last read, or the error from that attempt.
     last_read: Option<Result<FileFingerprint, String>>,
@@ -126,8 +128,8 @@ impl ListsCache {
         (self.make_guard)()
     }
 
-    /// Returns the local lists of `spec`, after rereading any changed files. Omits a list that has no accepted version.
-    /// For such a list, HAProxy reads the original path and reports the error.
+    /// Returns the local lists of `spec`, after rereading any changed files. A list is omitted if no version of it has
+    /// been accepted yet. HAProxy then reads the original file instead of a copy, and reports any error in it.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
         let lists = referenced_lists(spec).into_iter().filter_map(|list| {
@@ -222,8 +224,10 @@ impl ListsCache {
             .insert(name.to_owned(), rejection);
     }
 
-    /// Rereads changed files, and returns two node conditions. Each comes with a message about the first affected list,
-    /// or with `None` if no list is affected. `DenyListShrank` covers every update that is held back or rejected.
+    /// Rereads changed files, and returns the state of the node conditions `DenyListShrank` and `InvalidListLines`.
+    ///
+    /// Each condition is paired with a message about the first affected list, or with `None` if no list is affected.
+    /// Despite its name, `DenyListShrank` covers every update that is held back or rejected.
     pub fn conditions(&self, spec: Option<&Spec>) -> [(NodeCondition, Option<String>); 2] {
         let mut state = self.state.lock();
         for (list, tracked) in &mut state.tracked {
@@ -321,7 +325,8 @@ impl TrackedList {
     /// Converts the `content` of a deny list, or returns the reason for keeping the previous version.
     fn convert_deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
         let Some(previous) = self.text.clone() else {
-            // In the first version of a list, lockout entries only cause a warning. The same is true of embedded lists.
+            // This is the first version of the list. Its lockout entries are kept and only cause a warning, as in the
+            // first version of an embedded list.
             let parsed = NetworkList::parse(content);
             self.line_errors = guard.warning(&parsed.text).or_else(|| parsed.problems());
             return Ok(parsed.text);
@@ -347,12 +352,14 @@ impl TrackedList {
         Ok(parsed.text)
     }
 
-    /// Sets `legacy_source_digest` if `previous` is an old agent's conversion of `content`, and if `previous` differs
-    /// from `parsed`, the current conversion.
+    /// Sets `legacy_source_digest` while a conversion by an agent older than 0.4.0 must stay in effect.
     ///
-    /// Agents before 0.4.0 ignored ranges and netmasks, so they may have converted the same content differently. An
-    /// upgrade must not change which clients are denied. The old conversion therefore stays in effect until the file
-    /// changes or an operator uses `--force-lists`.
+    /// Those agents ignored ranges and netmasks, so they may have converted the same file differently. An upgrade must
+    /// not change which clients are denied. The old conversion therefore stays in effect until the file changes or an
+    /// operator uses `--force-lists`.
+    ///
+    /// `content` is the text of the list file, and `parsed` is this agent's conversion of that text. `previous` is the
+    /// copy that is in effect.
     fn detect_legacy_conversion(&mut self, content: &str, previous: &str, parsed: &NetworkList) {
         let digest = Digest::of(content.as_bytes());
         let matches_previous =

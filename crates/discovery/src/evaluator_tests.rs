@@ -1,7 +1,11 @@
-//! Tests of the evaluator's rules, driven through a simulated leader.
+//! Tests of the `Evaluator`, which computes the endpoints document from discovery results. A simulated leader drives
+//! it.
 //!
 //! A *source*, such as a file or a DNS name, reports the servers of a backend. `SPEC` has one backend with two file
-//! sources. The *guard* defers a large removal of servers until `shrink_confirm` consecutive polls (default 3) agree.
+//! sources.
+//!
+//! The *guard* defers a large removal of servers until `shrink_confirm` consecutive polls have reported that removal.
+//! The default is 3 polls.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -154,7 +158,7 @@ fn backend_waits_until_all_sources_have_responded() {
 }
 
 #[test]
-fn failing_source_without_servers_does_not_block_other_sources() {
+fn failing_source_that_had_no_servers_does_not_block_other_sources() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[]);
     let mut leader = leader.successor();
@@ -201,7 +205,7 @@ impl Leader {
 }
 
 #[test]
-fn terminating_pods_drain_unless_the_backend_has_no_other_server() {
+fn terminating_pods_drain_only_if_another_pod_is_in_service() {
     let mut leader = Leader::new(CLUSTERS_SPEC);
     let blue = [(1, Readiness::Terminating), (2, Readiness::Draining)];
     let green = [(3, Readiness::InService)];
@@ -211,7 +215,7 @@ fn terminating_pods_drain_unless_the_backend_has_no_other_server() {
         leader.receive_pods([&blue, &green]),
         "blue.1=0 blue.2=0 green.3=100"
     );
-    // The drained blue pods are removed immediately.
+    // The blue pods disappear. They were already drained, so the guard does not defer their removal.
     assert_eq!(leader.receive_pods([&[], &green]), "green.3=100");
     // The guard defers the removal of `green.3`, because that pod was in service.
     assert_eq!(leader.receive_pods([&[], &[]]), "green.3=100");
@@ -265,7 +269,8 @@ fn removal_is_deferred_if_new_sources_report_no_servers() {
 fn static_servers_are_kept_until_the_new_sources_respond() {
     let static_spec = "version: 1\nbackends:\n  - {name: app, servers: [{name: s9, address: 192.0.2.9, port: 80}]}\n";
     let mut leader = Leader::new(static_spec);
-    // Before a spec replaces static servers with sources, the leader copies those servers into the endpoints.
+    // When a user replaces a backend's static servers with sources, the leader first copies those servers into the
+    // endpoints. The copies keep serving until the sources respond.
     let static_copy = |name: &str| Endpoint {
         name: name.into(),
         address: Ipv4Addr::new(192, 0, 2, 9).into(),
@@ -309,7 +314,7 @@ fn errors_never_remove_servers() {
 }
 
 #[test]
-fn empty_response_applies_after_the_configured_number_of_polls() {
+fn empty_response_takes_effect_after_the_configured_number_of_polls() {
     let two_poll_spec = SPEC.replace("frontends:", "discovery: {shrink_confirm: 2}\nfrontends:");
     for (spec, required_polls) in [(SPEC, 3), (two_poll_spec.as_str(), 2)] {
         let mut leader = Leader::new(spec);
@@ -370,7 +375,7 @@ fn removing_a_source_removes_its_servers_immediately() {
 }
 
 #[test]
-fn containers_are_kept_until_their_node_publishes_again() {
+fn new_leader_keeps_containers_until_their_node_reports() {
     let text = SPEC.replace("file: {path: /two, port: 80}", "docker: {}");
     let mut leader = Leader::new(&text);
     let node = |id: &str| NodeId::new(id).unwrap();
@@ -407,7 +412,7 @@ fn containers_are_kept_until_their_node_publishes_again() {
 }
 
 #[test]
-fn etcd_services_become_backends_and_their_removal_is_guarded() {
+fn etcd_services_become_backends_and_their_removal_is_deferred() {
     let text = SPEC.replace("frontends:", "discovery:\n  etcd: {endpoints: ['http://192.0.2.1:2379']}\n  services: {prefix: /haproxy-a, frontend: web}\nfrontends:");
     let mut leader = Leader::new(&text);
     let query = Query::for_services(&leader.spec).unwrap();
@@ -625,7 +630,7 @@ fn loopback_requires_opt_in_but_existing_servers_are_kept() {
     assert_eq!(evaluation.rejected.first().unwrap().name, "new");
 }
 
-/// Returns endpoints as written by a release without address restrictions.
+/// Returns endpoints as written by an older release, which accepted servers on loopback and at agent ports.
 fn legacy_endpoints(addresses: &[(&str, &str)]) -> Endpoints {
     let servers = addresses.iter().map(|(name, socket_addr)| {
         let socket_addr: std::net::SocketAddr = socket_addr.parse().unwrap();
@@ -681,7 +686,7 @@ fn servers_that_share_a_name_are_never_renamed() {
     assert_eq!(poll(&[2]), "s9 web");
     // A new server does not take over the name `web`, even though its address sorts first.
     assert_eq!(poll(&[1, 2]), "s9 web web-192.0.2.1:80");
-    // When `web` is removed, the new server keeps its own name. Otherwise it would inherit the drain state of `web`.
+    // When `web` is removed, the new server is not renamed to `web`. A rename would give it the removed server's drain.
     assert_eq!(poll(&[1]), "s9 web-192.0.2.1:80");
     assert_eq!(poll(&[1, 3]), "s9 web-192.0.2.1:80 web-192.0.2.3:80");
 }
@@ -699,7 +704,8 @@ fn servers_outside_team_networks_are_removed_immediately() {
     };
 
     let mut leader = Leader::new(SPEC);
-    // The first network contains servers 1 to 3, and the second only server 1. The guard does not defer that removal.
+    // The first network contains servers 1 to 3. The second network contains only server 1, so servers 2 and 3 are
+    // removed. The guard does not defer that removal.
     for (network, accepted) in [("192.0.2.0/30", 3), ("192.0.2.1", 1)] {
         leader.spec = spec_granting(network);
         let binding = bindings::source_bindings(&leader.spec, &[], "shop").pop();

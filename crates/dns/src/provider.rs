@@ -1,6 +1,7 @@
 //! The interface that DNS providers implement.
 //!
-//! A *set* is a [`RecordSet`]. A *batch* is a list of [`Change`]s that the provider applies atomically.
+//! A *set* is a [`RecordSet`]. Its *key* is its name, record type and optional identifier. A *batch* is a list of
+//! [`Change`]s that the provider applies atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -95,8 +96,8 @@ impl ProviderError {
 /// set matches exactly.
 #[async_trait]
 pub trait Provider: Send + Sync + 'static {
-    /// Returns the provider's canonical ID of the zone, even if the spec refers to the zone by name. An alias record
-    /// contains this ID to identify the zone of its target.
+    /// Returns the provider's canonical ID of the zone, even if the spec refers to the zone by name. Alias records need
+    /// this ID, because an alias specifies the zone of its target.
     fn zone(&self) -> &str;
 
     /// Returns the name of the credential that this client uses for changes, such as a TSIG key name. The result is
@@ -111,9 +112,12 @@ pub trait Provider: Send + Sync + 'static {
     /// Fails if the zone cannot be read completely.
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError>;
 
-    /// Reads the record sets at `names` and at the zone apex. If a name has subdomains, the result includes at least
-    /// one set of a subdomain, so that the caller can tell that the name exists. An implementation may return more
-    /// sets. The default implementation returns the whole zone.
+    /// Reads the record sets at `names` and at the zone apex.
+    ///
+    /// In DNS, a name without records still exists if it has subdomains. For a name with subdomains, the result
+    /// therefore includes at least one set of a subdomain.
+    ///
+    /// An implementation may return additional sets. The default implementation returns the whole zone.
     ///
     /// # Errors
     /// See [`records`](Self::records).
@@ -158,7 +162,8 @@ pub trait Provider: Send + Sync + 'static {
     /// Returns the maximum total length of a batch's values. [`Change::Upsert`] counts double.
     fn max_characters(&self) -> usize;
 
-    /// Returns the limits for one name and type. The default is Route 53's (Amazon Route 53 Developer Guide, "Quotas").
+    /// Returns the maximum number of sets with the same name and type, and of values in one set. The defaults are the
+    /// limits of Route 53 (Amazon Route 53 Developer Guide, "Quotas").
     fn capacity(&self) -> NameCapacity {
         NameCapacity {
             max_sets: 100,
@@ -166,8 +171,10 @@ pub trait Provider: Send + Sync + 'static {
         }
     }
 
-    /// Creates or updates the desired health checks, and never deletes any. If it reaches the rate limit, it returns
-    /// early instead of waiting. The default implementation does nothing, for providers without health checks.
+    /// Creates or updates the `desired` health checks, which the provider runs against the nodes. Never deletes a
+    /// check. Returns early instead of waiting if the provider's rate limit is reached.
+    ///
+    /// The default implementation does nothing, for providers without health checks.
     ///
     /// # Errors
     /// Fails if the existing checks cannot be listed.

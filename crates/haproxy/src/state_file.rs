@@ -36,8 +36,10 @@ const RUNNING: &str = "2";
 /// Selects the rows of `reply` that remain valid for `desired`. `reply` is the old process's `show servers state`
 /// output. Rows that cannot be parsed are omitted.
 ///
-/// Returns the state file and the slow starts that continue in the new process. HAProxy cannot resume a slow start, so
-/// the agent raises the server's weight gradually instead (a *ramp*). `slow_starts` holds the ramps already under way.
+/// HAProxy cannot resume a slow start after a reload, so the agent raises the server's weight gradually instead. This
+/// is called a *ramp*. `slow_starts` holds the ramps that are already under way.
+///
+/// Returns the state file, and the ramps that continue in the new process.
 pub(crate) fn carry_over(
     reply: &str,
     applied: &AppliedConfig,
@@ -69,7 +71,8 @@ pub(crate) fn carry_over(
         else {
             continue;
         };
-        // `servers` lacks raw servers and removed servers. An unchanged raw server keeps its row.
+        // A server that is not in `servers` is either raw or has been removed. A raw server keeps its row if its
+        // configuration is unchanged, and if the row has the desired admin state.
         let Some(server) = servers.get(&(backend, name)) else {
             let has_requested_admin_state = raw_admin_states
                 .get(&(backend, name))
@@ -81,8 +84,9 @@ pub(crate) fn carry_over(
             }
             continue;
         };
-        // Any other server keeps its row if its health check, address, admin state and *fixed options* are unchanged.
-        // The fixed options are those that cannot change at runtime. `forms` returns them for each server of a backend.
+        // A server from the spec's fields keeps its row if its health check, address, admin state and *fixed options*
+        // are unchanged. The fixed options are those that cannot change at runtime. `forms` returns the fixed options
+        // of each server in a backend.
         let applied_options = options_by_backend
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
@@ -133,7 +137,8 @@ fn updated_line(
     row.join(" ")
 }
 
-/// Returns whether `backend` is a raw section, and neither that section nor the line of its server `name` has changed.
+/// Returns whether the raw server `name` is unchanged. `backend` must be a verbatim section, and both that section and
+/// the server's line must be the same as in `applied`.
 fn is_unchanged_raw_server(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
@@ -154,8 +159,10 @@ fn is_unchanged_raw_server(
 /// Returns state rows for the *pending* servers of `desired`, and the list of these servers. A pending server is new
 /// and has a health check. Its row makes it start as down, so that it gets no requests until a check passes.
 ///
-/// A server is new if it is missing from `reply`, the old process's `show servers state` output. `carried` is the file
-/// produced by [`carry_over`]. If no other server of the backend can take requests, its new servers start as up.
+/// A backend gets no such rows if none of its other servers can take requests. Its new servers then start as up.
+///
+/// `reply` is the old process's `show servers state` output, and a server is new if it is missing from `reply`.
+/// `carried` is the file produced by [`carry_over`].
 pub(crate) fn pending_server_rows(
     reply: &str,
     carried: &str,
@@ -301,8 +308,10 @@ impl StateRows {
     }
 }
 
-/// Returns the desired admin state of each raw server that has an override in `applied` or `desired`. The key is the
-/// backend and server name. The caller drops a row with a different state, so that an outdated override is not loaded.
+/// Returns the desired admin state of each raw server that has an override, such as a drain, in `applied` or `desired`.
+/// The key is the backend name and the server name.
+///
+/// The caller drops a row that has a different admin state, so that HAProxy does not load an outdated override.
 fn raw_server_admin_states<'a>(
     applied: &AppliedConfig,
     desired: &'a RenderedConfig,
@@ -365,7 +374,7 @@ impl<'a> Columns<'a> {
         let address = self.get(row, "srv_addr");
         let is_same_address = match server.address {
             Some(desired) => address.and_then(|text| text.parse().ok()) == Some(desired),
-            // The caller compares host names as part of the server's fixed options.
+            // The server has a host name instead. That name is one of the fixed options, which the caller compares.
             None => true,
         };
         let port = self.get(row, "srv_port").and_then(|text| text.parse().ok());

@@ -34,8 +34,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between HTTP/2 pings on an idle connection.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
-/// The time to wait for a ping response before closing the connection. A timeout this short is safe, because a closed
-/// connection does not mark the node as dead, and the client reconnects immediately.
+/// The time to wait for a ping response before closing the connection. The timeout can be this short because closing a
+/// connection by mistake is harmless: the node is not marked as dead, and the client reconnects immediately.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
 #[derive(Debug, thiserror::Error)]
@@ -188,7 +188,8 @@ impl Dialer {
         Ok(Connection { channel, peer })
     }
 
-    /// Returns the service that tonic calls for each new connection. The first call returns `initial`, if set.
+    /// Returns the service that tonic calls for each new connection. If `initial` is set, the first call returns that
+    /// stream instead of dialling.
     fn connector(
         self,
         mut initial: Option<DialledStream>,
@@ -238,7 +239,7 @@ impl Dialer {
 
     async fn dial(&self) -> Result<DialledStream, ConnectError> {
         let (stream, address) = self.connect_tcp().await?;
-        // rustls requires a server name, although the verifier checks the identity in the certificate instead.
+        // rustls requires a server name. hafleet's verifier ignores it, and checks the identity in the certificate.
         let name = ServerName::IpAddress(address.ip().into());
         let connector = TlsConnector::from(Arc::clone(&self.config));
         let handshake = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;

@@ -25,7 +25,7 @@ pub struct Backup {
     pub spec: String,
     /// The spec's attachments.
     pub files: BTreeMap<Digest, Arc<str>>,
-    /// The drains, server overrides and removed nodes. Expiry times, here and in `blocks`, are wall-clock times.
+    /// The drains, server overrides and removed nodes. Expiry times in `overrides` and `blocks` are wall-clock times.
     pub overrides: Overrides,
     pub blocks: Blocklist,
     pub endpoints: Endpoints,
@@ -35,9 +35,11 @@ pub struct Backup {
     pub intermediate_ca: Option<String>,
     /// The revocation lists, as PEM.
     pub revocation_lists: Vec<String>,
-    /// The names of the fleet's TLS certificates, even if `secrets` is omitted.
+    /// The names of the fleet's TLS certificates. They are listed even if `secrets`, which holds the certificates, is
+    /// `None`.
     pub certificates: Vec<String>,
-    /// The secrets document, encrypted with `age` and ASCII-armored. `None` if the spec lists no backup recipient.
+    /// The secrets document, encrypted with `age` and ASCII-armored. `None` if the spec lists no public key to encrypt
+    /// backups to.
     pub secrets: Option<String>,
 }
 

@@ -5,8 +5,10 @@
 //!
 //! A CIDR has one block per *owner*. The owner is an optional label for the program that added the block. The block
 //! that expires last is the *longest*, and its fields are stored directly in the CIDR's JSON object. The other blocks
-//! are stored in the list `shorter`. Agents before 0.4.0 ignore `shorter`, and drop it when they write. Losing
-//! `shorter` neither unblocks a CIDR early nor restores a removed block.
+//! are stored in the list `shorter`.
+//!
+//! Agents before 0.4.0 ignore `shorter`, and drop it when they write the document. That is safe, because the longest
+//! block alone determines when the CIDR is unblocked. Dropping `shorter` cannot restore a removed block either.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,8 +104,8 @@ impl Blocklist {
         }
     }
 
-    /// Adds `block`, replacing its owner's previous block of `network`. Returns `false` and changes nothing if the
-    /// previous block expires later.
+    /// Adds `block` for `network`, and returns `true`. If the same owner already has a block of `network`, the new
+    /// block replaces it. However, if the existing block expires later, nothing changes and the result is `false`.
     pub fn add(&mut self, network: Network, block: Block) -> bool {
         let existing = self.networks.get(&network).into_iter();
         let (own, mut blocks): (Vec<_>, Vec<_>) = existing
@@ -154,8 +156,8 @@ impl Blocklist {
         self
     }
 
-    /// Adds `offset_ms` to the start and expiry of each block that is not permanent. On a clock that is `offset_ms`
-    /// ahead, each block then has the same time left.
+    /// Converts the times to a clock that is `offset_ms` ahead, so that each block keeps its remaining duration.
+    /// Permanent blocks are unchanged.
     #[must_use]
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let entries = self.networks.values_mut();

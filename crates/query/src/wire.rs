@@ -1,4 +1,5 @@
-//! Conversions between query types and their protobuf messages. A *part* is one node's contribution to a query.
+//! Conversions between query types and their protobuf messages. Here, a *part* is one node's contribution to a query,
+//! not a team's part of the spec.
 
 use jiff::Timestamp;
 

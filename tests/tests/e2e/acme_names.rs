@@ -1,9 +1,11 @@
 //! ACME orders for domain names whose DNS records are missing, wrong, or point to a CDN. Also tests *delegation*, in
 //! which a CNAME redirects a name's `_acme-challenge` record to another name.
 //!
-//! Before it places an order, the leader runs a *preflight* check to see whether validation can succeed. If the check
-//! fails, the leader waits for a grace period of ten minutes. It then orders anyway, because the CA may see different
-//! DNS records.
+//! Before it places an order, the leader runs a *preflight* check to see whether the CA's validation can succeed. If
+//! the check fails, the leader delays the order for a *grace period* of ten minutes. It then orders anyway, because the
+//! CA may see different DNS records.
+//!
+//! Most tests use a fake CA, `acme.ca`. Some use Pebble, the test CA of Let's Encrypt.
 //!
 //! [`AcmeFleet::spec`] replaces the placeholder `KNOT` with the `provider` settings for the test's Knot DNS server.
 
@@ -44,8 +46,9 @@ fn order_status_lists_every_failing_name_until_dns_is_fixed() {
     let advice = "2 names fail: a.example.com, b.example.com. Fix them, or remove them";
     acme.wait_problem(advice);
 
-    // The first clock step ends the grace period, so the leader orders although the preflight check still fails. Each
-    // later step ends a retry backoff. After the fourth failure, the backoff is a day.
+    // Each iteration advances the clocks. The first iteration ends the grace period, so the leader orders although the
+    // preflight check still fails. Each later iteration ends a retry backoff. The fourth failure starts a backoff of
+    // one day.
     for attempts in 1..=4 {
         acme.advance_clocks(SignedDuration::from_hours(2));
         wait_until("the next order fails", FLEET_TIMEOUT, || {
@@ -79,7 +82,7 @@ fn new_dns_record_is_noticed_despite_negative_caching() {
     std::fs::write(&acme.resolv_conf, "nameserver 127.0.0.1\n").unwrap();
     acme.apply(&["names: [late.example.test]"]);
     acme.wait_problem("no A or AAAA record");
-    // Create the record only now, when Unbound has cached the negative response for an hour.
+    // Unbound has now cached the negative response, with a TTL of one hour. Create the missing record.
     acme.knot
         .set_records_in("example.test", "late", &[&format!("A {}", node.address())]);
     acme.wait_served("late.example.test", None);
@@ -160,7 +163,7 @@ fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_n
             .ok_or_else(|| format!("{:?}", acme.orders()))
     });
     let mut records = acme.knot.txt_records().into_iter();
-    // hafleet publishes an ownership TXT record with each challenge. That record contains `,for=`.
+    // With each challenge, hafleet publishes an ownership TXT record that contains `,for=`. No such record may remain.
     assert_eq!(records.find(|record| record.contains(",for=")), None);
 }
 
@@ -168,7 +171,8 @@ fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_n
 #[ignore = "needs root"]
 fn dns_challenge_follows_cnames_into_a_writable_zone() {
     let acme = AcmeFleet::start(1);
-    // Two domains delegate to the same record, one of them through a second CNAME.
+    // `example.test` delegates to a record in the writable zone `example.com`. `shop.example.test` reaches the same
+    // record through a chain of two CNAMEs.
     let delegate = |owner: &str, target: &str| {
         acme.knot
             .set_records_in("example.test", owner, &[&format!("CNAME {target}.")]);
@@ -182,7 +186,7 @@ fn dns_challenge_follows_cnames_into_a_writable_zone() {
 
 #[test]
 #[ignore = "needs root"]
-fn dns_challenge_spans_zones_and_ignores_wildcard_cnames() {
+fn dns_challenges_use_several_zones_and_ignore_wildcard_cnames() {
     let acme = AcmeFleet::start(1);
     // This wildcard CNAME also matches `_acme-challenge.example.test`, but must not be treated as a delegation.
     acme.knot

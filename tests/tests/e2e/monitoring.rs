@@ -83,7 +83,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         bad.stderr.contains(&format!("hafleet rollback {good}")),
         "{bad}"
     );
-    // Poll for the cause, because HAProxy hides the last health check's result while the next check is running.
+    // Poll until the status shows "Connection refused". HAProxy hides that result while its next health check runs.
     wait_for(
         "the status reports the backend as down",
         FLEET_TIMEOUT,
@@ -113,7 +113,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
             &["--wait", "30s"],
         )
         .expect_code(0);
-    // Changing a server's address resets its state, so the fleet is healthy again without waiting for a health check.
+    // Changing a server's port resets its state, so the fleet is healthy again without waiting for a health check.
     let status = client.run(&["status"]).expect_code(0);
     assert!(status.stdout.contains(": healthy"), "{status}");
 
@@ -239,8 +239,10 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     let built_in = series_in(&String::from_utf8_lossy(&built_in_page));
     assert!(built_in.len() > 200, "{built_in:?}");
     let exported = series_in(&fetch_page(&fleet, 1, "/metrics"));
-    // The agent deliberately omits some series. `agg_server_check_status` is a legacy alias. For `check_status`, it
-    // exports only the last result, not one series per possible result. It omits `check_code` if there is no code.
+    // The agent deliberately omits some series:
+    // - `agg_server_check_status` is a legacy alias.
+    // - `check_status` is exported only for the last result. The built-in exporter has a series per possible result.
+    // - `check_code` is omitted if the health check returned no code.
     let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
             && !name.starts_with("haproxy_server_check_status ")
@@ -277,7 +279,7 @@ fn apply_produces_one_trace_across_all_nodes() {
         settings.extra_sections = vec![format!("[traces]\notlp = {collector:?}\n")];
     });
     let fleet = builder.start();
-    // `collector` had to be hard-coded before the fleet existed. Confirm that it is the address where the test listens.
+    // The agents needed the collector's address before the fleet existed, so it is hard-coded. Check that it is right.
     assert!(collector.contains(&fleet.outside_address().to_string()));
     let client = fleet.client();
     let spec = health_checked_spec(&fleet, SERVER_PORT);
@@ -292,7 +294,7 @@ fn apply_produces_one_trace_across_all_nodes() {
     ] {
         assert!(explained.stdout.contains(expected), "{explained}");
     }
-    // The apply succeeded although the collector is not running. The agents must keep their spans until it starts.
+    // The collector is not running yet, but the apply succeeded. The agents must buffer their spans until it starts.
     wait_for("the export failure is reported", FLEET_TIMEOUT, || {
         let status = client.run(&["status"]);
         match status.stdout.contains("cannot send its traces") {

@@ -13,7 +13,8 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::{CHECK_WARNING, EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
-/// Starts a three-node fleet that serves `first`. Returns `(fleet, canary, other_nodes)`. The canary is a follower.
+/// Starts a three-node fleet that serves the marker `first`. Returns the fleet, the number of a follower to use as the
+/// canary, and the numbers of the other nodes.
 fn start_fleet() -> (Fleet, usize, Vec<usize>) {
     let fleet = Fleet::builder().settings(|settings| {
         let section = "[http]\nlisten = \"127.0.0.1:7443\"\n";
@@ -41,7 +42,8 @@ fn assert_keeps_serving(fleet: &Fleet, number: usize, marker: &str) {
     });
 }
 
-/// In the result, `taken_back` describes the last rollback. `taken_back.harmful` means that a regression caused it.
+/// Returns the output of `hafleet rollout`. Its field `taken_back` describes the last rollback, and
+/// `taken_back.harmful` means that a regression caused that rollback.
 fn rollout_status(fleet: &Fleet) -> v1::GetRolloutResponse {
     let args = ["rollout", "--output", "json"];
     fleet.client().run(&args).expect_code(0).json()
@@ -147,8 +149,8 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     assert!(applied.stderr.contains(&canary_id), "{applied}");
     fleet.assert_serves(canary, "first");
     let outcome = canary_load.stop();
-    // The leader runs the bad candidate twice, to confirm the regression. Each run fails a few seconds of traffic, at
-    // 100 requests per second.
+    // The leader runs the bad candidate twice, to confirm the regression. Each run fails a few seconds of traffic. At
+    // 100 requests per second, this limit allows 20 s in total.
     assert!(outcome.failed() < 2_000, "{outcome}");
     let outcome = baseline_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
@@ -213,7 +215,7 @@ fn partitioned_canary_reverts_at_the_deadline() {
 
 #[test]
 #[ignore = "needs root"]
-fn ordinary_apply_ends_the_rollout_permanently() {
+fn apply_without_canary_ends_the_rollout_permanently() {
     let (fleet, canary, _) = start_fleet();
     let canary_id = fleet.node(canary).id().to_owned();
     let first = fleet.spec("first");
@@ -257,7 +259,7 @@ fn ordinary_apply_ends_the_rollout_permanently() {
         .client()
         .apply(&broken, &["--canary"])
         .expect_code(EXIT_INVALID);
-    // The candidate must differ from the current spec, and the canary node must exist.
+    // The candidate must differ from the committed spec, and the canary node must exist.
     fleet
         .client()
         .apply(&first, &["--canary"])
@@ -270,7 +272,7 @@ fn ordinary_apply_ends_the_rollout_permanently() {
 
 #[test]
 #[ignore = "needs root"]
-fn edits_apply_to_the_candidate_or_end_the_rollout() {
+fn edits_apply_to_the_candidate_and_incompatible_edits_end_the_rollout() {
     let (fleet, canary, others) = start_fleet();
     let canary_id = fleet.node(canary).id().to_owned();
     let servers = fleet.start_servers(8101..=8104);
@@ -279,7 +281,7 @@ fn edits_apply_to_the_candidate_or_end_the_rollout() {
     let load = start_load(&fleet, &fleet.node_numbers());
 
     // The candidate reads its marker from a map file. Servers that are added during the rollout must appear in both the
-    // current spec and the candidate.
+    // committed spec and the candidate.
     let marker = "%[str(site),map(marker.map)]";
     let second = marked_spec(marker, &[servers[0].address()]);
     let second = format!("{second}files:\n  marker.map: |\n    site second\n");

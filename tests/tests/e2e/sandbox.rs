@@ -203,7 +203,7 @@ fn compare_diagnostics() {
 fn serve_dns(socket: &UdpSocket) {
     let mut packet = [0; 512];
     while let Ok((length, from)) = socket.recv_from(&mut packet) {
-        // The question follows the 12-byte header: a name, a type (1 is A) and a class.
+        // The query's question section follows its 12-byte header. The section has a name, a type (1 is A) and a class.
         let question = &packet[12..length];
         let name_end = question
             .iter()
@@ -211,7 +211,7 @@ fn serve_dns(socket: &UdpSocket) {
             .expect("a terminated DNS name");
         let exists = !question[..name_end].ends_with(b"gone");
         let has_answer = exists && question[name_end + 1..name_end + 3] == [0, 1];
-        // The header: the query's ID, flags with the response code (3 is NXDOMAIN), and four record counts.
+        // The response header has the query's ID, flags with the response code (3 is NXDOMAIN), and four record counts.
         let mut response = packet[..2].to_vec();
         let low_flags = if exists { 0x80 } else { 0x83 };
         response.extend([0x81, low_flags, 0, 1, 0, u8::from(has_answer), 0, 0, 0, 0]);
@@ -235,7 +235,8 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
         "resolv.conf",
         "nameserver 127.0.0.1\noptions attempts:1 timeout:1\n",
     );
-    // `check` checks a spec with the host name `server`. A bind mount of resolv.conf makes `serve_dns` the resolver.
+    // Runs `hafleet spec check` on a spec whose server has the host name `server`. The command sees a bind-mounted
+    // resolv.conf, so it sends its DNS queries to `serve_dns`.
     let check = |server: &str| {
         let spec = format!(
             "version: 1\nhaproxy_cfg: |\n  global\n      log logs.example:514 local0\n  \
@@ -299,7 +300,7 @@ fn viewer_cannot_check_new_raw_lines() {
     // A viewer's spec may repeat the raw lines of the current spec, even lines that reference files. Other fields may
     // change freely.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
-    // HAProxy's error quotes an invalid line of the address list. Only an admin may see the quoted text.
+    // Make the address list invalid. HAProxy's error then quotes the invalid line, which only an admin may see.
     fs::write(&list, "confidential-line\n").expect("a file");
     check("ada", &spec).expect_failure(EXIT_INVALID, &["confidential-line"]);
     let redacted = check("vic", &spec).expect_code(EXIT_INVALID);
@@ -345,7 +346,7 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
         script.display()
     );
     let rejected = fleet.client().apply(&spec, &[]).expect_code(EXIT_INVALID);
-    // The script could open none of the three secret files, only the public certificate.
+    // The script failed to open the three secret files, but it opened the public certificate.
     rejected.expect_stderr(&["read: false false false true"]);
 
     let deeply_nested = format!(
@@ -386,8 +387,8 @@ fn viewer_sandbox_hides_keys_and_unreferenced_files() {
     let ticket_keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
     let unrelated = scratch.file("unrelated", "secret");
 
-    // The script has six probes: it opens five files and reads `PATH`. The response header `x-seen` has one letter per
-    // probe: `y` for success, or `n` for failure.
+    // The Lua script runs six probes: it opens five files and reads `PATH`. HAProxy returns the results in the response
+    // header `x-seen`, with one letter per probe: `y` for success, or `n` for failure.
     let file_probes = [&managed_pem, &pem_file, &ticket_keys, &unrelated, &list]
         .map(|file| format!("io.open({file:?})"));
     let probes: Vec<_> = file_probes
@@ -433,7 +434,7 @@ frontends:
             route_output(&admin, options),
             route_output(&viewer, options),
         );
-        // All six probes succeed for the admin. For the viewer, only the fifth succeeds, which opens the address list.
+        // All six probes succeed for the admin. The viewer passes only the fifth probe, which opens the address list.
         assert!(admin_output.contains("yyyyyy"), "{admin_output}");
         assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }

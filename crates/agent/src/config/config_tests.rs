@@ -144,7 +144,7 @@ fn process_mode_determines_valid_keys() {
         ProcessMode::Command { reload, start }
     );
 
-    // The error names the key that is missing, or that belongs to another mode.
+    // The error names the key that is missing, or the key that belongs to another process mode.
     let assert_rejected = |haproxy_keys: &str, key: &str| {
         let error = load_with(haproxy_keys).unwrap_err();
         assert!(error.contains(key), "{error}");
@@ -242,7 +242,7 @@ fn audit_and_issuer_sections_have_defaults_and_bounds() {
     let audit = config.audit;
     assert_eq!((audit.max_bytes(), audit.keep()), (10_000_000, 5));
 
-    // `[issuer]` configures the node's own intermediate CA and the listener for joining nodes.
+    // `[issuer]` configures the node's own intermediate CA, and the *join listener*, which new nodes connect to.
     let issuer = "[issuer]\ncertificate = \"/i.pem\"\nkey = \"/k.pem\"\n";
     let with_local_ca = load_with(issuer).unwrap();
     assert_eq!(
@@ -250,7 +250,7 @@ fn audit_and_issuer_sections_have_defaults_and_bounds() {
         "192.0.2.1:7441".parse().unwrap()
     );
     assert_eq!(with_local_ca.issuer.valid_for().as_secs(), 30 * 86_400);
-    // Without the section, the node has no CA of its own, but the listener has the same address.
+    // Without the section, the node has no CA of its own. The join listener still has the same address.
     let default = load(VALID_CONFIG).unwrap();
     assert_eq!(default.issuer.local_ca_files(), None);
     assert_eq!(default.issuer_address(), with_local_ca.issuer_address());
@@ -274,8 +274,8 @@ fn audit_and_issuer_sections_have_defaults_and_bounds() {
     }
 }
 
-/// Callers post a whole haproxy.cfg to the `[lb_agent]` listener. `scope` selects whether the whole fleet or only this
-/// node runs that configuration.
+/// `[lb_agent]` configures a listener that emulates the tool lb-agent. Callers post a whole haproxy.cfg to it. `scope`
+/// selects whether the whole fleet or only this node runs that configuration.
 #[test]
 fn lb_agent_callers_must_be_authenticated_or_local() {
     use hafleet_gateways::lb_agent::LoopbackIdentity;
@@ -301,7 +301,8 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         LoopbackIdentity::User("/ada.pem".into())
     );
 
-    // Root (UID 0) is allowed without being listed. Unknown user names are returned separately.
+    // `users` lists the Unix users that may connect. Root (UID 0) is allowed without being listed. Names that do not
+    // exist are returned separately.
     let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
     let (users, unknown) = with_users.local_users();
     assert!(users.contains(0) && users.contains(1001));
@@ -359,7 +360,7 @@ fn witness_cannot_have_lb_agent_listener() {
 }
 
 #[test]
-fn detects_plaintext_elb_listener_outside_loopback() {
+fn elb_listener_without_tls_is_detected_unless_on_loopback() {
     for (section, expected) in [
         (
             "listen = \"192.0.2.1:7442\"\ntls = false",

@@ -30,6 +30,7 @@ pub(crate) struct ActivityHistory(Arc<Mutex<HistoryState>>);
 #[derive(Debug, Default)]
 struct HistoryState {
     samples: VecDeque<v1::Activity>,
+    /// The time and the counters of the previous call to `record_sample`.
     last_counters: Option<(Instant, TrafficTotals)>,
     latest_timings: BackendTimings,
     timings_at_last_sample: BackendTimings,
@@ -52,7 +53,8 @@ impl ActivityHistory {
     pub(crate) fn record_timings(&self, statistics: &Statistics) {
         let timings = statistics.rows_of_kind(RowKind::Backend).map(|row| {
             let number = |name| row.number(name).unwrap_or_default();
-            // `qtime`, `ctime` and `rtime` are the mean queue, connect and response times. `stot` counts all requests.
+            // HAProxy reports the mean time in the queue (`qtime`), to connect (`ctime`) and for the server to respond
+            // (`rtime`). Their sum is the backend's response time. `stot` counts all requests.
             let timing = BackendTiming {
                 recent_mean_ms: ["qtime", "ctime", "rtime"].map(number).iter().sum(),
                 total_requests: number("stot"),
@@ -118,7 +120,7 @@ impl Reconcile for ActivityLoop {
                 self.activity.record_sample(traffic.total, Instant::now());
                 Outcome::Done
             }
-            // The data plane reports the failure. The next sample covers the gap.
+            // The data plane already reports this failure. The next sample will also cover the missed interval.
             Err(_) => Outcome::Idle("HAProxy statistics are unavailable"),
         }
     }
@@ -182,7 +184,8 @@ mod tests {
             activity.record_sample(counters(number * number, 0), at);
         }
         let samples = activity.samples();
-        // The oldest remaining sample comes from iteration 10: 10² - 9² = 19 requests in 10 s.
+        // The request counter is `number` squared. The last 60 of the 70 iterations remain, so the oldest sample comes
+        // from iteration 10. It has 10² - 9² = 19 requests in 10 s.
         assert_eq!((samples.len(), samples[0].requests), (MAX_SAMPLES, 1.9));
     }
 }

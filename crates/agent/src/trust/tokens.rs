@@ -2,7 +2,8 @@
 //!
 //! A token is valid only at the node that created it, so single use can be enforced without consensus.
 //!
-//! Revoking a node or user sets a *cutoff* time for it. Its certificates from before the cutoff become invalid.
+//! Revoking a node or user by name records a *cutoff* time. The certificates that this node or user obtained before the
+//! cutoff become invalid.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -35,15 +36,15 @@ pub(crate) struct StoredToken {
     pub(crate) author: String,
     /// The node that has redeemed the token.
     pub(crate) used_by: Option<NodeId>,
-    /// The latest cutoff of any node or user when the token was created. If the joining node has a later cutoff, it was
-    /// revoked after the token was created, and cannot use the token.
+    /// The latest cutoff that existed for any node or user when the token was created. A joining node with a later
+    /// cutoff was revoked after the token was created, so that node cannot use the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
     #[serde(default)]
     pub(crate) author_serial: String,
-    /// When the author first obtained the certificate; renewals do not change this time. The token is cancelled if the
-    /// author's cutoff is after this time.
+    /// When the author first obtained that certificate. Renewals do not change this time. If the author gets a cutoff
+    /// after this time, the certificate is revoked and the token is cancelled.
     #[serde(default)]
     pub(crate) author_held_since_ms: i64,
 }
@@ -150,7 +151,8 @@ impl TokenStore {
     /// Marks the token `id` as used by `node`, and saves the file. Only one of several concurrent callers succeeds.
     ///
     /// # Errors
-    /// The outer error is a failed write, and the inner error is an invalid token. An error leaves the token unchanged.
+    /// The outer error means that the write failed. The inner error means that the token is invalid. In both cases, the
+    /// token is unchanged.
     pub(crate) fn redeem(
         &self,
         id: &str,

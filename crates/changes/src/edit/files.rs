@@ -42,8 +42,8 @@ impl<'t> FilesSection<'t> {
             offset += line.len();
         }
         let (start, after) = (start?, text.get(offset..)?);
-        // Ignore a section that is inside `{…}` or `[…]`. Indentation has no meaning there, so the unindented `files:`
-        // could be the key of a nested mapping.
+        // If `,`, `}` or `]` follows, the section is inside a flow-style collection. Ignore such a section. Indentation
+        // has no meaning there, so the unindented `files:` could be the key of a nested mapping.
         let is_inside_flow_collection = after.starts_with([',', '}', ']']);
         (!is_inside_flow_collection).then_some(Self {
             before: text.get(..start)?,
@@ -120,7 +120,8 @@ fn patch(text: &str, changes: &[Change<'_>]) -> Result<String, Failure> {
     patch_and_verify(text, changes)
 }
 
-/// Applies `changes` to `text` and to its parsed form, and fails unless the results agree.
+/// Applies `changes` to `text`, and verifies the edit. The same changes are applied to the parsed value of `text`, and
+/// the edited text must parse to that value.
 fn patch_and_verify(text: &str, changes: &[Change<'_>]) -> Result<String, Failure> {
     let mut expected = spec::parse_yaml(text, MAX_SPEC_VALUES).map_err(Failure::InvalidSpec)?;
     let mut patched = SpecText::new(text);

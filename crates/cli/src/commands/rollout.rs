@@ -1,8 +1,9 @@
 //! `hafleet apply --canary` and `hafleet rollout`: starts, shows and controls rollouts.
 //!
-//! A *manual canary* runs a candidate spec on chosen nodes until a user promotes it or it expires. A *staged rollout*
-//! (see [`waves`]) advances automatically. In protobuf and option names, `trial` means a canary, and `taken_back` is
-//! the record of the last rollback.
+//! There are two kinds of rollout. A *manual canary* runs a candidate spec on chosen nodes, the *canary nodes*, until a
+//! user promotes the candidate or it expires. A *staged rollout* (see [`waves`]) advances automatically.
+//!
+//! In protobuf and option names, `trial` means a manual canary, and `taken_back` is the record of the last rollback.
 
 mod comparison;
 pub(crate) mod waves;
@@ -31,7 +32,7 @@ use crate::prompt::ConfirmArgs;
 use crate::spec_file::SpecFile;
 pub(crate) use waves::WavesArgs;
 
-/// The maximum time to wait for the canaries to apply the spec, if `--wait` is not given.
+/// The maximum time to wait for the canary nodes to apply the candidate, if `--wait` is not given.
 const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 /// The maximum time to wait for the nodes to roll back after a rollout has failed.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -178,7 +179,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Starts a manual canary with the spec in `file`, and waits until the canaries run it.
+/// Starts a manual canary with the spec in `file`, and waits until the canary nodes run that spec.
 pub(crate) async fn start(
     mut client: Client,
     (file, attached_files): (&SpecFile, HashMap<String, String>),
@@ -235,8 +236,8 @@ fn brief_request() -> v1::GetRolloutRequest {
     }
 }
 
-/// Converts an `Unimplemented` error to an empty response, which means that there is no rollout. Other errors are
-/// returned, because a rollout may be in progress.
+/// Converts an `Unimplemented` error to an empty response, because an agent that predates rollouts cannot have one.
+/// Other errors are returned unchanged, because they leave open whether a rollout is in progress.
 fn ignore_unimplemented(
     result: Result<tonic::Response<v1::GetRolloutResponse>, Status>,
 ) -> Result<v1::GetRolloutResponse, Failure> {
@@ -298,15 +299,15 @@ pub(super) async fn wait_for_rollback(
     ))
 }
 
-/// Waits briefly for the nodes to roll back, so that traffic has recovered when the command reports the rollback. A
-/// timeout causes only a warning.
+/// Waits briefly for the nodes to roll back, so that traffic has recovered by the time the command reports the
+/// rollback. A timeout causes only a warning.
 async fn wait_for_rollback_or_warn(client: &mut Client, rollout: &v1::Rollout) {
     if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_TIMEOUT).await {
         print::note(&format!("{failure} (warning)"));
     }
 }
 
-/// Waits until the canaries run the candidate. With `wait`, also waits for the leader's verdict on their traffic.
+/// Waits until the canary nodes run the candidate. With `wait`, also waits for the leader's verdict on their traffic.
 async fn follow_canary(
     client: &mut Client,
     started: &v1::Rollout,
@@ -315,7 +316,7 @@ async fn follow_canary(
     let names = canary_names(started);
     let mut progress = Progress::start(format!("waiting for {names} to apply the canary spec"));
     let mut deadline = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
-    // `traffic_summary` is `None` until all canaries have been seen running the candidate.
+    // `traffic_summary` is `None` until all canary nodes have been seen running the candidate.
     let mut traffic_summary = None;
     let mut has_suspected_regression = false;
     let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
@@ -342,7 +343,7 @@ async fn follow_canary(
             return Ok(());
         }
 
-        // Once the canaries have run the candidate, show their traffic until the leader has a verdict.
+        // Once the canary nodes have run the candidate, show their traffic until the leader has a verdict.
         if all_running || traffic_summary.is_some() {
             let text = comparison::line(&names, &comparison);
             if print::stderr_is_terminal() {
@@ -357,8 +358,8 @@ async fn follow_canary(
             break;
         }
 
-        // If the leader suspects a regression, it reverts the canaries and later retries the candidate. Keep extending
-        // the deadline past `wait`, so that the command can report the result of that retry.
+        // If the leader suspects a regression, it reverts the canary nodes and later retries the candidate. Keep
+        // extending the deadline past `wait`, so that the command can report the result of that retry.
         has_suspected_regression |= !comparison.suspicion.is_empty();
         if has_suspected_regression {
             deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
@@ -522,7 +523,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unimplemented_means_no_rollout() {
+    fn only_unimplemented_error_is_treated_as_no_rollout() {
         let response = ignore_unimplemented(Err(Status::unimplemented("old agent"))).unwrap();
         assert!(response.rollout.is_none());
         for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Internal] {

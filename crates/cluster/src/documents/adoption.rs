@@ -15,7 +15,7 @@ use crate::terms::is_far_above;
 
 fn log_divergence(kind: DocumentKind, revision_id: RevisionId) {
     if kind.is_observed() {
-        // Two partitioned leaders of the same term both ran discovery. No user write is affected.
+        // During a partition, two leaders with the same term both wrote endpoints. No user write is affected.
         tracing::info!(%kind, stamp = %revision_id, "two bodies have the same revision number; keeping the other body");
     } else {
         tracing::error!(%kind, stamp = %revision_id, "two bodies have the same revision number");
@@ -47,7 +47,7 @@ fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptErr
 }
 
 impl Documents {
-    /// Stores a peer's conflict locally, so that every node can list and restore it.
+    /// Stores a revision that a peer keeps as a conflict, so that every node can list and restore that revision.
     ///
     /// Returns `Ahead` and stores nothing if the revision belongs to this fleet and is newer than the head. Such a
     /// revision may still enter the history.
@@ -77,8 +77,11 @@ impl Documents {
         Ok(AdoptConflictOutcome::Stored)
     }
 
-    /// Adopts `document` from a peer. `is_ancestry_final` means that the peer cannot supply a longer ancestry. In that
-    /// case, a local revision becomes a conflict unless `ancestry` proves that `document` descends from it.
+    /// Adopts `document` from a peer.
+    ///
+    /// If `ancestry` is too short to find a common ancestor, the result is normally `NeedsAncestry`. The caller sets
+    /// `is_ancestry_final` if the peer cannot supply a longer ancestry. Local revisions then become conflicts unless
+    /// `ancestry` proves that `document` descends from them.
     pub fn adopt(
         &self,
         document: Document,
@@ -179,7 +182,7 @@ impl Documents {
         })
     }
 
-    /// Stores the body of a revision that is already in the history, if the body was missing.
+    /// Stores the body of `document` if the history lists that revision by its ID but lacks the body.
     fn backfill(&self, document: Document, history: &History) -> Result<(), StoreError> {
         let kind = document.kind();
         let is_missing = history.head() != Some(document.revision_id())

@@ -58,7 +58,8 @@ fn credentials(ca: &RootCa, request: &IssueRequest) -> Arc<Credentials> {
     Arc::new(Credentials::from_pem(pem, &files, SystemTime::now()).unwrap())
 }
 
-/// Builds a `heads` request, which asks a node to promise `term`. It lists no document kinds, as with an older agent.
+/// Builds a `heads` request, which asks a node to promise `term` and to return its newest revisions. The request lists
+/// no document kinds, like a request from an older agent.
 fn heads_request(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
         term,
@@ -71,7 +72,7 @@ fn node(name: &str) -> NodeId {
 }
 
 impl TestNode {
-    /// Starts the node `me` as the only member of the fleet `shop`.
+    /// Starts a node called `me` as the only member of the fleet `shop`.
     async fn new() -> Self {
         let ca = Arc::new(RootCa::create(FleetName::new("shop").unwrap()).unwrap());
         Self::start(ca, "me", Vec::new()).await
@@ -132,7 +133,7 @@ impl TestNode {
         peer_client(connection.channel)
     }
 
-    /// Connects as the node `peer`, whose certificate permits only the address 10.9.9.9.
+    /// Connects to this node as a node called `peer`. The certificate of `peer` permits only the address 10.9.9.9.
     async fn peer(&self) -> PeerClient<Channel> {
         self.client(&IssueRequest::node(
             node("peer"),
@@ -240,7 +241,8 @@ async fn malformed_gossip_is_rejected_and_the_node_stays_healthy() {
             "{status:?} does not contain {expected_message:?}"
         );
     }
-    // Each of the last four cases sends 8 invalid frames. A missing or invalid opening frame is not counted.
+    // Each of the last four cases sends 8 invalid frames. The first four cases fail at the opening frame, which the
+    // counter does not include.
     assert_eq!(server.cluster.rejected_frames(), 4 * 8);
     server.assert_healthy().await;
 }
@@ -254,10 +256,11 @@ async fn single_rejected_frame_keeps_the_stream_open() {
     assert_eq!(server.cluster.rejected_frames(), 1);
 }
 
-/// If a node loses its store and its clock is set back, it can start with a lower generation than before. Peers then
-/// ignore the agent, so it must exit and restart with a higher generation.
+/// If a node loses its store and its clock is set back, its agent can start with a lower generation than before. Peers
+/// then ignore the agent. When the agent learns of the higher generation through gossip, it must persist that number
+/// and exit, so that its next run starts above it.
 #[tokio::test]
-async fn newer_generation_of_own_node_is_persisted_and_stops_the_node() {
+async fn node_persists_its_own_higher_generation_from_gossip_and_stops() {
     let server = TestNode::new().await;
     let generation = server.cluster.view().borrow().members[0].report.generation;
     let newer_generation = generation + 1_000_000;
@@ -273,7 +276,8 @@ async fn newer_generation_of_own_node_is_persisted_and_stops_the_node() {
         matches!(*error, ClusterError::NewerGeneration { found, .. } if found == newer_generation),
         "{error}"
     );
-    // The next generation is the greater of the time and the persisted generation plus 1. Pass 0 to test the latter.
+    // The next generation is the current time or the persisted generation plus 1, whichever is greater. A time of 0
+    // makes the result depend on the persisted generation.
     let now_ms = 0;
     let next_generation = server.store.begin_generation(&node("me"), now_ms).unwrap();
     assert_eq!(next_generation, newer_generation + 1);
@@ -407,7 +411,7 @@ async fn rpcs_work_after_the_gossip_stream_closes() {
         CancellationToken::new(),
     );
     links.ensure(address);
-    // Wait until the peer has closed the gossip stream. The link (the connection) is then marked as unreachable.
+    // Wait until the peer has closed the gossip stream. `Links` then marks the peer as unreachable.
     let disconnected = tokio::time::timeout(Duration::from_secs(20), async {
         let is_unreachable = |state: &LinkState| matches!(state, LinkState::Unreachable { .. });
         while !is_unreachable(&links.statuses()[&address].state) {

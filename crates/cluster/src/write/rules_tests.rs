@@ -1,7 +1,9 @@
 //! Tests of promises, commitment and the fleet ID in the write state machine.
 //!
-//! In `handlers::heads`, a node promises to reject leaders of earlier terms, and returns its *heads* (newest
-//! revisions). A revision is *committed* once it is certain to stay in the history.
+//! Before it writes, a leader sends a *heads request* to each node (`handlers::heads`). The node promises to reject
+//! leaders of earlier terms, and returns its *heads*, which are the newest revisions of its documents.
+//!
+//! A revision is *committed* once it is certain to stay in the history.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +87,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let other_leader = NodeId::new("n9").unwrap();
     let (first, second) = (begin_write(&view), begin_write(&view));
     assert!(first.append(&documents, ENTROPY, still_leads).is_ok());
-    // This node promises term 6 to another leader. The response tells that leader about the first write.
+    // This node promises term 6 to another leader. Its response has one head, which is the first write.
     assert_eq!(
         handlers::heads(&documents, &other_leader, Term(6))
             .unwrap()
@@ -116,7 +118,8 @@ fn promise_to_another_leader_survives_a_restart() {
     let write = begin_write(&single_node_view(Term(5)));
     let result = write.append(&documents, ENTROPY, still_leads);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
-    // Term 5 was promised to `other_leader`. The failed write therefore raised this node's term to 6.
+    // This node cannot write in term 5, because it promised that term to `other_leader`. The failed write raised this
+    // node's term to 6, so that it can lead a later term.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
     let rival = handlers::heads(&documents, &local_id(), Term(5));
     assert!(
@@ -140,7 +143,7 @@ fn open_documents(directory: &tempfile::TempDir, name: &str) -> Documents {
 }
 
 #[test]
-fn revision_fetched_by_a_majority_is_not_committed() {
+fn revision_is_not_committed_merely_because_a_majority_has_it() {
     let directory = tempfile::tempdir().unwrap();
     let id = |name: &str| NodeId::new(name).unwrap();
     let [a, b, c] = ["a", "b", "c"].map(|name| open_documents(&directory, name));
@@ -152,8 +155,8 @@ fn revision_fetched_by_a_majority_is_not_committed() {
         .append(&a, ENTROPY, still_leads)
         .unwrap();
 
-    // `b` becomes the leader of term 2, and collects the heads of `b` and `c`. `c` fetches the write from `a` only
-    // afterwards, so `b` never sees that write.
+    // `b` becomes the leader of term 2, and collects the heads of `b` and `c`. Only afterwards does `c` fetch the write
+    // from `a`. The write is then on a majority, but `b` has never seen it.
     for documents in [&b, &c] {
         assert!(
             handlers::heads(documents, &id("b"), Term(2))
@@ -183,7 +186,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 }
 
 #[test]
-fn fetch_returns_the_current_fleet_id_of_the_sender() {
+fn fetched_revision_carries_the_current_fleet_id_of_the_serving_node() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open_documents(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
@@ -191,7 +194,8 @@ fn fetch_returns_the_current_fleet_id_of_the_sender() {
     let foreign = begin_write(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
 
-    // `serving_node` has no fleet ID yet, so it accepts the revision. `serving_node` and `b` then get the same ID.
+    // `serving_node` has no fleet ID yet, so it accepts the revision. Then give `serving_node` and `b` the same fleet
+    // ID, which differs from the ID in the revision.
     let serving_node = open_documents(&directory, "other");
     let is_full_ancestry = true;
     serving_node
@@ -201,7 +205,8 @@ fn fetch_returns_the_current_fleet_id_of_the_sender() {
         documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     }
 
-    // `b` accepts the revision, which shows that `serving_node` replaced the foreign fleet ID with its own.
+    // `b` would not add another fleet's revision to its history. It adds this one, which shows that `serving_node`
+    // replaced the foreign fleet ID with its own.
     let (document, ancestry) = handlers::fetch(&serving_node, DocumentKind::Spec, None).unwrap();
     crate::repair::rules::adopt_fetched(&b, document, &ancestry).unwrap();
     assert!(b.is_in_history(DocumentKind::Spec, foreign.revision_id()));
@@ -315,6 +320,7 @@ fn forced_write_does_not_prepare_the_term() {
     };
     assert!(!prepares_term(DocumentKind::Spec, FORCED));
     assert!(prepares_term(DocumentKind::Spec, UNFORCED));
-    // An endpoints write has no quorum either, but it does prepare the term, because endpoints never need a quorum.
+    // Like a forced write, an endpoints write skips the quorum. It still prepares the term, because endpoints never
+    // need a quorum.
     assert!(prepares_term(DocumentKind::Endpoints, UNFORCED));
 }

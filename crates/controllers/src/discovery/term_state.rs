@@ -1,5 +1,7 @@
-//! The discovery state that lasts for one leadership term. The leader polls most sources itself, but each node reports
-//! the containers of its own Docker daemon.
+//! The discovery state that lasts for one leadership term.
+//!
+//! A *source* is a system that lists a backend's servers, such as DNS or EC2. The leader polls most sources itself.
+//! Docker is the exception: each node reports the containers of its own Docker daemon to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use hafleet_state::SpecCache;
 use super::requests::ApprovalError;
 use crate::fitness::rule::JobFault;
 
-/// The kinds of source that depend on the node's own credentials.
+/// The kinds of source that a node accesses with its own credentials. Access can therefore differ between nodes.
 const KINDS_WITH_CREDENTIALS: [&str; 2] = ["ec2", kubernetes::KIND];
 
 /// The discovery [`Engine`] and the specs that it is configured with. Dropped when this node stops being the leader.
@@ -68,8 +70,11 @@ impl TermState {
         self.engine.publish(node, result);
     }
 
-    /// Approves the deferred server removals of `backend`, and returns the servers' names. Discovery defers removals
-    /// that look implausible. Fails if `expected` is not empty and lists a different set of servers.
+    /// Approves the deferred server removals of `backend`, and returns the names of those servers. Discovery defers
+    /// removals that look implausible.
+    ///
+    /// `expected` lists the servers that the user agreed to remove. Fails if the deferred removals differ from that
+    /// list. An empty list skips this check.
     pub(super) fn confirm(
         &mut self,
         backend: &str,
@@ -107,7 +112,7 @@ impl TermState {
         members: &BTreeSet<NodeId>,
     ) {
         let servers = endpoints.backends.values().flatten();
-        // The source of a container is named `docker NODE`.
+        // A server that is a Docker container has the source `docker NODE`, where NODE is the reporting node's ID.
         let nodes = servers.filter_map(|server| server.source.strip_prefix("docker "));
         let nodes: BTreeSet<_> = nodes.filter_map(|node| NodeId::new(node).ok()).collect();
         for node in nodes {
@@ -133,8 +138,9 @@ pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault
     inaccessible.collect()
 }
 
-/// Adds the sources of a rollout's `candidate` to `spec`, so that servers are also discovered for the canaries. Other
-/// nodes ignore those servers. A backend that already has sources in `spec` is left unchanged.
+/// Adds the sources of a rollout's `candidate` to `spec`, so that discovery also finds the servers that the canaries
+/// need. Nodes that do not run the candidate ignore those servers. A backend that already has sources in `spec` is left
+/// unchanged.
 fn add_sources(spec: &mut Spec, candidate: &Spec) {
     let candidate_backends = candidate.backends.iter();
     for backend in candidate_backends.filter(|backend| !backend.sources.is_empty()) {

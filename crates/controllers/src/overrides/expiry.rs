@@ -16,7 +16,7 @@ use hafleet_state::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Only a fallback. The task normally computes when the next entry expires, and wakes at that time.
+/// The periodic run is only a fallback. The task normally computes when the next entry expires, and wakes at that time.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(5_000, 60_000);
 
 /// How long an expired entry stays in the document. This exceeds the tolerated clock skew between nodes.
@@ -30,7 +30,7 @@ const MAX_LISTED: usize = 10;
 pub struct ExpiryController {
     node: NodeId,
     overrides_cache: OverridesCache,
-    /// Only wakes the task. The content is read from `overrides_cache`.
+    /// Wakes the task when the overrides change. The overrides themselves are read from `overrides_cache`.
     overrides_changes: watch::Receiver<Option<Arc<Document>>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     removal_at: Option<Instant>,
@@ -89,7 +89,7 @@ impl LeaderTask for ExpiryController {
         } else if self.stale_since.is_none() {
             self.stale_since = Some(Instant::now());
         }
-        // Only `lead` sets `removal_at`, so a follower never wakes for an expiry.
+        // Clear the timer. On the leader, `lead` sets it again. A follower thus never wakes for an expiry.
         self.removal_at = None;
     }
 
@@ -119,8 +119,10 @@ impl LeaderTask for ExpiryController {
     }
 }
 
-/// Returns why the rollout is stale, or `None` if it is not. The rollout stays valid while `spec` is its *base*: the
-/// spec that it started from. It also stays valid if `spec` is the result of its automatic promotion.
+/// Returns why the rollout is stale, or `None` if it is not. `spec` is the fleet's current spec.
+///
+/// A rollout is not stale while `spec` is its *base*, the spec that the rollout started from. Nor is it stale if its
+/// automatic promotion wrote `spec`.
 fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
     let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
     let header = spec.header();
@@ -143,7 +145,8 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     let ended_rollout =
         rollout.filter(|rollout| stale_reason.is_some() || !rollout.provenance.is_active(now_ms));
 
-    // The revision comment keeps its released wording: "over" means expired, and "what X tried" is X's rollout.
+    // List the removed entries in the revision comment, in the wording of earlier releases. "over" means expired, and
+    // "what X tried" means the rollout that X started.
     let expired = expired_nodes
         .map(|(node, _)| node.to_string())
         .chain(expired_servers.map(|(path, _)| path.to_string()))

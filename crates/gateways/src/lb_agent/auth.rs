@@ -1,8 +1,11 @@
-//! Authenticates callers of the lb-agent API by bearer token, client certificate or loopback connection. Of the
-//! loopback callers, only root and the Unix users in `lb_agent.users` may make changes.
+//! Authenticates callers of the lb-agent API by bearer token, client certificate or loopback connection.
 //!
-//! Each token is tied to the certificate of a fleet user, and grants that certificate's role while the certificate is
-//! valid. The fleet's CA is therefore the only source of roles. A request with a token reaches the leader as that user.
+//! A *loopback caller* connects from this machine without a token or certificate. Such a caller may make changes only
+//! if it runs as root or as a Unix user in `lb_agent.users`.
+//!
+//! Each token is tied to the certificate of a fleet user. The token grants that certificate's role while the
+//! certificate is valid, so the fleet's CA remains the only source of roles. A request with a token is forwarded to the
+//! leader in the name of that fleet user.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -26,11 +29,11 @@ const MIN_TOKEN_LEN: usize = 20;
 pub struct AuthConfig {
     pub tokens: Vec<TokenFiles>,
     pub loopback_identity: LoopbackIdentity,
-    /// The loopback callers that may make changes.
+    /// The Unix users who may make changes as loopback callers.
     pub users: LocalUsers,
 }
 
-/// The files that hold a bearer token and the certificate of the user it represents. Both are reread on each use.
+/// The files of a bearer token (`file`) and of the fleet user that it represents. Both are reread on each use.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenFiles {
@@ -41,6 +44,7 @@ pub struct TokenFiles {
 /// The identity of callers that present neither a token nor a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LoopbackIdentity {
+    /// Every caller must present a token or a certificate.
     Rejected,
     /// Loopback callers act as this node.
     Node,
@@ -51,8 +55,7 @@ pub enum LoopbackIdentity {
 /// Reads a token file and returns the token's digest.
 ///
 /// # Errors
-/// Fails if the file is unreadable or accessible to all users, or if the token is malformed. The message includes the
-/// path.
+/// Fails if the file is unreadable or world-accessible, or if the token is malformed. The message includes the path.
 pub fn read_token(file: &Path) -> Result<Digest, String> {
     let name = file.display();
     let unreadable = |error: std::io::Error| format!("{name}: {error}");
@@ -159,8 +162,8 @@ impl Authenticator {
                 "authentication required: send the header Authorization: Bearer TOKEN, or a user certificate of the fleet",
             ));
         }
-        // Reject web pages. A browser sends `Origin` with cross-site requests, and a non-loopback `Host` after DNS
-        // rebinding.
+        // Reject requests that a web page makes through a local browser. A cross-site request has an `Origin` header. A
+        // request that uses DNS rebinding has a non-loopback `Host` header.
         if headers.contains_key(header::ORIGIN) || !is_for_loopback(headers) {
             return Err(RequestError::forbidden(
                 "requests from web pages are not allowed: call 127.0.0.1 or localhost from a program, without an Origin header",
@@ -182,7 +185,8 @@ impl Authenticator {
         }
     }
 
-    /// Returns a caller that acts as the fleet user in the file `certificate`. Fails unless that certificate is valid.
+    /// Returns a caller that acts as the fleet user whose certificate is in the file `certificate`. Fails unless that
+    /// certificate is valid.
     fn caller_from_certificate_file(
         &self,
         peer: &HttpPeer,

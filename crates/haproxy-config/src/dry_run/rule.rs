@@ -2,11 +2,13 @@
 //! kinds of rules, markers and probes, so that HAProxy logs how it evaluated the original rules.
 //!
 //! A *marker* stores a rule's line number in a variable before the rule runs. The variable is `hafleet_chosen_by` for
-//! `use_backend`, `hafleet_refused_by` for rules that reject a connection, and `hafleet_ruled_by` for all other rules.
+//! `use_backend`, and `hafleet_ruled_by` for other rules. A rule that rejects a connection needs no marker, because it
+//! is rewritten to store its own line number in `hafleet_refused_by`.
 //!
-//! A rule has a [`DryRunDifference`] if it depends on an input that a dry run cannot reproduce, such as the time. A
-//! *probe* runs before such a rule. It evaluates the part of the rule's condition that can be reproduced. If that part
-//! matches, the probe appends the difference's ID to `hafleet_probes`.
+//! Some rules depend on an input that a dry run cannot reproduce, such as the time. Such a rule may behave differently
+//! in production, which is reported as a [`DryRunDifference`]. A *probe* runs before the rule, and evaluates the part
+//! of the rule's condition that can be reproduced. If that part matches, the difference may affect the request, so the
+//! probe appends the difference's ID to `hafleet_probes`.
 //!
 //! Markers and probes do not change how a request is handled.
 
@@ -45,8 +47,10 @@ impl RuleSet {
         }
     }
 
-    /// Returns the keywords that start a rule in the dry run. Connection rules become session rules. The test client
-    /// sends its address in a PROXY header, and connection rules would run before HAProxy reads that header.
+    /// Returns the keywords that start a rule in the dry run.
+    ///
+    /// Connection rules become session rules, so that they see the simulated client address. The test client sends that
+    /// address in a PROXY header, and connection rules would run before HAProxy reads the header.
     fn keywords(self) -> &'static str {
         match self {
             Self::Connection | Self::Session => "tcp-request session",
@@ -58,9 +62,11 @@ impl RuleSet {
         }
     }
 
-    /// Returns the start of a marker or probe: the keywords and a dummy action. The action never runs, because the
-    /// caller appends a condition that is always false. A dummy `use_backend` must still name an existing backend, so
-    /// it copies the backend name from `rule_action`, the action of the original rule.
+    /// Returns the start of a marker or probe: the keywords and a dummy action. The dummy action never runs, because
+    /// the caller appends a condition that is always false.
+    ///
+    /// `rule_action` is the action of the original rule. A dummy `use_backend` takes its backend name from there,
+    /// because HAProxy requires an existing backend.
     fn rule_prefix(self, rule_action: &[&str]) -> String {
         let action = match self {
             Self::Connection | Self::Session | Self::Content => "accept",
@@ -116,7 +122,8 @@ impl ProxyRewriter<'_, '_> {
             }
         }
 
-        // The final marker runs after all rules of the set. It stores line 0, which means that no rule matched.
+        // Add this rule's marker. Also register a final marker, which is written after the last rule of the set. The
+        // final marker stores line 0, which means that no rule matched.
         if let Some(marker) = set.marker(action, line_index + 1)
             && let Some(final_marker) = set.marker(action, 0)
         {
@@ -132,7 +139,8 @@ impl ProxyRewriter<'_, '_> {
             return;
         }
 
-        // Write the rule itself. Remove conditions that match a percentage of requests, so that results are repeatable.
+        // Write the rule itself. Remove conditions that select a random percentage of requests, so that results are
+        // repeatable.
         let had_percentages = condition.remove_percentages();
         let replacement = replacement_action(line_index, set, action);
         // A connection rule always changes, because it becomes a session rule.
@@ -159,6 +167,7 @@ impl ProxyRewriter<'_, '_> {
     /// - The bind uses the PROXY protocol in production. On such a bind, the rule would see the address of the upstream
     ///   load balancer, and the dry run does not know that address.
     fn guard_connection_rule(&mut self, line_index: usize, condition: &mut Condition<'_>) {
+        // Binds that use the PROXY protocol in production have socket IDs of `FIRST_PROXIED_ID` and above.
         let is_proxied = format!("so_id ge {FIRST_PROXIED_ID}");
         self.lines
             .add("    acl hafleet_skip var(sess.hafleet_accepted) -m found");
@@ -210,7 +219,8 @@ impl ProxyRewriter<'_, '_> {
 /// Returns the action that replaces `action` in the dry run, if any.
 fn replacement_action(line_index: usize, set: RuleSet, action: &[&str]) -> Option<String> {
     match (set, action) {
-        // HAProxy does not log early rejections. Only store the line number, so that a content rule rejects later.
+        // HAProxy does not log a rejection by a connection or session rule. Store the rule's line number instead. A
+        // later content rule sees the variable and rejects the connection, and HAProxy logs that rejection.
         _ if is_early_rejection(set, action) => Some(format!(
             "set-var(sess.hafleet_refused_by) int({})",
             line_index + 1

@@ -1,7 +1,8 @@
 //! Stores the fleet's certificates on this node as files that HAProxy reads.
 //!
 //! A bind refers to a certificate by name. If the fleet has a certificate with that name, the name resolves to a file
-//! that hafleet manages below the data directory. Otherwise it resolves to a file in the node's certificate directory.
+//! in the *managed directory*, which this module writes. Otherwise the name resolves to a file in the node's own
+//! certificate directory, which this module does not modify.
 //!
 //! HAProxy reads the files only at startup; [`crate::plan`] replaces certificates in a running process. A *placeholder*
 //! stands in for an ACME certificate that is ordered but not yet issued.
@@ -25,7 +26,8 @@ use crate::render::RenderedConfig;
 pub(crate) use hafleet_haproxy_config::certificates::InstalledCertificates;
 pub use hafleet_haproxy_config::certificates::{FleetCertificate, InstalledCertificate};
 
-/// How long a placeholder file is kept after its last use. A validation that is still running may need the file.
+/// How long a placeholder file is kept after its last use. HAProxy may still be validating a configuration that refers
+/// to the file.
 const PLACEHOLDER_TTL: Duration = Duration::from_secs(60);
 
 /// The fleet certificates stored on a node. Clones are cheap and share their state.
@@ -36,12 +38,13 @@ pub struct Certificates {
 
 #[derive(Debug)]
 struct Shared {
+    /// The managed directory.
     dir: PathBuf,
-    /// The previously configured directory, if it still exists.
+    /// The managed directory of an earlier agent run, if that directory differs from `dir` and existed at startup.
     previous_dir: Option<PathBuf>,
     /// The stored certificates, without placeholders.
     installed: RwLock<Arc<InstalledCertificates>>,
-    /// The PEM and SHA-1 fingerprint of the placeholder.
+    /// The placeholder's PEM text and its SHA-1 certificate fingerprint.
     placeholder: OnceLock<(Confidential, String)>,
     /// Serializes changes to the files.
     file_state: Mutex<FileState>,
@@ -51,7 +54,8 @@ struct Shared {
 struct FileState {
     /// The content digest and the metadata of each file, by path. Files with unchanged metadata are not read again.
     files: BTreeMap<String, (Digest, FileFingerprint)>,
-    /// Whether the directory may contain files that belong to no stored certificate. If not, `sweep` skips its scan.
+    /// Whether the managed directory may contain files that belong to no stored certificate. If this is `false`,
+    /// `sweep` does not scan the directory.
     may_have_stale_files: bool,
     /// When each placeholder file was last needed, by path.
     placeholders_needed_at: BTreeMap<String, Instant>,
@@ -69,14 +73,14 @@ impl FileState {
 
     fn ensure_written(&mut self, certificate: &InstalledCertificate) -> Result<(), FileError> {
         let path = Path::new(certificate.path());
-        let read_fingerprint = || {
+        let read_metadata = || {
             fs::metadata(path)
                 .ok()
                 .map(|metadata| FileFingerprint::from_metadata(&metadata))
         };
         let cached = self.files.get(certificate.path());
-        let is_unchanged = read_fingerprint()
-            .is_some_and(|fingerprint| cached == Some(&(certificate.digest(), fingerprint)));
+        let is_unchanged = read_metadata()
+            .is_some_and(|metadata| cached == Some(&(certificate.digest(), metadata)));
         if is_unchanged {
             return Ok(());
         }
@@ -84,8 +88,8 @@ impl FileState {
         if text.is_none_or(|text| text != certificate.pem().expose()) {
             files::write(path, certificate.pem().expose())?;
         }
-        if let Some(fingerprint) = read_fingerprint() {
-            let entry = (certificate.digest(), fingerprint);
+        if let Some(metadata) = read_metadata() {
+            let entry = (certificate.digest(), metadata);
             self.files.insert(certificate.path().to_owned(), entry);
         }
         Ok(())
@@ -93,8 +97,8 @@ impl FileState {
 }
 
 impl Certificates {
-    /// Opens `dir`, creating it if necessary, and makes it accessible only to the agent's user. Existing files are not
-    /// loaded.
+    /// Opens the managed directory `dir`, creating it if necessary, and makes it accessible only to the agent's user.
+    /// Existing files are not loaded.
     pub(crate) fn open(dir: &Path) -> Result<Self, FileError> {
         let dir = dir.to_owned();
         let result = file::create_private_dir(&dir);
@@ -112,7 +116,8 @@ impl Certificates {
         })
     }
 
-    /// Like [`Self::open`], but also removes `previous_dir` once HAProxy no longer needs it.
+    /// Like [`Self::open`], for a managed directory that has moved from `previous_dir` to `dir`. [`Self::sweep`]
+    /// removes `previous_dir` once HAProxy no longer needs it.
     pub(crate) fn open_replacing(previous_dir: PathBuf, dir: &Path) -> Result<Self, FileError> {
         let opened = Self::open(dir)?;
         if previous_dir == dir || !previous_dir.is_dir() {
@@ -132,7 +137,7 @@ impl Certificates {
 
     /// Replaces the stored certificates and returns whether anything changed.
     ///
-    /// New files are readable only by the agent's user. The file of a removed certificate stays as long as the applied
+    /// New files are readable only by the agent's user. The file of a removed certificate stays as long as the running
     /// configuration uses it, because a restarted HAProxy would need it.
     ///
     /// # Errors
@@ -177,17 +182,17 @@ impl Certificates {
         }
     }
 
-    /// Sets the placeholder certificate. `sha1` is the fingerprint of `pem`.
+    /// Sets the placeholder certificate, unless one is already set. `sha1` is the certificate fingerprint of `pem`.
     pub fn set_placeholder(&self, pem: Confidential, sha1: String) {
-        // Any placeholder will do, so the first one is kept.
+        // Placeholders are interchangeable, so it is harmless to keep the first one.
         let _ = self.shared.placeholder.set((pem, sha1));
     }
 
     /// Returns the stored certificates, plus placeholders for the ACME `orders` of a spec.
     ///
-    /// An ordered certificate gets a placeholder unless it exists in the fleet or in `node_dir`, the node's certificate
-    /// directory. The placeholder is written to the certificate's final path. HAProxy can then load the configuration
-    /// now, and receive the real certificate later without a reload.
+    /// An ordered certificate gets a placeholder unless it exists in the fleet or in `node_dir`, the node's own
+    /// certificate directory. The placeholder is written to the path that the issued certificate will have. HAProxy can
+    /// then load the configuration now, and receive the issued certificate later without a reload.
     pub(crate) fn ensure_placeholders(
         &self,
         orders: &[CertificateOrder],
@@ -252,7 +257,7 @@ impl Certificates {
         &self.shared.dir
     }
 
-    /// Maps the `path` of a certificate file in an earlier directory to its path in the current one.
+    /// Returns the path in the current managed directory for a file that was at `path` in an earlier managed directory.
     pub(crate) fn relocated_path(&self, path: &Path) -> Option<PathBuf> {
         Some(self.shared.dir.join(path.file_name()?))
     }
@@ -275,7 +280,8 @@ impl Certificates {
         file_state
             .placeholders_needed_at
             .retain(|_, needed_at| needed_at.elapsed() < PLACEHOLDER_TTL);
-        // Sweep again later if a file is kept only as a placeholder or for the running configuration.
+        // Some files are kept only temporarily: placeholders, and removed certificates that the running configuration
+        // still uses. While such files exist, the next sweep must scan the directory again.
         let uses_removed_certificate = applied
             .certificates()
             .iter()
@@ -295,7 +301,7 @@ impl Certificates {
             let is_kept = path.to_str().is_some_and(|path| {
                 kept_paths.contains(path) || file_state.placeholders_needed_at.contains_key(path)
             });
-            // A running validation may be using a candidate file, and removes that file when it finishes.
+            // HAProxy may be validating a file from `write_candidate`. That file is removed when the validation ends.
             if is_kept || is_candidate(&path) {
                 continue;
             }
@@ -339,7 +345,8 @@ fn is_candidate(path: &Path) -> bool {
     name.is_some_and(|name| name.starts_with(CANDIDATE_PREFIX))
 }
 
-/// The file name prefix of [`Certificates::write_candidate`]. Certificate names never start with a dot.
+/// The name prefix of the temporary files from [`Certificates::write_candidate`]. It cannot match a stored certificate,
+/// because certificate names never start with a dot.
 const CANDIDATE_PREFIX: &str = ".candidate-";
 
 #[cfg(test)]

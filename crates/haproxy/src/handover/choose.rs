@@ -1,19 +1,20 @@
 //! Selects the [`Strategy`] by which a reload hands the listening sockets over to the new HAProxy. If none is
-//! configured, the best available strategy is used. An *obstacle* is a reason why a mechanism is unavailable.
+//! configured, the best available strategy is used. An *obstacle* is a reason why a strategy cannot be used.
 
 use super::{HandoverChoice, HandoverError, SelectedHandover, Strategy};
 
-/// The reason why each mechanism is unavailable for this reload, or `None` if it is available.
+/// The obstacles for one reload. A field is `None` if there is no such obstacle.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct HandoverObstacles {
     /// Why the old process cannot pass its sockets.
     pub(crate) pass_fds: Option<String>,
-    /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`). This also rules out `Migrate`.
+    /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`). `Migrate` needs both to listen.
     pub(crate) reuse_port: Option<String>,
     /// Why the kernel cannot move pending connections from a closing socket to the new process.
     pub(crate) migrate: Option<String>,
     /// Why SYNs cannot be queued (NFQUEUE) while the old process closes its sockets.
     pub(crate) hold_syn: Option<String>,
+    /// Why the firewall cannot drop SYNs while the old process closes its sockets.
     pub(crate) drop_syn: Option<String>,
 }
 
@@ -58,7 +59,8 @@ pub(crate) fn choose(
         strategy,
         reason,
         stops_old_first: strategy != Strategy::PassFds && obstacles.reuse_port.is_some(),
-        // `PassFds` protects only the sockets that the new process reuses. `Auto` adds migration for the other sockets.
+        // With `PassFds`, a socket that the new process does not reuse still loses its pending connections. If the
+        // strategy was selected automatically, enable migration too, so that those connections survive.
         migrates: strategy == Strategy::Migrate
             || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn without_reuseport_old_process_passes_sockets_or_stops_first() {
+    fn without_reuseport_old_process_stops_first_unless_it_passes_sockets() {
         let mut obstacles = HandoverObstacles {
             reuse_port: Some("noreuseport".into()),
             ..HandoverObstacles::default()

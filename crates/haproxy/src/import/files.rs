@@ -144,8 +144,10 @@ pub fn rename_files(text: &str, names: &BTreeMap<String, String>) -> String {
 pub struct ImportedFiles(pub BTreeMap<String, String>);
 
 impl ImportedFiles {
-    /// Adds a file and returns its name in the spec. The name is normally the sanitized file name of `path`. If a file
-    /// with different content has that name, the fallbacks are `STEM-SUFFIX.EXT`, `STEM-SUFFIX-2.EXT`, and so on.
+    /// Adds a file and returns its name in the spec. The name is normally the sanitized file name of `path`.
+    ///
+    /// If a file with different content already has that name, `suffix` is inserted, and then also a counter. For
+    /// example, `x.map` with the suffix `lb2` becomes `x-lb2.map`, then `x-lb2-2.map`.
     pub fn add(&mut self, path: &Path, kind: FileKind, content: &str, suffix: &str) -> String {
         let (stem, extension) = stem_and_extension(path, kind);
         let suffix = sanitize(suffix);

@@ -14,8 +14,8 @@ use super::{KeySet, excerpt, nonce};
 pub const MAX_TOKEN_BYTES: usize = 32 * 1024;
 /// The tolerated difference between the provider's clock and this node's.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
-/// The maximum age of a user's token. Nodes do not track used tokens, so this limit bounds the replay window. The limit
-/// does not apply to CI jobs, which may get their token long before they sign in.
+/// The maximum age of an interactive user's token. Nodes do not track used tokens, so this limit bounds the replay
+/// window. The limit does not apply to CI jobs, which may get their token long before they sign in.
 const MAX_USER_TOKEN_AGE: SignedDuration = SignedDuration::from_mins(5);
 
 /// The reason for rejecting a token. No message contains the token.
@@ -63,7 +63,8 @@ pub enum IdTokenError {
     NoNonce,
 }
 
-/// A well-formed token that claims to be from `provider`. It has no `Debug`, because the token is a credential.
+/// A well-formed but unverified token that claims to be from `provider`. The type does not implement `Debug`, because
+/// the token is a credential.
 pub struct IdToken<'a> {
     text: &'a str,
     header: Header,
@@ -71,7 +72,8 @@ pub struct IdToken<'a> {
 }
 
 impl<'a> IdToken<'a> {
-    /// Parses a token and performs the checks that need no key. A token that fails them never triggers a key fetch.
+    /// Parses a token and performs the checks that need no signing key. The caller thus avoids fetching the provider's
+    /// keys for a token that is obviously invalid.
     ///
     /// # Errors
     /// Fails if `text` is not a JWT, has the wrong issuer, or uses a symmetric signature algorithm.
@@ -104,7 +106,7 @@ impl<'a> IdToken<'a> {
     }
 
     /// Verifies the signature and the claims. Returns the claims and the token's issue time (`iat`). `csr` is the
-    /// certificate signing request that accompanies the token.
+    /// certificate signing request (CSR) that accompanies the token.
     ///
     /// # Errors
     /// Fails if no key in `keys` signed the token, or the token has the wrong audience, validity period or nonce.
@@ -143,7 +145,8 @@ impl<'a> IdToken<'a> {
         Err(error)
     }
 
-    /// Checks that a user's token was requested by `hafleet login`, for the key in `csr`.
+    /// Checks that `hafleet login` requested this token, and that the token is bound to `csr`. Only for interactive
+    /// users.
     fn check_client(&self, claims: &Claims, csr: &[u8]) -> Result<(), IdTokenError> {
         // `azp`, the authorized party, is the OAuth client to which the token was issued.
         if let Some(client) = claims.text("azp")
@@ -151,8 +154,8 @@ impl<'a> IdToken<'a> {
         {
             return Err(IdTokenError::WrongClient(excerpt(&client)));
         }
-        // `hafleet login` uses the digest of its CSR as the nonce. A stolen token therefore cannot obtain a certificate
-        // for another key. The nonce may be absent only if the spec enables the OAuth device flow for this provider.
+        // `hafleet login` uses the digest of its CSR as the nonce. A thief therefore cannot use the token with another
+        // CSR. The OAuth device flow has no nonce, so the nonce may be absent if the spec enables that flow.
         match claims.text("nonce") {
             Some(found) if found != nonce(csr) => Err(IdTokenError::WrongNonce),
             None if !self.provider.device => Err(IdTokenError::NoNonce),

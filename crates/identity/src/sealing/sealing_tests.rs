@@ -1,5 +1,5 @@
-//! Tests of *sealing*. A *fleet key* encrypts the text. Each recipient gets a copy of the fleet key that only its own
-//! *node key* can decrypt.
+//! Tests of *sealing*, which is envelope encryption. A *fleet key* encrypts the text. The *recipients* are the nodes
+//! that may read the text. Each recipient gets a copy of the fleet key, encrypted to that recipient's *node key*.
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -65,7 +65,7 @@ fn tampering_is_detected() {
         SealedText::seal(TEXT, &key, &recipients(&[("lb1", &node_key)]), &fleet()).unwrap();
     let body = sealed.to_json();
     let mut undetected_changes = 0;
-    // Flip one bit of each byte. Each `continue` is a change that was rejected.
+    // Corrupt each byte in turn by flipping one bit. A `continue` means that the corruption was detected.
     for index in 0..body.len() {
         let mut bytes = body.clone().into_bytes();
         bytes[index] ^= 1;
@@ -78,7 +78,7 @@ fn tampering_is_detected() {
         let Ok(Some(fleet_key)) = changed.key_for(&node_key, &fleet()) else {
             continue;
         };
-        // Decryption does not use the node name, so the three changes to "lb1" may go undetected.
+        // Decryption does not use the node name, so corrupting any of the three bytes of "lb1" may go undetected.
         if let Ok(text) = changed.open(&fleet_key, &fleet()) {
             assert_eq!(text.as_str(), TEXT);
             undetected_changes += 1;
@@ -113,7 +113,7 @@ fn keyring_persists_across_restarts() {
         assert_eq!(mode.permissions().mode() & 0o777, 0o600, "{file}");
     }
 
-    // With a new node key, the keyring opens empty instead of failing.
+    // A new node key cannot decrypt the stored fleet keys. The keyring then opens empty instead of failing.
     fs::remove_file(directory.path().join("node.key")).unwrap();
     let rekeyed = open_keyring(directory.path());
     assert!(rekeyed.get(&key.id()).is_none());
@@ -126,12 +126,13 @@ fn fleet_key_can_be_shared_with_a_new_node() {
     let key = FleetKey::generate().unwrap();
     first.insert(key.clone()).unwrap();
     let sealed_key = first.share(&key.id(), &second.recipient()).unwrap();
-    // The text has no recipients, so the second node can get the key only from the first.
+    // The text has no recipients, so the second node can get the fleet key only from the first node.
     let sealed_text = SealedText::seal(TEXT, &key, &Recipients::new(), &fleet()).unwrap();
     assert!(matches!(
         second.decrypt(&sealed_text),
         Err(SealingError::UnknownKey { .. })
     ));
+    // The shared key is accepted only if it has the expected key ID.
     let other_key_id = FleetKey::generate().unwrap().id();
     assert!(!second.insert_sealed(&sealed_key, &other_key_id).unwrap());
     assert!(second.insert_sealed(&sealed_key, &key.id()).unwrap());

@@ -24,6 +24,7 @@ backends:
     load(text).unwrap().spec
 }
 
+/// Returns [`spec`] with `endpoints` merged in, as a node in `zone` would run it.
 fn effective(endpoints: &Endpoints, zone: Option<&str>) -> Spec {
     effective_spec(spec(), endpoints, zone, &AgentPorts::default())
 }
@@ -81,7 +82,7 @@ fn backend_without_sources_ignores_endpoints() {
 }
 
 #[test]
-fn other_zones_are_backups_only_if_own_zone_has_servers() {
+fn servers_in_other_zones_are_backups_only_if_own_zone_has_servers() {
     let endpoints = endpoints_for("app", vec![endpoint("i-1", "a"), endpoint("i-2", "b")]);
     let backup_flags_in_zone = |zone| {
         let effective = effective(&endpoints, zone);
@@ -107,6 +108,7 @@ backends:
       - {name: anywhere, address: 192.0.2.3, port: 80}
       - {name: sorry, address: 192.0.2.4, port: 80, zone: c, backup: true}
 ";
+    // Returns the servers that a node in `zone` turns into backups because they are in another zone.
     let zone_backups_in = |zone| {
         let (spec, endpoints) = (load(text).unwrap().spec, Endpoints::default());
         let effective = effective_spec(spec, &endpoints, zone, &AgentPorts::default());
@@ -118,6 +120,7 @@ backends:
     };
     assert_eq!(zone_backups_in(Some("a")), ["b"]);
     assert_eq!(zone_backups_in(Some("b")), ["a"]);
+    // The only server in zone c is already a backup, so a node in that zone keeps using the other zones.
     assert!(zone_backups_in(Some("c")).is_empty());
     assert!(zone_backups_in(None).is_empty());
     let error = load(&text.replace("zone: b", "zone: 'b b'")).unwrap_err();

@@ -32,8 +32,8 @@ pub fn skipped_services(spec: &Spec, services: &[Service]) -> Vec<SkippedService
 
 /// Adds `services` to `spec` in name order, and returns the services that were skipped.
 ///
-/// The services' routes come after the spec's routes. The first matching route wins, so the services' routes are
-/// sorted from most to least specific.
+/// The added routes come after the spec's own routes. They are sorted from most to least specific, because the first
+/// matching route wins.
 pub(super) fn add_services(spec: &mut Spec, services: &[Service]) -> Vec<SkippedService> {
     let Some(source) = spec.discovery.services.clone() else {
         let reason = "service discovery from etcd is not enabled: set `discovery.services`";
@@ -100,7 +100,7 @@ impl Service {
 struct UsedResources {
     names: BTreeSet<String>,
     ports: BTreeSet<u16>,
-    /// The route conditions, by frontend name.
+    /// The host and path prefix of each route that has no other conditions, by frontend name.
     route_keys: BTreeMap<String, BTreeSet<RouteKey>>,
 }
 
@@ -177,8 +177,10 @@ fn route_key(route: &Route) -> RouteKey {
     rule_key(route.host.as_deref(), route.path_prefix.as_deref())
 }
 
-/// Adds the service's route to `source.frontend`. If the service has a certificate, also adds the route to
-/// `source.tls_frontend`. Returns the mode of the service's backend, or an error if no frontend got the route.
+/// Adds the service's route to `source.frontend`. If the service has a certificate, also adds the route and the
+/// certificate to `source.tls_frontend`, which defaults to `source.frontend`.
+///
+/// Returns the mode of the service's backend, or an error if no frontend got the route.
 fn add_routes(
     spec: &mut Spec,
     source: &ServicesSource,

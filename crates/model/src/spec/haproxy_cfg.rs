@@ -5,9 +5,11 @@ use serde_json::{Value, json};
 use super::{Publication, Spec, load};
 
 impl Spec {
-    /// Returns a copy with only the sections that `haproxy.cfg` cannot express. These sections are preserved when a
-    /// complete `haproxy.cfg` replaces the spec. Entries in `files` are preserved only if these sections use them.
-    /// Teams are not preserved, so sign-in rules lose their `teams`.
+    /// Returns a copy with only the *preserved sections*. These are the spec sections that `haproxy.cfg` cannot
+    /// express, so they are kept when a complete `haproxy.cfg` replaces the spec.
+    ///
+    /// The copy has only the `files` that the preserved sections refer to. Teams are not preserved, so the copy's
+    /// sign-in rules have no `teams`.
     #[must_use]
     pub fn preserved_sections(&self) -> Self {
         let mut files = self.acme_ca_files();
@@ -37,7 +39,8 @@ impl Spec {
 /// Returns the text of a spec whose `haproxy_cfg` is `configuration`, with a final newline added if it is missing.
 ///
 /// The [preserved sections](Spec::preserved_sections) are copied from `previous`. The result is normally YAML with a
-/// block scalar, which is easy to read and diff. It is JSON if YAML would alter the configuration.
+/// block scalar, which is easy to read and diff. If `configuration` would not survive a round trip through YAML, the
+/// result is JSON instead.
 pub fn wrap_haproxy_cfg(configuration: &str, previous: &Spec) -> String {
     let mut configuration = configuration.to_owned();
     if !configuration.ends_with('\n') {

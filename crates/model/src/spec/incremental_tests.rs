@@ -39,7 +39,8 @@ backends:
   - {name: a, address: 10.0.0.1, port: 80}
 ";
 
-/// Asserts that incremental and full parsing agree on `text`. Returns whether `with_changed_servers` handled it.
+/// Asserts that incremental and full parsing agree on `text`, an edited copy of `TEXT`. Returns whether the fast path
+/// `with_changed_servers` could handle the edit.
 fn assert_matches_full_load(text: &str) -> bool {
     let previous = load(TEXT).unwrap();
     let (incremental, full) = (load_incremental(text, &previous), load(text));
@@ -93,7 +94,7 @@ fn changed_servers_use_fast_path() {
 }
 
 #[test]
-fn other_changes_match_full_load() {
+fn edits_beyond_simple_server_changes_match_full_load() {
     for (from, to) in [
         ("leastconn", "roundrobin"),
         ("- name: blocks", "- name: b2"),
@@ -146,6 +147,7 @@ fn unchanged_backends_are_reused() {
 
 #[test]
 fn server_line_ranges_are_found() {
+    // Returns the lines of `TEXT` that define some servers. `backend` is an index, and `servers` is a range of indices.
     let lines = |backend, servers| {
         let lines = server_line_range(TEXT, backend, servers)?;
         let lines: Vec<_> = TEXT.lines().take(lines.end).skip(lines.start).collect();
@@ -185,7 +187,8 @@ fn diagnostics_have_correct_lines_after_incremental_load() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Changes a random range of lines. `kind` selects the change: 0 deletes, 1 copies, 2 indents and 3 edits them.
+    /// Changes a random range of lines. `kind` selects the change: 0 deletes the lines, 1 copies them to `copy_to` with
+    /// new server names, 2 indents them, and 3 changes their addresses.
     #[test]
     fn incremental_load_matches_full_load(start in 0..32_usize, length in 0..5_usize, copy_to in 0..32_usize, kind in 0..4_u8, indent in 0..5_usize) {
         let mut lines: Vec<_> = TEXT.lines().map(str::to_owned).collect();

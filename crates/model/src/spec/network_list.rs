@@ -20,7 +20,7 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use super::{Network, SpecFile};
 use crate::ParseValueError;
 
-/// A list that loses over half of its networks causes a warning, but only if it had at least this many networks.
+/// The smallest list size at which losing over half of the networks causes a warning.
 const MIN_SIZE_FOR_SHRINK_CHECK: usize = 10;
 /// The maximum number of problems that a message describes. Further problems are only counted.
 const MAX_REPORTED: usize = 3;
@@ -102,7 +102,7 @@ impl NetworkList {
         list
     }
 
-    /// Converts a list to one CIDR per line. Returns `None` if HAProxy can already read `text`.
+    /// Converts a list to one CIDR per line. Returns `None` if HAProxy can read `text` without conversion.
     ///
     /// Host names and irregular netmasks, such as `255.0.0.255`, are copied unchanged, because HAProxy accepts them.
     ///
@@ -151,9 +151,10 @@ impl NetworkList {
         }
     }
 
-    /// Returns the address or CIDR at the start of each line that has one. Release 0.3.0 read lists this way.
+    /// Returns the address or CIDR at the start of each line that has one.
     ///
-    /// For a converted list, the result is complete, because such a list has at most one network per line.
+    /// A converted list has at most one network per line, so this returns all of its networks. For an unconverted list,
+    /// this returns the networks that release 0.3.0 would have read.
     pub fn leading_networks(text: &str) -> impl Iterator<Item = Network> {
         text.lines().filter_map(|line| {
             let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
@@ -308,15 +309,16 @@ fn parse_json(line: &str) -> Line {
     }
 }
 
-/// Parses an IPv4 address with a netmask. Rejects masks shorter than /8, which are more likely a wildcard mask or the
-/// last address of a range.
+/// Parses an IPv4 address with a netmask. Rejects masks shorter than /8. Such a value is more likely to be a wildcard
+/// mask or the last address of a range.
 fn parse_netmask(address: &str, mask: &str) -> Option<Vec<Network>> {
     let (address, mask) = (address.parse().ok()?, mask.parse().ok()?);
     let network = ipnet::Ipv4Net::with_netmask(address, mask).ok()?;
     (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
 }
 
-/// Parses a range in two columns, but only if it equals exactly one CIDR. Any other pair could be unrelated addresses.
+/// Parses two addresses without a hyphen as a range, but only if that range is exactly one CIDR. Otherwise the two
+/// addresses could be unrelated.
 fn parse_unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
     range_to_cidrs(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
 }

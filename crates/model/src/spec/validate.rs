@@ -79,7 +79,7 @@ pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) ->
     let mut validator = Validator::new(&empty);
     let changed = servers.get(range).unwrap_or_default();
     for server in changed {
-        // The path is empty because the diagnostics are never shown.
+        // Only the presence of errors matters here, so the field path for their messages is left empty.
         validator.check_server("", server);
     }
     // Each changed server's name must occur exactly once in the full list.
@@ -119,7 +119,7 @@ fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
     let sections = sections(spec.raw.as_deref().unwrap_or_default()).into_iter();
     let raw = sections.filter(|section| ["backend", "listen"].contains(&section.kind()));
     let raw = raw.filter_map(|section| Some((section.name()?, None)));
-    // If two backends have the same name, the first must win. `collect` keeps the last entry, so reverse the list.
+    // If a name is duplicated, use the mode of its first backend. `collect` keeps the last entry, so reverse the list.
     let declared = spec.backends.iter().rev();
     raw.chain(declared.map(|backend| (backend.name.as_str(), Some(backend.mode))))
         .collect()
@@ -130,7 +130,7 @@ fn has_global_log(spec: &Spec) -> bool {
     lines.any(|line| line.split_whitespace().next() == Some("log"))
 }
 
-/// Collects the errors in a spec. Each `path` parameter is the spec field to report errors at, such as `backends[0]`.
+/// Collects the errors in a spec. In its methods, `path` is the location of the checked field, such as `backends[0]`.
 struct Validator<'a> {
     spec: &'a Spec,
     backend_modes: BTreeMap<&'a str, Option<Mode>>,
@@ -491,7 +491,8 @@ impl<'a> Validator<'a> {
 
     /// Checks that no two binds use the same address and port. `*` conflicts with every address.
     fn check_bind_conflicts(&mut self) {
-        // Both maps record the first bind for each key, as `(address, path in the spec)`.
+        // These maps record the first bind on each port, and the first bind on each port and address. A value is the
+        // bind's address and its path in the spec.
         let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
         let mut by_address: BTreeMap<(u16, String), (BindAddress, String)> = BTreeMap::new();
         for (index, frontend) in self.spec.frontends.iter().enumerate() {
@@ -552,6 +553,7 @@ impl<'a> Validator<'a> {
         }
     }
 
+    /// Checks that `text` is one non-empty word of printable ASCII.
     fn check_word(&mut self, path: &str, text: &str) {
         if text.is_empty() || !text.chars().all(|c| c.is_ascii_graphic()) {
             self.error(
@@ -589,8 +591,8 @@ impl<'a> Validator<'a> {
     }
 }
 
-/// Returns the `known` name that is most similar to the misspelled `word`. The Jaro-Winkler similarity must be above
-/// 0.7, where 1 means identical.
+/// Returns the `known` name that is most similar to the misspelled `word`. Returns `None` unless their Jaro-Winkler
+/// similarity is above 0.7, where 1 means identical.
 pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // Long names are skipped, because a comparison takes time proportional to the product of both lengths.
     let is_short = |name: &str| name.len() <= 128;

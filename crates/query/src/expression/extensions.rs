@@ -1,5 +1,7 @@
-//! The functions that hafleet adds to CEL: list helpers such as `sum`, and fleet-wide checks such as `up`. The checks
-//! read one [`Part`] per load balancer, which holds that node's statistics and status.
+//! The functions that hafleet adds to CEL: list helpers such as `sum`, and fleet-wide checks such as `up`.
+//!
+//! The checks read one [`Part`] per node. Here, a part is a node's response to a query, with that node's statistics and
+//! status. It is unrelated to a team's part of the spec.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use super::budget::{Budget, EvalError};
 use super::functions::Function;
 use super::operators;
 
-/// The cost of a built-in check in [`Budget`] steps, per statistics row and per part.
+/// The cost of a check per statistics row and per part. It is charged to the [`Budget`] that limits an evaluation.
 const CHECK_STEPS_PER_ROW: usize = 8;
 const CHECK_STEPS_PER_PART: usize = 64;
 
@@ -96,9 +98,10 @@ pub(super) fn call(
     }
 }
 
-/// Runs a built-in check and converts its Nagios status ([`CheckStatus`]) to a bool. UNKNOWN becomes an error.
+/// Runs a fleet-wide check and converts its Nagios status ([`CheckStatus`]) to a bool. UNKNOWN becomes an error.
 ///
-/// Checks read server counts, called *tallies*. `count_servers` computes them from each part's statistics.
+/// A check does not read the statistics directly. It reads server counts, called *tallies*. `count_servers` computes
+/// the tallies from each part's statistics.
 fn run_check(
     check: &Check,
     gathered: &GatheredParts,
@@ -128,12 +131,12 @@ fn run_check(
         newest_endpoints: gathered.newest_endpoints.clone(),
         at: gathered.at,
     };
-    // Allow any number of missing nodes, because `Expression::answer` has already enforced that limit.
+    // `u32::MAX` allows any number of nodes to be missing. `Expression::answer` has already enforced the user's limit.
     let answer = check.answer(&gathered, u32::MAX);
     match answer.standing() {
         CheckStatus::Ok => Ok(Value::Bool(true)),
-        // A warning counts as true. For example, a degraded backend is still up. For `converged`, a warning counts as
-        // false, because it means that a node has an outdated revision.
+        // A warning normally counts as true: a degraded backend is still up. The exception is `converged`, for which a
+        // warning means that a node has an outdated revision.
         CheckStatus::Warning => Ok(Value::Bool(!matches!(check, Check::Converged(_)))),
         CheckStatus::Critical => Ok(Value::Bool(false)),
         CheckStatus::Unknown | CheckStatus::Unspecified => Err(EvalError::failed(answer.summary)),

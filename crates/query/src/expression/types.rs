@@ -1,4 +1,4 @@
-//! The static types of expressions, and the variables and record fields that they can use.
+//! The static types of CEL expressions. Also defines the variables and fields that an expression can use.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ pub(super) enum Type {
     Never,
     List(Box<Type>),
     Map(Box<Type>, Box<Type>),
-    /// A load balancer, which is an element of the variable `lbs`.
+    /// A load balancer (a node of the fleet). The variable `lbs` is a list of these.
     Lb,
     /// The `show info` fields of an HAProxy process.
     Info,
@@ -69,6 +69,7 @@ impl Type {
         }
     }
 
+    /// Returns whether a value of this type may be a number. Dynamic types qualify.
     pub(super) fn is_number(&self) -> bool {
         matches!(
             self,
@@ -76,6 +77,7 @@ impl Type {
         )
     }
 
+    /// Returns whether a value of this type may be used as a map key.
     pub(super) fn is_key(&self) -> bool {
         self.is_dynamic() || matches!(self, Self::Bool | Self::Int | Self::Uint | Self::String)
     }
@@ -89,7 +91,7 @@ impl Type {
         matches!(self, Self::Lb | Self::Info | Self::Row(_))
     }
 
-    /// Returns the record types that a value of this type contains.
+    /// Returns this type if it is a record. For a list or a map, returns the record types nested in it.
     pub(super) fn records(&self) -> Vec<Self> {
         match self {
             Self::List(element) => element.records(),
@@ -99,6 +101,7 @@ impl Type {
         }
     }
 
+    /// Returns the type of the record field `name`. The field is either defined by hafleet or reported by HAProxy.
     pub(super) fn field(&self, name: &str) -> Option<Self> {
         let fields = self.fields();
         if let Some((_, ty)) = fields.iter().find(|(field_name, _)| *field_name == name) {
@@ -112,7 +115,8 @@ impl Type {
         }
     }
 
-    /// Returns the fields that hafleet defines for this record type. HAProxy's own columns are not included.
+    /// Returns the fields that hafleet defines for this record type. Omits the fields that HAProxy reports, which are
+    /// the columns of `show stat` and the lines of `show info`.
     pub(super) fn fields(&self) -> Vec<(&'static str, Self)> {
         let rows_of = |kind| Self::list(Self::Row(kind));
         match self {
@@ -159,7 +163,7 @@ impl Type {
         }
     }
 
-    /// Returns all field names, including HAProxy's columns, for "did you mean" hints.
+    /// Returns all field names, including those that HAProxy reports, for "did you mean" hints.
     pub(super) fn field_names(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.fields().into_iter().map(|(name, _)| name).collect();
         match self {

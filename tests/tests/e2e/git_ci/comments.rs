@@ -1,5 +1,5 @@
-//! The content and exit status of `hafleet plan --output markdown`, which prints the *comment* that a CI job posts on a
-//! pull request.
+//! The output and exit status of `hafleet plan --output markdown`. A CI job posts that output on a pull request, so it
+//! is called the *PR comment* here.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,7 @@ fn plan_path(fleet: &Fleet, path: &Path, options: &[&str]) -> CommandOutput {
     fleet.client_as(VIEWER, &[1]).run(&arguments)
 }
 
-/// Plans `text` as a viewer with `--exit-code`, expects the exit status `code`, and returns the comment.
+/// Plans `text` as a viewer with `--exit-code`, expects the exit status `code`, and returns the PR comment.
 #[track_caller]
 fn plan_comment(fleet: &Fleet, text: &str, code: i32) -> String {
     let file = fleet.scratch().file("plan.yaml", text);
@@ -26,13 +26,13 @@ fn plan_comment(fleet: &Fleet, text: &str, code: i32) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn comment_describes_the_effects_and_errors_of_a_change() {
+fn pr_comment_describes_the_effects_and_errors_of_a_change() {
     let (fleet, spec) = start_fleet();
     let unchanged = plan_comment(&fleet, &spec, 0);
     assert_contains(&unchanged, &[": no changes\n", "Reloads: none", "1 passed"]);
     assert!(!unchanged.contains("<details>"), "{unchanged}");
 
-    // The spec contains a Markdown code fence and HTML. The diff needs a longer fence to keep them in its code block.
+    // Add a YAML comment with a Markdown code fence and HTML. The diff's code block needs a longer fence to enclose it.
     let reformatted = format!("# ``` @all </details>\n{spec}").replace('\n', "\r\n");
     let diff = "<details><summary>Diff</summary>\n\n````diff\n";
     let expected = ["only formatting or comments change", "Reloads: none", diff];
@@ -52,7 +52,7 @@ fn comment_describes_the_effects_and_errors_of_a_change() {
         &expected,
     );
 
-    // A long diff is truncated to fit GitHub's size limit for comments.
+    // A long diff is truncated to fit GitHub's size limit for PR comments.
     let padding = "# a comment that makes the diff long\n".repeat(5_000);
     let long = plan_comment(&fleet, &(new_port + &padding), EXIT_HAS_CHANGES);
     assert!(long.len() < 65_536, "{}", long.len());
@@ -69,13 +69,14 @@ fn comment_describes_the_effects_and_errors_of_a_change() {
         &[": rejected\n"],
     );
 
-    // An admin adds a server directly. The comment warns that applying the original spec would undo that change.
+    // An admin adds a server directly. The PR comment warns that applying the original spec would undo that change.
     let ada = fleet.client();
     let server = format!("{}:9", fleet.outside_address());
     ada.run(&["server", "add", "app/hotfix", &server])
         .expect_code(0);
-    // `plan` searches only a limited number of recent revisions for such changes. A revision that only changes a part
-    // must not count towards that limit. If it did, the following 11 revisions would hide the admin's change.
+    // To find undone changes, `plan` searches a limited number of recent revisions. Revisions that only change a part
+    // do not count towards that limit. Write 11 such revisions, which is more than the limit. `plan` must still find
+    // the admin's change.
     for number in 0..11 {
         let part = Service::new("shop", &format!("s{number}")).part(&fleet, PORTS[0]);
         fleet
@@ -87,7 +88,7 @@ fn comment_describes_the_effects_and_errors_of_a_change() {
     assert_contains(&stale, &["**Undoes changes", "by ada", "servers[hotfix]"]);
     assert_eq!(stale.matches("by ada").count(), 1, "{stale}");
 
-    // Other commands reject `--output markdown`. `plan` prints a comment even if no agent is reachable.
+    // Other commands reject `--output markdown`. `plan` prints a PR comment even if no agent is reachable.
     let status = ada.run(&["status", "--output", "markdown"]);
     status.expect_failure(
         EXIT_INVALID,
@@ -118,7 +119,7 @@ fn raw_text_of_a_viewer_is_shown_but_not_validated() {
     let file = fleet.scratch().file("raw.yaml", &raw);
     plan_path(&fleet, &file, &[]).expect_code(0);
 
-    // With table output, `plan` rejects the viewer's `raw` change. An admin's `raw` change is validated with HAProxy.
+    // Without `--output markdown`, `plan` rejects the viewer's `raw` change. For an admin, HAProxy validates it.
     let path = file.to_str().expect("a UTF-8 path");
     let table = fleet.client_as(VIEWER, &[1]).run(&["plan", path]);
     table.expect_failure(EXIT_INVALID, &["requires permission to apply specs"]);
@@ -139,7 +140,7 @@ fn raw_text_of_a_viewer_is_shown_but_not_validated() {
 
 #[test]
 #[ignore = "needs root"]
-fn comment_describes_a_part_or_a_spec_directory() {
+fn pr_comment_describes_a_part_or_a_spec_directory() {
     let (fleet, spec) = start_fleet();
     // Plan a new part, a reformatted part, and a part with a host outside the team's grant.
     let cart = Service::new("shop", "cart");
@@ -177,7 +178,8 @@ fn comment_describes_a_part_or_a_spec_directory() {
     let other_test = first.replace("8080/cart/", "8080/cart/items");
     assert_contains(&plan_directory(&other_test), &[": changes\n", "2 passed"]);
 
-    // An admin changes the part, and later removes it. Each time, the comment warns that the old file would undo that.
+    // An admin changes the part, and later removes it. Each time, the PR comment warns that applying the original part
+    // file would undo the admin's change.
     fleet.client().apply(&second, &["--wait"]).expect_code(0);
     let expected = ["**Undoes changes", "servers[one].port", "Reloads: none"];
     assert_contains(&plan_comment(&fleet, &first, EXIT_HAS_CHANGES), &expected);

@@ -33,7 +33,7 @@ fn spec(fleet: &Fleet) -> String {
     format!("{spec}addresses: [{{ip: {ipv4_vip}}}, {{ip: '{IPV6_VIP}'}}]\n")
 }
 
-/// Waits until exactly one node holds `address` and responds on it. Returns that node's number.
+/// Waits until one of `allowed_holders` is the only holder of `address`, and responds on it. Returns the node's number.
 fn wait_for_holder(fleet: &Fleet, address: IpAddr, allowed_holders: &[usize]) -> usize {
     wait_for("one node holds the VIP", FLEET_TIMEOUT, || {
         let holders = fleet.holders_of(address);
@@ -147,8 +147,8 @@ fn vip_fails_over_to_a_healthy_node() {
         is_named.then_some(()).ok_or(format!("{problems:?}"))
     });
 
-    // keepalived is not running yet. No node is eligible for the VIPs (`address-not-served`), and no node holds them
-    // (`address-nowhere`).
+    // keepalived is not running yet, so the status reports two problems. No node is eligible to hold the VIPs
+    // (`address-not-served`), and no node holds them (`address-nowhere`).
     fleet.apply_and_wait(1, &spec(&fleet));
     wait_for_problem(&fleet, "address-not-served", ProblemState::Reported);
     wait_for_problem(&fleet, "address-nowhere", ProblemState::Reported);
@@ -170,7 +170,7 @@ fn vip_fails_over_to_a_healthy_node() {
     let ipv4_vip = IpAddr::from(FREE_ADDRESSES[0]);
     let ipv6_vip = IPV6_VIP.parse().expect("an address");
     let all_nodes = fleet.node_numbers();
-    // Nodes become eligible one by one, and each may cause a rebalance. Wait until no further move is pending.
+    // Nodes become eligible one by one, and the VIPs may be redistributed each time. Wait until they have settled.
     wait_for("the VIPs are on different nodes", FLEET_TIMEOUT, || {
         check_failover_order(&fleet, ipv4_vip)?;
         check_failover_order(&fleet, ipv6_vip)?;
@@ -191,7 +191,8 @@ fn vip_fails_over_to_a_healthy_node() {
     drained.expect_code(0);
     wait_for_holder(&fleet, ipv6_vip, &others);
     let second_holder = wait_for_holder(&fleet, ipv4_vip, &others);
-    // Wait until every node reports the new holder. The next step partitions the holder, which blocks its gossip.
+    // Wait until every node reports the new holder. They cannot learn it later, because the partition below blocks the
+    // holder's gossip.
     for number in fleet.node_numbers() {
         wait_for("the status gives the cause", FLEET_TIMEOUT, || {
             let reported = reported_holder(&fleet, number, ipv4_vip)?;

@@ -1,4 +1,6 @@
 //! Computes the metrics of one StatsD interval: gauges summed over all HAProxy processes, and counter deltas.
+//!
+//! The *serving* process is the current HAProxy process. *Old* processes are still draining after a reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -59,8 +61,8 @@ impl CounterTracker {
         }
     }
 
-    /// Returns the metrics of one interval. `serving` comes from the current HAProxy process, and `old` from processes
-    /// that are draining after a reload. Returns `None` if `serving` cannot be parsed.
+    /// Returns the metrics of one interval, or `None` if the statistics of the `serving` process cannot be parsed.
+    /// `clients` has the node's client traffic totals.
     pub(super) fn next_batch(
         &mut self,
         clients: statistics::TrafficTotals,
@@ -91,7 +93,8 @@ impl CounterTracker {
 
     /// Adds one process's metrics to `batch` and its PID to `pids`. The serving process must be added first.
     ///
-    /// If HAProxy reloads during collection, one process appears as both serving and old. Its gauges are added once.
+    /// If HAProxy reloads while the statistics are collected, the same process can appear both as serving and as old.
+    /// Its gauges are then added only once.
     fn add_process(
         &mut self,
         output: &RawStats,
@@ -105,8 +108,8 @@ impl CounterTracker {
         let is_first_occurrence = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
 
-        // If the process is older than this run of the agent, an earlier run has already sent its counts. Its first
-        // totals are then only recorded, as the starting point for later deltas.
+        // A process may have started before this run of the agent. An earlier run has then already sent its counts.
+        // When such a process is first seen, its totals are only recorded, as the starting point for later deltas.
         let was_sent_by_previous_agent =
             !self.previous_by_pid.contains_key(&pid) && uptime > self.started_at.elapsed();
 

@@ -2,6 +2,8 @@
 //!
 //! The token comes from [`ci_token`] or [`oauth`]. The CLI never parses the token. The agent verifies it, and derives
 //! the user's role and teams from the spec's `sign_in` rules.
+//!
+//! A *provider* is an identity provider in the spec's `sign_in`. It is either for CI jobs or for interactive users.
 
 pub(crate) mod args;
 mod callback;
@@ -73,8 +75,9 @@ pub(crate) async fn run(
     save_and_print(&session, &response, &directory, printer)
 }
 
-/// Returns the provider that `--provider` names. Without that option, a CI job gets a provider for CI jobs, and a user
-/// gets a provider for users. If several fit, the provider of the last sign-in (`previous`) is selected.
+/// Returns the provider that `--provider` names. Without that option, selects a provider that suits the caller, which
+/// is either a CI job or an interactive user. If several providers suit the caller, selects the one named `previous`,
+/// which was used for the last sign-in.
 fn select_provider<'a>(
     providers: &'a [Provider],
     args: &LoginArgs,
@@ -92,7 +95,7 @@ fn select_provider<'a>(
             )
         });
     }
-    // Select a sole provider for both users and CI jobs. `obtain_token` fails later if the caller cannot use it.
+    // If there is only one provider, select it for any caller. `obtain_token` fails later if the caller cannot use it.
     if let [provider] = providers {
         return Ok(provider);
     }
@@ -115,7 +118,7 @@ fn previous_or_only<'a>(candidates: &[&'a Provider], previous: &str) -> Option<&
 }
 
 fn is_for_ci(provider: &Provider) -> bool {
-    // Only a provider for users has an OAuth client.
+    // Only a provider for interactive users has an OAuth client.
     provider.client_id.is_empty()
 }
 
@@ -162,7 +165,8 @@ async fn obtain_token(
     oauth.browser_flow(&nonce, !args.no_browser).await
 }
 
-/// Creates a client that trusts the CA that the spec configures for `provider`, or else the system's CAs.
+/// Creates an HTTPS client for `provider`. The client trusts the provider's CA if the spec configures one, and the
+/// system's CAs otherwise.
 fn https_client(provider: &Provider) -> Result<HttpsClient, Failure> {
     let ca_pem = Some(provider.ca_pem.as_str()).filter(|pem| !pem.is_empty());
     let trust = oidc::trust(ca_pem).map_err(|error| {
@@ -266,7 +270,8 @@ mod tests {
                 Err(failure) => failure.to_string(),
             }
         };
-        // `--device` indicates a user, and `--token-env` a CI job. Only "company" has a client ID, so it is for users.
+        // `--device` indicates an interactive user, and `--token-env` indicates a CI job. Only "company" has a client
+        // ID, so it is the only provider for interactive users.
         assert_eq!(select(&providers, "--device", "gitlab"), "company");
         assert_eq!(select(&providers, "--token-env T", "gitlab"), "gitlab");
         assert_eq!(select(&providers, "--provider github", "gitlab"), "github");

@@ -30,13 +30,16 @@ use crate::progress::Progress;
 const REDACTION_NOTICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
      not: review the bundle before you share it.";
 
-/// The configuration files. The [`Redactor`] removes their secrets during collection, and remembers those secrets. The
-/// [`Scrubber`] later removes the same secrets from all other files, which may quote them.
+/// The configuration files in the bundle. Secrets are removed in two steps:
+///
+/// 1. While these files are collected, the [`Redactor`] removes their secrets and remembers the values.
+/// 2. The [`Scrubber`] then removes the same values from all other files, which may quote the configuration.
 const REDACTED_FILES: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
 
 #[derive(Debug, Default, Serialize)]
 struct Bundle {
     entries: Vec<Entry>,
+    /// The items that could not be collected.
     missing: Vec<Missing>,
 }
 
@@ -112,6 +115,7 @@ pub(crate) async fn run(
         (Ok(name), _) => name.parse::<FleetName>().ok(),
         // The fleet is unreachable and this machine is not a node, so there is nothing to collect.
         (Err(failure), None) if !args.config.exists() => return Err(failure),
+        // The fleet is unreachable, but this machine is a node. Collect the local diagnostics anyway.
         (Err(failure), config) => {
             bundle.add_missing("the fleet", failure);
             if let Some(config) = config {
@@ -123,7 +127,8 @@ pub(crate) async fn run(
     local::collect(&args.config, config.as_ref(), &mut redactor, &mut bundle).await;
     drop(progress);
 
-    // Scrub only after collection, when all secrets are known. The reasons in `missing` may quote secrets too.
+    // Build the scrubber only after collection, when all secrets are known. It also scrubs the error messages in
+    // `bundle.missing`, because they may quote secrets.
     let scrubber = redactor.scrubber().map_err(Failure::invalid)?;
     for missing in &mut bundle.missing {
         missing.reason = scrubber.scrub_text(&missing.reason);

@@ -1,5 +1,5 @@
-//! The UI state of `top`: view, sort order, filter, selection and pending confirmation. The model consumes key presses
-//! and snapshots, returns [`Effect`]s, and performs no I/O.
+//! The UI state of `hafleet top`: view, sort order, filter, selection and pending confirmation. The model consumes key
+//! presses and snapshots of the fleet's statistics. It returns [`Effect`]s, and performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,8 @@ pub(super) struct Model {
     /// The node, backend or server of the selected row. Unlike a row index, it stays valid when rows are reordered.
     selected: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
-    /// The time from the last successful refresh to the last attempt. This is zero unless refreshes are failing.
+    /// The age of `snapshot` at the most recent refresh. It is zero after a successful refresh, and grows with each
+    /// failed refresh.
     snapshot_age_seconds: f64,
     /// Each node's errors per second since the previous snapshot.
     error_rates: BTreeMap<String, f64>,
@@ -91,7 +92,7 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Applies the result of a refresh that completed `seconds` after the previous one.
+    /// Applies the result of a refresh. `seconds` is the time since the previous refresh, even if that refresh failed.
     pub(super) fn update(&mut self, result: Result<Snapshot, String>, seconds: f64) {
         self.snapshot_age_seconds += seconds;
         match result {
@@ -147,8 +148,8 @@ impl Model {
     }
 
     pub(super) fn handle_key(&mut self, key: KeyEvent) -> Effect {
-        // Terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for Backspace. Ctrl+C quits. Any other
-        // Ctrl+letter is ignored, so that it does not trigger the letter's action.
+        // Terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for Backspace. Ctrl+C quits. Ctrl with any
+        // other letter is ignored, so that Ctrl+D, for example, does not act like `d` and start a drain.
         let code = match key.code {
             code if !key.modifiers.contains(KeyModifiers::CONTROL) => code,
             KeyCode::Char('c') => return Effect::Quit,
@@ -237,7 +238,8 @@ impl Model {
         rows.get(position).map(|row| row.subject.clone())
     }
 
-    /// Opens the servers of the selected backend, or shows the state and last health check of the selected server.
+    /// Handles Enter. If a backend is selected, lists its servers. If a server is selected, shows its state and its
+    /// last health check.
     fn open_selection(&mut self) {
         match self.selected_subject() {
             Some(Subject::Backend(name)) => {

@@ -1,5 +1,9 @@
-//! Tests the planned moves of Elastic IPs (*addresses*). A *target* is a node's secondary private IP, with which an
-//! address can be associated. An *obstacle* is a reported problem that would prevent a future failover.
+//! Tests the planned moves of Elastic IPs.
+//!
+//! - An *address* is an Elastic IP, unless it is called private. The tests name them `a`, `b` and `c`.
+//! - A *target* is a node's secondary private IP, with which an address can be associated.
+//! - A target is *unconfigured* if EC2 has assigned it to the node, but the node's operating system lacks that IP.
+//! - An *obstacle* is a reported problem that would prevent a future failover.
 
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
@@ -95,7 +99,8 @@ fn planner<'a>(
     Planner::new(snapshot, nodes, history, &UNRESTRICTED)
 }
 
-/// Returns the IDs of the *stranded* Elastic IPs: those that are not on a correctly configured node in service.
+/// Returns the IDs of the *stranded* Elastic IPs. An Elastic IP is stranded unless it is on a node that is in service
+/// and correctly configured.
 fn stranded(snapshot: &Ec2Snapshot, nodes: &Nodes) -> Vec<String> {
     let history = TargetHistory::default();
     let addresses = snapshot.addresses.values();
@@ -281,7 +286,7 @@ fn failed_rebalancing_move_is_retried_with_a_bounded_backoff() {
         history.expire(now);
         assert_eq!(destinations(&snapshot, &nodes, &history), ["lb2"]);
     }
-    // The failure remains an obstacle after the backoff, until it expires 30 minutes later.
+    // After the backoff ends, the failure is still reported as an obstacle for another 30 minutes.
     let ids = snapshot.addresses.keys().cloned().collect();
     assert_eq!(
         planner(&snapshot, &nodes, &history).obstacles(&ids)[0].0,
@@ -312,8 +317,8 @@ fn unconfigured_target_is_a_last_resort() {
         node("lb1", PublicationState::Draining),
         node("lb2", PublicationState::OutOfService("down")),
     ]);
-    // lb3 is the only node in service, but its operating system lacks the target. The address still works on the
-    // drained lb1, so it stays there.
+    // lb3 is the only node in service, but its target is unconfigured. The address still works on the drained lb1, so
+    // it stays there.
     set_machine_addresses(&mut nodes, "lb3", [0]);
     assert!(destinations(&snapshot, &nodes, &history).is_empty());
     let reason = planner(&snapshot, &nodes, &history).stranded_reason(&snapshot.addresses["a"]);
@@ -325,7 +330,7 @@ fn unconfigured_target_is_a_last_resort() {
     // Once lb1 is unreachable, the address no longer works, so it moves to lb3 anyway.
     nodes.extend([node("lb1", PublicationState::OutOfService("unreachable"))]);
     assert_eq!(destinations(&snapshot, &nodes, &history), ["lb3"]);
-    // On lb3, the address is still stranded, but there is no better target.
+    // The address is now on lb3's unconfigured target. It is still stranded, but there is no better target.
     let moved = snapshot_with(&[Some("lb3")], 2);
     assert!(destinations(&moved, &nodes, &history).is_empty());
     assert_eq!(stranded(&moved, &nodes), ["a"]);
@@ -336,7 +341,7 @@ fn unconfigured_target_is_a_last_resort() {
 }
 
 #[test]
-fn target_is_not_missing_if_the_report_may_be_truncated() {
+fn target_is_assumed_configured_if_the_reported_ips_may_be_truncated() {
     let target = private_addresses("lb1", 50).remove(50);
     let mut nodes = all_in_service();
     // The target is 10.0.0.50. A node reports only its lowest 20 IPs, so a list of exactly 20 may be truncated.
@@ -347,8 +352,9 @@ fn target_is_not_missing_if_the_report_may_be_truncated() {
         (0..19, true),
         // Truncation may have dropped the target.
         (0..20, false),
-        // Truncation drops only IPs above 10.0.0.70.
+        // The list may be truncated, but the target is lower than the listed IPs, so it would have been included.
         (51..71, true),
+        // The list contains the target.
         (40..60, false),
     ] {
         set_machine_addresses(&mut nodes, "lb1", hosts.clone());
@@ -380,9 +386,11 @@ fn address_stays_in_its_network_border_group() {
     );
 }
 
-/// Returns the rules that restrict the targets, for a spec with the YAML list `addresses` and one `bind` line. In
-/// `addresses`, `A` and `B` stand for the Elastic IPs `a` and `b`. `origin` is the spec field that generated the `bind`
-/// line. The leader's own IP is 10.0.0.100.
+/// Returns the rules that restrict the targets, as derived by a leader whose own IP is 10.0.0.100.
+///
+/// - `addresses` has the YAML entries of the spec's `addresses`. `A` and `B` stand for the Elastic IPs `a` and `b`.
+/// - `bind` is the argument of the only `bind` line in the rendered configuration.
+/// - `origin` is the spec field that generated that line.
 fn rules(addresses: &str, bind: &str, origin: &str) -> TargetRules {
     let addresses = addresses
         .replace('A', "eipalloc-0000000a")
@@ -424,9 +432,10 @@ fn assert_starts_with(actual: &[String], expected: &[&str]) {
 #[test]
 fn targets_exclude_vips_and_respect_private_ips() {
     let nodes: Nodes = [node("lb1", PublicationState::InService)].into();
+    // `private_ips` lists the targets that an address may use.
     let restricted = "{elastic_ip: A, private_ips: [10.0.0.2/31]}";
     for (holders, addresses, expected) in [
-        // 10.0.0.1 is a VIP, so the address avoids or leaves it.
+        // 10.0.0.1 is a VRRP virtual IP, so it cannot be a target. An address that is already on it moves away.
         (&[None][..], "{ip: 10.0.0.1}", &["a lb1 10.0.0.2"][..]),
         (&[Some("lb1")], "{ip: 10.0.0.1}", &["a lb1 10.0.0.2"]),
         // The same happens if `private_ips` excludes 10.0.0.1.
@@ -470,9 +479,9 @@ fn address_moves_to_a_target_on_which_haproxy_listens() {
     for (bind, origin, expected) in [
         (":80", "frontends[0]", &["a lb1 10.0.0.1"][..]),
         ("10.0.0.2:80", "frontends[0]", &["a lb1 10.0.0.2"]),
-        // The leader's own IP in a bind stands for `address: node`. On lb1, that bind listens on 10.0.0.3.
+        // The leader renders `address: node` as its own IP. On lb1, the same bind listens on lb1's IP, 10.0.0.3.
         ("10.0.0.100:80", "frontends[0]", &["a lb1 10.0.0.3"]),
-        // A bind in a template does not restrict the targets.
+        // A bind that comes from the spec's `template` does not restrict the targets.
         ("10.0.0.2:80", "template", &["a lb1 10.0.0.1"]),
         // HAProxy listens on no target. The address moves anyway, and an obstacle is reported.
         (
@@ -496,6 +505,7 @@ fn address_moves_to_a_target_on_which_haproxy_listens() {
 fn nat_gateway_address_is_reported_and_not_moved() {
     let (mut snapshot, mut history) = (snapshot_with(&[None], 1), TargetHistory::default());
     let nodes: Nodes = [node("lb1", PublicationState::InService)].into();
+    // The address is associated, but not with an instance. EC2 denies a dry run of the move.
     snapshot.addresses.get_mut("a").unwrap().association = Some(Association {
         id: "at-gateway".into(),
         instance: None,

@@ -1,8 +1,12 @@
-//! Configures keepalived for the spec's VIPs, and reports which VIPs this node holds. For each VIP, every agent derives
-//! the same failover order from gossip. A node's position in that order, its *rank*, sets its VRRP priority.
+//! Configures keepalived for the spec's VIPs, and reports which VIPs this node holds.
 //!
-//! The agent does not run keepalived. A separate *supervisor* process (`hafleet agent vrrp`) does, and the two
-//! communicate through files. Each VIP has a *rank file*, from which keepalived reads the priority adjustment.
+//! For each VIP, every agent derives the same failover order from gossip, with the *planner* `floating_ip::plan`. A
+//! node's position in that order is its *rank*, which sets its VRRP priority. The planner also *rebalances*: it moves
+//! VIPs away from a healthy node that holds too many.
+//!
+//! The agent does not run keepalived. A separate *supervisor* process (`hafleet agent vrrp`) runs it, and the agent
+//! communicates with the supervisor through files. For each VIP, the agent writes a *rank file* with a value that
+//! keepalived adds to its priority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,13 +39,14 @@ use crate::virtual_ip::status::holders_of;
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
 /// How long the supervisor must run without a crash before rebalancing may move VIPs to this node.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
-/// How long the reported cause of a VIP's move to this node may still change. Later gossip can reveal the real cause.
+/// After a VIP moves to this node, the reported cause may be corrected for this long. Gossip about the real cause can
+/// arrive after the move.
 const CAUSE_CORRECTION_WINDOW_MS: i64 = 10_000;
 /// How long a joining node waits before it starts unicast VRRP. The VIP's holder must first add the new node to its
 /// peers. Otherwise the new node would receive no advertisements, and would claim the VIP.
 const UNICAST_JOIN_DELAY: Duration = Duration::from_secs(4);
-/// How long the failover planner ignores the holder of a newly added VIP. The first holder is arbitrary: it is the node
-/// whose keepalived reloads first. The node with the best rank then preempts that holder.
+/// How long the planner ignores the holder of a newly added VIP. The first holder is arbitrary: it is the node whose
+/// keepalived reloads first. The node with the best rank then preempts that holder.
 const ADDED_VIP_SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// The polling interval while there are no VIPs to manage.
@@ -54,7 +59,7 @@ pub type UnsupervisedVips = Arc<Mutex<Option<String>>>;
 #[derive(Debug, Clone)]
 struct RemoteVip {
     holder: NodeId,
-    /// The cause of a planned move to this node.
+    /// Why the planner wants to move the VIP to this node, or `None` if it plans no such move.
     planned_cause: Option<MoveReason>,
 }
 
@@ -76,9 +81,10 @@ pub struct VrrpController {
     held: BTreeMap<IpAddr, VipOwnership>,
     /// For each unicast VIP, the VRRP source addresses of the participating nodes, including this node.
     unicast_peers: BTreeMap<IpAddr, Peers>,
-    /// The VIPs that were just added to a running keepalived, with the last time at which each had no holder. The
-    /// planner treats these VIPs as unassigned for `ADDED_VIP_SETTLE_TIME`. Otherwise their temporary holder would look
-    /// overloaded, and other VIPs would be moved away from that node.
+    /// The VIPs that were just added to a running keepalived, each with the last time at which it had no holder.
+    ///
+    /// The planner treats such a VIP as unassigned until `ADDED_VIP_SETTLE_TIME` after that time. This keeps the
+    /// planner from counting the VIP against its temporary holder, and from moving other VIPs off that node.
     added_vips: BTreeMap<IpAddr, Instant>,
 }
 
@@ -125,7 +131,8 @@ impl VrrpController {
             if vip.unicast {
                 let mut peers = selector.peers(address, interface);
                 self.unicast_peers.insert(address, peers.clone());
-                // Skip the VIP if this node has no source address. If there are no other peers, fall back to multicast.
+                // `peers` includes this node's own source address. Skip the VIP if that address is missing. If no other
+                // peers remain, fall back to multicast.
                 let source = peers.remove(&self.fleet.node)?;
                 unicast = (!peers.is_empty()).then(|| Unicast {
                     source,
@@ -188,7 +195,8 @@ impl VrrpController {
         *self.unsupervised.lock() = unsupervised;
     }
 
-    /// Must run before [`Self::write_configuration`], because it recognises an added VIP by its missing rank file.
+    /// Adds new VIPs to `added_vips`, and removes VIPs that have settled. A VIP counts as new if it has no rank file.
+    /// This must therefore run before [`Self::write_configuration`], which creates that file.
     fn update_added_vips(&mut self, vips: &[VrrpInstance], view: &View) {
         let addresses = vips.iter().map(|vip| vip.address);
         let now = Instant::now();
@@ -241,8 +249,8 @@ impl VrrpController {
         write().map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Returns the VIPs that this machine holds, with the time and cause of each move. The supervisor writes the time
-    /// to `held_file`.
+    /// Returns the VIPs that this machine holds, each with the time and the cause of its move to this machine. The time
+    /// comes from `held_file`, which the supervisor writes.
     fn held_vips(
         &self,
         vips: &[VrrpInstance],
@@ -256,7 +264,8 @@ impl VrrpController {
             let since_ms = acquired_ms.get(&vip.address).copied();
             let since_ms = since_ms.or(recorded.map(|recorded| recorded.since_ms));
             let since_ms = since_ms.unwrap_or(now_ms);
-            // `recorded` is this function's previous result. If its time differs, it describes an earlier move.
+            // `recorded` is this function's previous result for the VIP. Discard it if its time differs, because it
+            // then describes an earlier move.
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
             let is_cause_final = now_ms.saturating_sub(since_ms) > CAUSE_CORRECTION_WINDOW_MS;
             let cause = if is_cause_final && let Some(recorded) = recorded {
@@ -327,8 +336,10 @@ impl VrrpController {
 
     /// Writes this node's rank for each VIP, and updates `remote_vips`.
     ///
-    /// While a VIP has no holder or several holders, the rank is left unchanged so that VRRP can settle. The VIPs in
-    /// `added_vips` are exempt from that rule. Rebalancing is postponed until all VIPs have settled.
+    /// A rank normally changes only while its VIP has exactly one holder. With no holder or several, the rank stays
+    /// unchanged so that VRRP can settle. A VIP in `added_vips` is ranked regardless of its holders.
+    ///
+    /// Rebalancing is postponed until every VIP has exactly one holder and `added_vips` is empty.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
@@ -400,6 +411,7 @@ impl Reconcile for VrrpController {
         // overrides. If this node's overrides are out of date, the node cannot tell whether the fleet is on hold.
         let may_be_on_hold = self.fleet.is_behind(DocumentKind::Overrides);
         let first_spec_at = *self.first_spec_at.get_or_insert_with(Instant::now);
+        // On hold, use an empty spec, which has no VIPs.
         let empty_spec = self.fleet.is_on_hold().then(Spec::default);
         let spec = empty_spec.as_ref().unwrap_or(&loaded.spec);
 
@@ -415,7 +427,8 @@ impl Reconcile for VrrpController {
 
         let is_joining_unicast = first_spec_at.elapsed() < UNICAST_JOIN_DELAY
             && spec.addresses.iter().any(|vip| vip.unicast);
-        // Delay only the first configuration of keepalived. An existing configuration is always kept up to date.
+        // Postpone writing keepalived's first configuration while the node is joining or may be on hold. An existing
+        // configuration is always kept up to date.
         if (is_joining_unicast || may_be_on_hold) && !self.files.configuration().exists() {
             self.view.mark_unchanged();
             return Outcome::Done;
@@ -462,7 +475,8 @@ fn failover_hosts(
         } else if !member.liveness.is_live() {
             Eligibility::Unreachable
         } else if report.data_plane.health == DataPlaneHealth::Down {
-            // `Idle` is not a failure, because an agent that has just started reports it until it has checked HAProxy.
+            // Only `Down` counts as failing. `Idle` does not, because an agent reports `Idle` from its start until it
+            // has checked HAProxy.
             Eligibility::Failing
         } else {
             Eligibility::InService

@@ -22,7 +22,8 @@ use crate::virtual_ip::status::holders_of;
 
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_500);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of consecutive failed probes before a fault is reported. A failover or a lost packet can cause a few.
+/// The number of consecutive failed probes at which a fault is reported. A failover or a lost packet can make one or
+/// two probes fail even though the VIP works.
 const MIN_FAILURES: u32 = 3;
 const MAX_PROBED_PORTS: usize = 4;
 
@@ -47,8 +48,11 @@ impl VipMonitor {
         }
     }
 
-    /// Returns a fault for each VIP whose virtual router ID another router also uses. `hafleet agent vrrp` records
-    /// these conflicts, so they count only while it runs. Each element of `routers` is a VIP and its virtual router ID.
+    /// Returns a fault for each VIP whose virtual router ID is also used by another VRRP router. Each element of
+    /// `routers` is a VIP and its virtual router ID.
+    ///
+    /// The process `hafleet agent vrrp` records these conflicts in a file. The file is ignored unless that process is
+    /// running.
     fn id_conflicts(&self, routers: &[(IpAddr, u8)]) -> Vec<(IpAddr, VipFault)> {
         if routers.is_empty() || !is_in_use(self.files.directory()) {
             return Vec::new();
@@ -61,7 +65,7 @@ impl VipMonitor {
         conflicts.collect()
     }
 
-    /// Probes the VIPs of `routers`, and returns those that keep failing.
+    /// Probes the VIPs in `routers`. Returns a fault for each VIP that has failed `MIN_FAILURES` probes in a row.
     async fn probe_faults(&mut self, routers: &[(IpAddr, u8)]) -> Vec<(IpAddr, VipFault)> {
         let view = self.fleet.view();
         let listening = self.inspector.listening_addresses();
@@ -75,7 +79,7 @@ impl VipMonitor {
         });
         let results = join_all(probes).await;
 
-        // Keep only the counts of probes that failed again, so that a success or a new holder resets the count.
+        // Rebuild the counts from this round's failures. A successful probe or a new holder thus resets a count.
         let previous = std::mem::take(&mut self.failures);
         let mut faults = Vec::new();
         for ((vip, holder), fault) in results.into_iter().flatten() {
@@ -123,10 +127,11 @@ fn holder_to_probe(view: &View, vip: IpAddr) -> Option<NodeId> {
     (is_on_network && is_serving && holders.next().is_none()).then(|| holder.id.clone())
 }
 
-/// Returns the ports on which clients may expect `vip` to respond. `listening` has the local HAProxy's bind addresses.
+/// Returns the ports on which to probe `vip`. `listening` has the local HAProxy's bind addresses.
 ///
-/// If HAProxy listens neither on the VIP nor on a wildcard address, the spec probably binds the wrong address. The
-/// ports of the other listeners are then probed, so that the mistake is reported.
+/// Normally, these are the ports of the listeners on the VIP or on a wildcard address. If there is no such listener,
+/// the spec probably binds the wrong address. The ports of the other non-loopback listeners are then returned, so that
+/// the probe fails and the mistake is reported.
 fn ports_to_probe(listening: &[SocketAddr], vip: IpAddr) -> Vec<u16> {
     let public = listening
         .iter()
@@ -145,7 +150,8 @@ fn ports_to_probe(listening: &[SocketAddr], vip: IpAddr) -> Vec<u16> {
     ports
 }
 
-/// Returns the fault of the first port if every port fails, and `None` if any port responds or cannot be probed.
+/// Probes `vip` on all `ports`. If every port fails, returns the fault of the first port. Returns `None` if any port
+/// responds, or if a local error prevents its probe.
 async fn probe(vip: IpAddr, ports: &[u16]) -> Option<VipFault> {
     let faults = join_all(ports.iter().map(|&port| probe_port(vip, port))).await;
     if faults.iter().any(Option::is_none) {

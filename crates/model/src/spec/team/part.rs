@@ -1,8 +1,9 @@
 //! The schema of a part file.
 //!
-//! Teams may use only fields that have been reviewed as safe. Routes, backends, sources and certificates have separate
-//! types here, so a field that is added to the spec does not become available to teams. The remaining types are shared
-//! with the spec. The test `part_schema_has_only_reviewed_fields` fails if a shared type gains a field.
+//! Teams may use only fields that have been reviewed as safe. This module therefore defines its own types for routes,
+//! backends, sources and certificates. A field that is added to the spec's version of these types does not become
+//! available to teams. All other types are shared with the spec, and the test `part_schema_has_only_reviewed_fields`
+//! fails if a shared type gains a field.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -160,8 +161,8 @@ pub struct PartRoute {
     #[serde(default)]
     pub query: BTreeMap<String, Option<String>>,
     /// The percentage of matching requests that take this route, 0 to 100.
-    // Parts do not support `share_by: address`. That mode hashes the client address together with the route's index, so
-    // clients would be reassigned whenever another team's change shifted the index.
+    // Parts do not support the spec's `share_by: address`. That mode selects clients by a hash of their address and the
+    // route's index in the merged spec. Another team's change could shift the index, and so reassign the clients.
     #[serde(default)]
     pub share: Option<u8>,
     /// The name of a backend in any of the team's parts.
@@ -232,7 +233,7 @@ pub struct PartBackend {
 }
 
 impl PartBackend {
-    /// The `balance` values that a part may use. They take no argument, so a team cannot inject a sample expression.
+    /// The `balance` values that a part may use. None takes an argument, so a team cannot inject an HAProxy expression.
     pub(super) const ALGORITHMS: [&'static str; 7] = [
         "roundrobin",
         "static-rr",
@@ -317,8 +318,8 @@ pub struct PartCertificate {
 }
 
 impl PartCertificate {
-    /// Converts this certificate to a spec entry named `TEAM@HOST`, where `HOST` is the first of `names`. `TEAM@` keeps
-    /// the entry from replacing an admin's certificate that is named after the same host.
+    /// Converts this certificate to a spec entry named `TEAM@HOST`, where `HOST` is the first of `names`. The prefix
+    /// `TEAM@` keeps the entry from replacing an admin's certificate that is named after the same host.
     pub(super) fn to_order(&self, team: &Team) -> CertificateOrder {
         let first = self.names.first().map_or("", String::as_str);
         CertificateOrder {

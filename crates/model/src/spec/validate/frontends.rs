@@ -1,4 +1,6 @@
-//! Validation of frontends, and their binds, redirects and routes. A `path` parameter is a field's path in the spec.
+//! Validation of frontends, and their binds, redirects and routes.
+//!
+//! A parameter named `path` is a field's location in the spec, such as `frontends[0].binds[1]`. It is never a URL path.
 
 use super::{Validator, closest_match};
 use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, Www};
@@ -43,8 +45,8 @@ impl Validator<'_> {
         self.check_raw_lines(&format!("{path}.raw"), &frontend.raw);
     }
 
-    /// Returns whether `frontend` can handle requests without a `default_backend`. Routes that etcd services or teams
-    /// add later count too.
+    /// Returns whether `frontend` can handle requests without a `default_backend`. This includes a frontend that will
+    /// get its routes later, from services discovered in etcd or from a team's parts.
     fn has_rules(&self, frontend: &Frontend) -> bool {
         let mut teams = self.spec.teams.iter();
         !frontend.routes.is_empty()
@@ -201,6 +203,7 @@ impl Validator<'_> {
         self.check_backend_reference(&format!("{path}.backend"), frontend.mode, &route.backend);
     }
 
+    /// Checks the `host` and `path_prefix` conditions of the rule at `path`.
     pub(super) fn check_host_and_path(
         &mut self,
         path: &str,
@@ -229,6 +232,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Checks `url_path`, which is the value of the field at `path`.
     pub(super) fn check_path(&mut self, path: &str, url_path: &str) {
         let is_path = url_path.starts_with('/') && url_path.chars().all(|c| c.is_ascii_graphic());
         if !is_path || url_path.contains(['?', '#']) {
@@ -253,7 +257,7 @@ impl Validator<'_> {
             self.error(path, format!("unknown backend {name:?}; {hint}"));
             return;
         };
-        // `backend_mode` is `None` for a backend that the `raw` text defines, because its mode is unknown.
+        // `backend_mode` is `None` if the backend is defined in `raw` text. Its mode is then unknown and not checked.
         if let Some(backend_mode) = backend_mode
             && backend_mode != frontend_mode
         {

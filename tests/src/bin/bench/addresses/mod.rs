@@ -25,7 +25,7 @@ use holder_monitor::HolderMonitor;
 /// The VIP that is measured. It is the first of the fixture's two VIPs.
 const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout of one request to the VIP. It is long enough for a live machine to respond.
+/// The timeout of one request to the VIP. It is short for precise timing, but long enough for a live machine.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The duration of the CPU stress test, which counts spurious VIP moves.
 const STRESS_SECS: u32 = 600;
@@ -53,8 +53,10 @@ impl Transport {
     }
 }
 
-/// Runs the sections whose names contain `section_filter`. The sections are `keepalived multicast`,
-/// `keepalived unicast` and `elastic`. `scale` maps the number of rounds in a full run to the number for this run.
+/// Runs the benchmark sections whose names contain `section_filter`. The sections are `keepalived multicast`,
+/// `keepalived unicast` and `elastic`.
+///
+/// `scale` shortens a quick run. It takes the number of rounds in a full run, and returns the number to run now.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, section_filter: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
     for transport in [Transport::Multicast, Transport::Unicast] {
@@ -92,7 +94,7 @@ fn measure_vips(scale: impl Fn(u32) -> u32, transport: Transport) -> Vec<Measure
 /// A three-node fleet with two VIPs.
 struct Fixture {
     fleet: Fleet,
-    /// The `hafleet vrrp` process of each node.
+    /// Each node's `hafleet agent vrrp` process, which supervises keepalived.
     vrrp_processes: Mutex<Vec<Child>>,
 }
 
@@ -204,7 +206,8 @@ impl Fixture {
         let mut times = Vec::new();
         for round in 1..=rounds {
             self.fleet.network().set_vrrp_allowed(false);
-            // Varying the outage by up to 300 ms varies which node advertises first afterwards.
+            // Lengthen each round's outage by a different amount, up to 300 ms. Different nodes then send the first
+            // advertisement after the outage.
             let extra_ms = round * 70 % 300;
             pause(Duration::from_millis((2_000 + extra_ms).into()));
             self.fleet.network().set_vrrp_allowed(true);
@@ -222,7 +225,7 @@ impl Fixture {
         ]
     }
 
-    /// Counts the requests lost when the holder is drained at 1,000 requests per second.
+    /// Drains the holder while clients send 1,000 requests per second, and counts the lost requests.
     fn drain_losses(&self, rounds: u32) -> Vec<Measurement> {
         let (mut lost_after_move, mut lost_in_flight, mut sent) = (0, 0, 0);
         for round in 1..=rounds {
@@ -264,8 +267,10 @@ impl Fixture {
         ]
     }
 
-    /// Measures the longest *overlap*, during which two connected nodes hold the same VIP. Each round kills the
-    /// holder's keepalived, restarts the holder's `hafleet vrrp`, and partitions the holder from the other nodes.
+    /// Measures the longest *overlap*: a period in which two nodes that can reach each other hold the same VIP.
+    ///
+    /// Each round injects three faults, each into the holder at that time. It kills keepalived, restarts
+    /// `hafleet agent vrrp`, and partitions the holder from the other nodes.
     fn duplicate_holders(self: &Arc<Self>, rounds: u32) -> Vec<Measurement> {
         let monitor = HolderMonitor::start(Arc::clone(self));
         for round in 1..=rounds {

@@ -1,6 +1,6 @@
-//! Measures the false-alarm rate by replaying whole rollouts over recorded counters. The spec never changed during the
-//! recording, so every failure or retry is a false alarm. In a *retry*, the analysis reverts the canary and then
-//! applies the candidate to the canary again.
+//! Measures how often the traffic analysis of rollouts raises a false alarm. Each *replay* simulates a whole rollout
+//! on recorded HAProxy counters. The spec never changed during the recording, so every failure or retry is a false
+//! alarm. In a *retry*, the analysis reverts the canary node and then applies the candidate to that node again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::recording::{self, NODES};
 use crate::measurement::Measurement;
 
+// The *history* is the part of the recording before a replay starts. It provides each node's baseline.
 const MIN_HISTORY_SECS: usize = 60;
 const MAX_HISTORY_SECS: usize = 600;
 /// A replay starts at least this many seconds before the end of the recording.
@@ -33,7 +34,8 @@ struct Replay {
     /// For each second of the recording: its time, and each node's counters.
     samples: Vec<(Duration, Vec<Sample>)>,
     node_ids: Vec<NodeId>,
-    /// The possible scopes of a replayed change. The change affects the frontend, all proxies, or the busiest backend.
+    /// A `Scope` is the set of proxies that a change affects. Each replay picks one of three: the frontend, all
+    /// proxies, or the busiest backend.
     scopes: [Scope; 3],
 }
 
@@ -143,12 +145,12 @@ impl Replay {
                     outcome.failure = Some(format!("at {start} s: {reason}"));
                     break;
                 }
-                // `Suspend` reverts the canary, and `Retry` applies the candidate again. Both count as a retry.
+                // `Suspend` reverts the canary node, and `Retry` applies the candidate again. Both count as a retry.
                 Some(action) => {
                     outcome.was_retried = true;
                     runs_candidate = action == CanaryAction::Retry;
                 }
-                // The canary's analysis has finished without a failure. The last wave can still fail.
+                // The canary has not failed. The last wave, which updates the other nodes, can still fail.
                 None if matches!(canary.progress(*now).assessment, Assessment::Done(_)) => {
                     outcome.failure = has_peers
                         .then(|| self.last_wave_failure(canary_index, second, scope))

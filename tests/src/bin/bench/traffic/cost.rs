@@ -28,9 +28,9 @@ const PROXY_PORT: u16 = 8080;
 const PROFILED_PORT: u16 = 8081;
 const PROFILED_REQUESTS: u32 = 2_000;
 const CONNECTIONS: usize = 8;
-/// The number of pipelined requests, which keeps the load generator's own cost low.
+/// The number of requests that a client sends in one batch. Pipelining keeps the load generator's own cost low.
 const PIPELINE_DEPTH: usize = 32;
-const ROUND: Duration = Duration::from_secs(2);
+const LOAD_DURATION: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct ChildGuard(Child);
@@ -64,7 +64,8 @@ fn spawn(fleet: &Fleet, command: &mut Command) -> ChildGuard {
     ChildGuard(fleet.node(1).namespace().spawn(command))
 }
 
-/// Runs a separate HAProxy under callgrind, with a copy of the node's configuration. HAProxy's startup is not counted.
+/// Returns the CPU instructions that HAProxy executes per request. Runs a separate HAProxy under callgrind, with a copy
+/// of the node's configuration. Only `process_runnable_tasks` is profiled, so HAProxy's startup is not counted.
 fn instructions_per_request(fleet: &Fleet) -> f64 {
     let path = fleet
         .node(1)
@@ -72,7 +73,7 @@ fn instructions_per_request(fleet: &Fleet) -> f64 {
         .data_dir()
         .join("haproxy/haproxy.cfg");
     let config = fs::read_to_string(path).expect("the node has a configuration");
-    // The copy runs beside the node's own HAProxy, so it must not use the same runtime socket or port.
+    // The profiled HAProxy runs beside the node's own HAProxy, so it must not use the same runtime socket or port.
     let lines = config.lines().filter(|line| !line.contains("stats socket"));
     let config: String = lines.flat_map(|line| [line, "\n"]).collect();
     let config = config.replace(&format!(":{PROXY_PORT}"), &format!(":{PROFILED_PORT}"));
@@ -102,7 +103,8 @@ fn instructions_per_request(fleet: &Fleet) -> f64 {
     total.expect("the profile has a total") / f64::from(PROFILED_REQUESTS)
 }
 
-/// Alternates rounds with and without `hafleet tail`, and returns the median ratio of their throughputs.
+/// Returns the throughput with `hafleet tail` running, as a percentage of the throughput without it. Each round
+/// measures both, and the result is the median over all rounds.
 fn throughput_with_tail(fleet: &Fleet, rounds: u32) -> Measurement {
     let mut results = Vec::new();
     for round in 1..=rounds {
@@ -148,12 +150,12 @@ fn start_tail(fleet: &Fleet) -> ChildGuard {
     tail
 }
 
-/// Sends requests as fast as possible for one round, and returns the requests per second.
+/// Sends requests as fast as possible for `LOAD_DURATION`, and returns the requests per second.
 fn saturate(fleet: &Fleet) -> f64 {
     let started = Instant::now();
     let client = || {
         let (mut stream, mut requests) = (connect(PROXY_PORT), 0.0);
-        while started.elapsed() < ROUND {
+        while started.elapsed() < LOAD_DURATION {
             exchange(&mut stream, PIPELINE_DEPTH);
             requests += PIPELINE_DEPTH as f64;
         }
