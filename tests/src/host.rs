@@ -77,7 +77,7 @@ pub fn hafleet_without_ec2() -> PathBuf {
 }
 
 /// Returns the binary of an earlier version, which `make upgrade-test FROM=REVISION` passes in `HAFLEET_PREVIOUS`.
-/// If the variable is not set, upgrade tests upgrade from the current version to itself.
+/// Returns `None` if the variable is not set. Upgrade tests then upgrade from the current version to itself.
 ///
 /// # Panics
 /// Panics if the variable is set but the file does not exist.
@@ -135,8 +135,10 @@ pub fn python() -> Option<PathBuf> {
     None
 }
 
-/// Returns a second HAProxy binary for mixed-version tests. Of that binary and the default HAProxy, exactly one has at
-/// least the version `threshold` (`[major, minor]`). `make haproxy-versions` installs the binaries to choose from.
+/// Returns a second HAProxy binary for mixed-version tests. `threshold` is a version, as `[major, minor]`.
+///
+/// If the default HAProxy is older than `threshold`, the result is `threshold` or newer. Otherwise the result is older
+/// than `threshold`. `make haproxy-versions` installs the binaries to choose from.
 pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
     let meets_threshold = |program: &Path| {
         let output = Command::new(program).arg("-v").output().ok()?;

@@ -157,7 +157,7 @@ impl<'a> RawPeer<'a> {
                 generation,
                 ..Default::default()
             });
-            // `attach_caller` has no effect unless this future runs inside `on_behalf_of` below.
+            // Add the user to the request. This has an effect only if `on_behalf_of` below has set the current caller.
             delegation::attach_caller(&mut request);
             hafleet_api::client(channel).accept_leave(request).await
         };

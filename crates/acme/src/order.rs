@@ -25,7 +25,7 @@ use crate::validation::ChallengeRecord;
 
 /// How long a new order waits at the [`OrderGate`] for the CA's response to the preceding order.
 const GATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one call polls the CA before it returns [`OrderState::Waiting`].
+/// How long [`CaClient::advance_order`] polls the CA before it returns [`OrderState::Waiting`].
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(200);
 
@@ -48,7 +48,7 @@ pub struct PlacedOrder<'a> {
 pub enum OrderState {
     /// The CA is still validating or issuing. `retry_after` is the time at which the CA asked to be polled again.
     Waiting { retry_after: Option<Timestamp> },
-    /// All names are validated, and finalization needs a key.
+    /// All names are validated. To finalize the order, the caller must advance it again with a key.
     Ready,
     /// The certificate, its chain and its key, as PEM.
     Issued(Confidential),
@@ -89,8 +89,8 @@ enum OrderStatus {
 }
 
 impl CaClient {
-    /// Places an order and returns its URL. `replaces` is the PEM of the certificate that is being renewed; CAs exempt
-    /// such orders from rate limits.
+    /// Places an order and returns its URL. For a renewal, `replaces` is the PEM of the current certificate. CAs exempt
+    /// renewals from rate limits.
     ///
     /// # Errors
     /// Fails if the CA is unreachable or rejects the order. After an account-wide error, this client and its clones
@@ -100,7 +100,7 @@ impl CaClient {
         request: &CertificateRequest,
         replaces: Option<&str>,
     ) -> Result<String, AcmeError> {
-        // The gate stays locked while the CA hangs on an earlier order. After the timeout, proceed without the lock.
+        // An earlier order holds the lock until the CA responds. If that takes too long, proceed without the lock.
         let mut gate = timeout(GATE_TIMEOUT, self.order_gate.lock()).await.ok();
         if let Some(Some(account_error)) = gate.as_deref() {
             return Err(account_error.clone());
@@ -197,7 +197,8 @@ impl CaClient {
                             .map(OrderState::Issued);
                     }
                 }
-                // The CA can reuse an earlier order for the same names. The caller does not have that order's key.
+                // The caller has no key yet, so it did not finalize this order. The CA must have reused an earlier
+                // order for the same names, and that order's certificate is useless without its key.
                 (OrderStatus::Valid, None) => {
                     let message =
                         "the CA returned an order that was already finalized with another key";
@@ -234,7 +235,7 @@ impl CaClient {
         if let Some(error) = self.validation_error(authorizations).await {
             return error;
         }
-        // The kind is `Rejected` whatever the problem type, because polling an invalid order again cannot help.
+        // Always report `Rejected`, even for a temporary problem, because an invalid order can never recover.
         let reason = order.error.as_ref().map(Problem::message);
         let reason = reason.unwrap_or_else(|| "no reason was given".to_owned());
         let message = format!("the CA marked the order as invalid: {reason}");

@@ -1,7 +1,9 @@
 //! Pure functions that compute renewal times and retry delays.
 //!
-//! The renewal time depends only on the certificate, the CA's renewal window and the account key, so every leader
-//! computes the same time. Renewal times are rounded to regular intervals, so that certificates renew in *batches*.
+//! A CA may suggest a period in which to renew a certificate, called the *renewal window* (RFC 9773). The renewal time
+//! depends only on the certificate, that window and the account key, so every leader computes the same time.
+//!
+//! Renewal times are rounded up to a regular interval, so that certificates renew in *batches*.
 
 use hafleet_model::Digest;
 use jiff::{SignedDuration, Timestamp};
@@ -71,8 +73,10 @@ pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
     pick_time(RenewalWindow { start, end }, validity, jitter)
 }
 
-/// Returns [`nominal_time`] rounded up to a multiple of ten minutes. Versions before 0.4.0 reported this time to users,
-/// and an upgrade must not change it. Certificates that those versions ordered use it instead of [`default_time`].
+/// Returns [`nominal_time`] rounded up to a multiple of ten minutes.
+///
+/// This replaces [`default_time`] for certificates that were ordered before version 0.4.0. Those versions have already
+/// shown this renewal time to users, and an upgrade must not change it.
 pub(crate) fn legacy_time(validity: Validity) -> Timestamp {
     const ROUNDING_SECS: i64 = 600;
     let at = nominal_time(validity);
@@ -91,7 +95,7 @@ pub(crate) fn suggested_time(
     if window.start >= end {
         return default_time(validity, jitter);
     }
-    // Clamp the window to the start of the validity period. This is safe, because any past time means "renew now".
+    // Move earlier times up to `not_before`. The effect is the same, because any past time means "renew now".
     let clamp = |at: Timestamp| at.max(validity.not_before);
     pick_time(
         RenewalWindow {
@@ -123,7 +127,7 @@ fn pick_time(window: RenewalWindow, validity: Validity, jitter: Jitter) -> Times
 }
 
 /// Returns the delay after `failures` consecutive failures: 1, 10 and 100 minutes, then a day.
-/// The delay is capped at 1/24 of the certificate's `lifetime`, but the cap is at least one hour.
+/// The delay is at most 1/24 of the certificate's `lifetime` or one hour, whichever is longer.
 pub fn retry_delay(failures: u32, lifetime: SignedDuration) -> SignedDuration {
     let delay = match failures {
         0 | 1 => SignedDuration::from_mins(1),
@@ -202,7 +206,8 @@ mod tests {
 
     #[test]
     fn fleets_renew_at_different_seconds() {
-        // The batch interval is a multiple of 600 s, so the remainders differ only because of each fleet's jitter.
+        // Batches are 1,200 s apart, so all batch times of one fleet have the same remainder modulo 600 s. Different
+        // remainders therefore come only from the fleets' jitter.
         let seconds = (0..100).map(|fleet: u32| {
             let jitter = Jitter::new("certificate", &fleet.to_string());
             default_time(validity(DAY * 90), jitter).as_second() % 600

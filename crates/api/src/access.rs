@@ -20,8 +20,8 @@ pub enum AccessRule {
     Node,
     /// Nodes acting on their own behalf, and users with at least this role.
     NodeOrRole(Role),
-    /// Only nodes acting on behalf of a user with at least this role. The call is about the calling node itself, for
-    /// example to announce that it leaves the fleet. That node must therefore call directly, not through another node.
+    /// Only nodes acting on behalf of a user with at least this role. Such a call is about the calling node itself, for
+    /// example to announce that this node is leaving the fleet. The call must therefore not pass through a third node.
     NodeOnBehalfOf(Role),
 }
 
@@ -75,10 +75,11 @@ pub enum HandledBy {
     /// The node that received the call.
     ThisNode,
     Leader {
-        /// A command, such as `hafleet spec history`, that shows whether the call took effect if its response is lost.
+        /// The command to suggest if the leader's response is lost, such as `hafleet spec history`. Its output shows
+        /// whether the call took effect.
         verify_command: &'static str,
     },
-    /// The node that the request names, or the receiving node if that field is empty.
+    /// The node whose ID is in the request. If the ID is empty, the receiving node handles the call.
     NamedNode {
         /// The protobuf field number of the node ID: 1 or 2.
         field: u32,
@@ -180,7 +181,8 @@ const ADMIN_METHODS: Methods = &[
     ("WatchDeparture", VIEWER, LOCAL),
     ("ForgetNode", ADMIN, LEADER_OVERRIDES),
     ("LeaveFleet", OPERATOR, NODE_IN_FIELD_1),
-    // The next two methods remove and read a node's local configuration, which that node runs instead of the spec.
+    // A node can run a local configuration instead of the spec. `FollowFleet` removes that configuration, and
+    // `GetOwnConfiguration` reads it.
     ("FollowFleet", OPERATOR, NODE_IN_FIELD_1),
     ("GetOwnConfiguration", ADMIN, NODE_IN_FIELD_1),
     ("ReloadNode", OPERATOR, NODE_IN_FIELD_1),
@@ -190,7 +192,8 @@ const ADMIN_METHODS: Methods = &[
         AccessRule::NodeOnBehalfOf(Role::Operator),
         LEADER_OVERRIDES,
     ),
-    // With these two methods, a node sends the leader its discovered Docker servers and its rate-limit counters.
+    // With the next two methods, a node sends the leader its discovered Docker servers and its rate-limit counters.
+    // They are `LOCAL` because the node calls the leader directly.
     ("PublishFound", AccessRule::Node, LOCAL),
     ("ShareCounts", AccessRule::Node, LOCAL),
     // For the next two methods, a node checks team grants against its own copy of the spec, so they need no leader.
@@ -227,6 +230,7 @@ const ADMIN_METHODS: Methods = &[
 const QUERY_METHODS: Methods = &[
     ("Check", VIEWER, LOCAL),
     ("Evaluate", VIEWER, LOCAL),
+    // `GetPart` returns one node's data for a check or query. It is unrelated to the parts of teams.
     ("GetPart", AccessRule::NodeOrRole(Role::Viewer), LOCAL),
 ];
 
@@ -302,8 +306,8 @@ const SPEC_EVALUATING_METHODS: [&str; 3] = ["CheckSpec", "PlanSpec", "PlanPart"]
 const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether a call is audited only if the caller sent a spec. In that case, the handler requests the audit
-    /// record by setting the record's `subject`.
+    /// Returns whether the handler decides if a call is audited. The handler requests an audit record by setting the
+    /// record's `subject`, and does so only if the caller sent a spec.
     pub fn is_audited_if_subject_set(self) -> bool {
         OPTIONAL_SPEC_METHODS.contains(&self.name)
     }

@@ -31,7 +31,8 @@ use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
 use crate::{Failure, delegation, failure};
 
-/// How long a call waits for an election. This plus [`LEADER_TIMEOUT`] must fit within the clients' 30 s timeout.
+/// How long a call waits for a leader to be elected. The sum of this and [`LEADER_TIMEOUT`] must stay below the
+/// clients' 30 s timeout.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(12);
 /// The delay between attempts while leadership is changing.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -120,9 +121,9 @@ where
         let method = access::method(request.uri().path());
         let handled_by = method.map_or(HandledBy::ThisNode, |method| method.handled_by);
         let caller = request.extensions().get::<Caller>();
-        // A call from another node is already routed, because the sender chose this node as the leader. The sender
-        // either forwarded a user's call or made its own. Such a call is not forwarded again, because it would loop if
-        // two nodes each considered the other the leader.
+        // Another node may have sent this call because it considers this node the leader. That node either forwarded a
+        // user's call or made its own. Do not forward such a call again: it would loop if two nodes each considered the
+        // other the leader.
         let allows_nodes =
             method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
         let is_already_routed = caller.is_some_and(|caller| {
@@ -130,7 +131,7 @@ where
             let is_nodes_own_call = allows_nodes && caller.identity.node_id().is_some();
             is_forwarded || is_nodes_own_call
         });
-        // An intermediary does forward an already routed call, because the previous node asked for an extra hop.
+        // The exception is a call whose sender has chosen this node as an intermediary. That call is forwarded again.
         let is_intermediary = request.headers().contains_key(EXTRA_HOP_HEADER)
             && allows_indirect_route(request.uri());
         let inner = self.inner.clone();
@@ -159,7 +160,7 @@ where
     }
 }
 
-/// The role of the node to which a call is forwarded. Only an intermediary may forward the call again.
+/// The kind of node to which a call is forwarded. Only an intermediary may forward the call again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ForwardTo {
     Destination,
@@ -289,8 +290,8 @@ impl BufferedCall {
         intermediaries: Vec<Channel>,
         timeout: Duration,
     ) -> Result<Response<Body>, Status> {
-        // This error is the result if no intermediary is tried. It is `NoLeader` even if `node` is not the leader,
-        // because `NoLeader` signals that the call was not delivered and is safe to retry.
+        // Return this error if no intermediary can be tried. `NoLeader` tells the caller that the call was not
+        // delivered and is safe to retry, so it is used even if `node` is not the leader.
         let partitioned = Failure::NoLeader {
             reason: format!(
                 "{node} is unreachable from this node, and no other node could forward the call: \
@@ -344,7 +345,8 @@ impl BufferedCall {
         headers.extend(HeaderValue::try_from(timeout_text).map(|value| (TIMEOUT_HEADER, value)));
         let transport_error = |error| Status::from_error(Box::new(error));
         let mut response = channel.oneshot(request).await.map_err(transport_error)?;
-        // The audit headers are removed from the response even if the call has no audit context to copy them to.
+        // The response's headers carry details for the audit log. Move them into the call's audit context, or discard
+        // them if the call has no such context.
         let audit = self.head.extensions.get::<AuditContext>();
         audit
             .cloned()

@@ -12,7 +12,7 @@ use aws_sdk_sts::operation::assume_role_with_web_identity::AssumeRoleWithWebIden
 
 const MAX_MESSAGE_CHARS: usize = 4000;
 
-/// The prefix that the SDK repeats for each provider without credentials.
+/// The SDK's error text repeats this prefix for each credential provider that found no credentials.
 const NOT_ENABLED_PREFIX: &str = "the credential provider was not enabled: ";
 
 /// The start of an opaque blob that AWS appends to authorization errors. The blob is several kilobytes long, and only
@@ -30,7 +30,7 @@ type AssumeRoleSdkError = SdkError<AssumeRoleError>;
 pub struct NoCredentials {
     /// The likely cause, the remedy and the messages of all credential providers.
     pub message: String,
-    /// Whether a retry may succeed, because the provider was unreachable or had an internal error.
+    /// Whether a retry may succeed, for example after a timeout, throttling or a server error.
     pub is_transient: bool,
 }
 
@@ -115,7 +115,7 @@ fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static 
 
 /// Returns the hint for a failure of the instance metadata service (IMDS).
 fn imds_hint(error: &CredentialsError) -> Option<&'static str> {
-    // IMDS is the last provider in the default chain, so the last attempt holds its error.
+    // The SDK tries its credential providers in order, and IMDS comes last. The last attempt therefore has its error.
     let attempts = find_source::<ProviderChainError<CredentialsError>>(error);
     let last_attempt = attempts.and_then(|chain| chain.attempts().last());
     let last_error = last_attempt.map(|attempt| format_error_chain(attempt.error()));
@@ -150,7 +150,7 @@ fn sts_hint(error: &CredentialsError) -> Option<&'static str> {
             "cannot assume the role: the caller's policy must allow sts:AssumeRole for it, and the \
              role's trust policy must name the caller as a principal",
         ),
-        // Any other denial comes from `AssumeRoleWithWebIdentity`.
+        // The previous arm handles `AssumeRole`, so these errors come from `AssumeRoleWithWebIdentity`.
         "AccessDenied" | "InvalidIdentityToken" => Some(
             "the role does not trust this identity: its trust policy must name the account's OIDC \
              provider and this service account",
@@ -161,7 +161,8 @@ fn sts_hint(error: &CredentialsError) -> Option<&'static str> {
 
 /// Returns the hint for a problem with the AWS profile. Such problems can be recognized only from the error's text.
 fn profile_hint(details: &str) -> Option<&'static str> {
-    // For an `aws login` session, the SDK's error names the Cargo feature that this binary would need.
+    // The SDK supports `aws login` sessions only with its `credentials-login` feature, which hafleet does not enable.
+    // The SDK's error names that feature.
     if details.contains("credentials-login") {
         return Some(
             "the profile uses an `aws login` session, which hafleet does not support. Export it \
@@ -287,6 +288,7 @@ mod tests {
         for fragment in ["metadata service did not respond", "hop limit", "a role"] {
             assert!(failure.message.contains(fragment), "{}", failure.message);
         }
+        // An unreachable metadata service usually means that the machine is not on EC2, so a retry would not help.
         assert!(!failure.is_transient);
     }
 

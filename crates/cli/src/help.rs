@@ -262,7 +262,7 @@ pub(crate) fn examples(path: &str) -> &'static [&'static str] {
 /// Builds the clap command with customised help. A global option appears only in the help of the command that defines
 /// it, although all subcommands accept the option.
 pub(crate) fn command() -> Command {
-    // `block NETWORK` is the older form of `block add NETWORK`. Hide its arguments.
+    // `block NETWORK` is the older form of `block add NETWORK`. Omit the older form from the help.
     let command = Cli::command().mut_subcommand("block", |block| {
         let block = block.override_usage("hafleet block <COMMAND>");
         block.mut_args(|argument| argument.hide(true))
@@ -307,7 +307,8 @@ fn customize_help(command: Command, path: &mut Vec<String>, inherited: &[GlobalO
             .get_arguments()
             .any(|argument| argument.get_id() == id)
     };
-    // clap would list each inherited option in every subcommand's help. Give this command its own, hidden copy instead.
+    // clap lists an inherited option in every subcommand's help, unless the subcommand has its own option with that ID.
+    // Give this command a hidden copy of each inherited option.
     let inherited_options: Vec<_> = inherited
         .iter()
         .filter(|global| !is_redefined(global.option.get_id()))
@@ -374,7 +375,8 @@ fn help_footer(command: &Command, path: &[String], inherited: &[GlobalOption]) -
     sections.join("\n\n")
 }
 
-/// Hides an inherited option. If the option has a special meaning for the command at `path`, rewords its help instead.
+/// Returns the copy of a global `option` for the command at `path`. The copy is normally hidden. If the option has a
+/// special meaning for that command, the copy stays visible and gets its own help text.
 fn inherited_option(option: Arg, path: &[String]) -> Arg {
     match (path.join(" ").as_str(), option.get_id().as_str()) {
         ("compat update" | "update", "output") => option
@@ -525,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_with_several_options_have_an_example() {
+    fn commands_with_more_than_two_options_have_an_example() {
         let examples: BTreeSet<_> = EXAMPLES
             .iter()
             .map(|(path, _)| (*path).to_owned())

@@ -1,5 +1,5 @@
-//! Finds out whether a follower can access the external resources that the leader cannot, such as DNS zones or
-//! Kubernetes clusters.
+//! If the leader cannot access an external resource, such as a DNS zone or a Kubernetes cluster, this module finds out
+//! whether a follower can.
 //!
 //! The leader gossips a *key* (a digest) for each resource that it cannot access. Each follower probes those resources
 //! and gossips the results. Leadership moves only if a follower's probe succeeded. A resource that no node can access
@@ -28,10 +28,11 @@ use crate::virtual_ip::elastic::read::check_access;
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
 /// The probe interval grows by this much for each live node, because AWS applies one rate limit to the whole account.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
-/// The delay between the first probes of consecutive nodes.
+/// The offset between the first probes of different nodes. The second node waits this long, the third twice as long.
 const STAGGER: Duration = Duration::from_millis(200);
 
-/// The control loop that probes the resources and publishes the results in `NodeReport::aws_access`.
+/// The control loop that probes the resources and publishes the results in `NodeReport::aws_access`. Despite its name,
+/// that field also covers Kubernetes.
 pub struct AccessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
@@ -40,7 +41,7 @@ pub struct AccessLoop {
     ec2: Arc<dyn Ec2Api>,
     kubernetes: Option<Arc<dyn KubernetesApi>>,
     zones: Arc<dyn ZoneLookup>,
-    /// The keys of the resources that the leader could not access in the last round. `None` if this node was leader.
+    /// The keys of the resources that the leader cannot access, as of this loop's last run. `None` on the leader.
     requested: Option<BTreeSet<String>>,
     results: BTreeMap<String, ProbeState>,
 }
@@ -171,8 +172,8 @@ impl Reconcile for AccessLoop {
             Some(keys) => self.probe_requested(&keys, &view).await,
             None => self.results.clear(),
         }
-        // `faults` lists the jobs that failed while this node was the leader. Publish their resources as inaccessible,
-        // together with the probe results.
+        // Publish two kinds of entries. `denied` has the resources that this node failed to access as the leader, and
+        // `probed` has the results of its probes as a follower.
         let denied = faults.keys().filter_map(Job::resource);
         let denied = denied.map(|resource| (resource.key(), false));
         let results = self.results.iter();

@@ -127,6 +127,7 @@ fn containers_are_selected_by_label_and_network() {
         })
     };
     let map = |source| to_endpoints(&source, "app", "docker", &[matching.clone(), other.clone()]);
+    // The matching container is in two networks, so it is skipped unless the source selects one of them.
     let ambiguous = map(source(None));
     assert!(
         ambiguous.endpoints.is_empty() && skip_reasons(&ambiguous)[0].contains("several networks")
@@ -170,6 +171,7 @@ fn merge_drops_duplicate_addresses_and_renames_duplicate_names() {
     let map_server = |id: &str, last_octet| {
         to_endpoints(&source, "app", "file", &[discovered_server(id, last_octet)]).endpoints
     };
+    // `b` repeats the address of the first server, and the second `a` repeats its name.
     let servers = merge([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
     let names: Vec<_> = servers
         .iter()

@@ -22,7 +22,7 @@ pub use quote::{escape_log_format, quote_word};
 pub use server::Server;
 pub use tokenizer::{normalize_whitespace, split, without_comment};
 
-/// The keywords that start a section (Configuration Manual, table of contents, and the list in HAProxy 3.x).
+/// The keywords that start a section, as listed in the Configuration Manual's table of contents and in HAProxy 3.x.
 const SECTION_KEYWORDS: [&str; 21] = [
     "acme",
     "backend",
@@ -73,7 +73,7 @@ impl<'t> Section<'t> {
         self.header.get(1).copied().filter(|name| *name != "from")
     }
 
-    /// Returns the name of the `defaults` section after `from`, if any.
+    /// Returns the `defaults` section that the header names with `from`, such as `base` in `backend app from base`.
     pub fn parent(&self) -> Option<&'t str> {
         let from_clause = self
             .header
@@ -112,7 +112,8 @@ pub fn sections(text: &str) -> Vec<Section<'_>> {
     sections
 }
 
-/// Returns the words of `text` that can affect the proxy `name`. Omits comments and the sections of other proxies.
+/// Returns the words of `text` that can affect the proxy (frontend or backend) called `name`. Omits comments and the
+/// sections of other proxies.
 pub fn words_affecting_proxy<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
     let is_relevant = |section: &Section<'_>| {
         let is_proxy = ["backend", "frontend", "listen"].contains(&section.kind());
@@ -134,8 +135,10 @@ pub fn plain_words(line: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Tracks the settings `T` that proxies inherit. A proxy inherits from the `defaults` section that it names with
-/// `from`. Without `from`, it inherits from the last `defaults` section above it (Configuration Manual, section 4).
+/// Tracks the settings that proxies inherit. `T` holds the settings of one section, in a form that the caller chooses.
+///
+/// A proxy inherits from the `defaults` section that it names with `from`. Without `from`, it inherits from the last
+/// `defaults` section above it (Configuration Manual, section 4).
 #[derive(Debug)]
 pub struct Inheritance<'t, T> {
     named: BTreeMap<&'t str, T>,

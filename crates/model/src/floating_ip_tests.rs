@@ -1,4 +1,5 @@
-//! Tests of `plan`, which gives each address a failover order: its holder, followed by its standbys.
+//! Tests of `plan`, which gives each floating IP a failover order: its holder, followed by its standbys. In these
+//! tests, an address is a small number.
 
 use proptest::prelude::*;
 
@@ -31,7 +32,8 @@ fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
     holders.collect()
 }
 
-/// Returns `(order, cause)` for `address`. The order `"312"` means lb3, lb1, lb2. The cause is empty if nothing moves.
+/// Returns the failover order of `address`, and the reason why the address moves. The order `"312"` means lb3, lb1,
+/// lb2. The reason is empty if the address does not move.
 fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String) {
     let order = &plan[&address];
     let nodes: String = order.nodes.iter().map(|id| &id.as_str()[2..]).collect();
@@ -41,6 +43,7 @@ fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String)
 
 #[test]
 fn address_stays_until_holder_is_ineligible() {
+    // There is a single address, 0. `held_by(3)` means that lb3 holds it before planning.
     let held_by = |number| BTreeMap::from([(0, id(number))]);
     for (eligibility, holders, expected_order, expected_cause) in [
         (
@@ -113,8 +116,8 @@ fn addresses_are_balanced_across_nodes() {
 
 #[test]
 fn capacity_and_assignable_addresses_are_respected() {
-    // lb1 has room for one address, and already holds address 1. lb2 holds address 2, but only address 1 is assignable
-    // to lb2. The plan therefore has no node for addresses 0 and 2.
+    // lb1 has room for one address, and already holds address 1. lb2 may hold only address 1, so it must give up
+    // address 2. No node can therefore take address 0 or 2.
     let mut nodes = hosts(&[InService; 2], 3);
     nodes.get_mut(&id(1)).unwrap().capacity = 1;
     nodes.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
@@ -147,7 +150,7 @@ proptest! {
         prop_assert_eq!(holders_of(&replanned), holders.clone());
         prop_assert!(replanned.values().all(|order| order.cause.is_none()));
 
-        // Among the nodes with the best eligibility, the address counts differ by at most one.
+        // The addresses are spread evenly over the most eligible nodes: their counts differ by at most one.
         let addresses_per_best_node = |holders: &BTreeMap<u8, NodeId>| {
             let best = eligibility.iter().min();
             let best_nodes = (1..=eligibility.len()).filter(|number| eligibility.get(number - 1) == best);

@@ -2,7 +2,8 @@
 //!
 //! - A *sample* is one reading of HAProxy's counters. An *interval* is the traffic between two samples.
 //! - The *history* records the node's normal traffic, and the *baseline* summarises the history.
-//! - After each new revision, an *analysis* raises an *alarm* for each metric that is clearly worse than the baseline.
+//! - A *change* is a new revision of the spec. After each change, an *analysis* raises an *alarm* for each metric that
+//!   is clearly worse than the baseline.
 //! - An *incident* is a period in which a proxy (frontend or backend) fails more requests than usual.
 
 use std::cmp::Reverse;
@@ -28,10 +29,10 @@ const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Replaces [`MIN_ANALYSIS_DURATION`] on a node without traffic.
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// An alarm is *attributable* to a revision only if the regression starts within this time after the revision. A later
-/// regression may be a coincidence. Only a canary can rule that out, by trying the change again.
+/// An alarm is *attributable* to a change only if the regression starts within this time after the change. A later
+/// regression may be a coincidence. A canary can rule that out by retrying the change, but this monitor cannot.
 const MAX_ONSET_SECONDS: f64 = 5.0;
-/// An incident that begins within this time after a change of its proxy is attributed to the change.
+/// An incident records a change as its cause if it begins within this time after a change that affects its proxy.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
 /// How long the history omits traffic after the node stops being a canary.
 const HISTORY_GAP_AFTER_CANARY: Duration = Duration::from_secs(2);
@@ -45,7 +46,8 @@ const OUTAGE_FRACTION: f64 = 0.9;
 /// The maximum number of proxy names in an alarm about lost traffic, so that the alarm fits into gossip.
 const MAX_TRAFFIC_ALARM_NAMES: usize = 4;
 
-/// An entry of `traffic.json`: a proxy, its usual failure ratio, and its incident.
+/// An incident that the agent saves in `traffic.json` across restarts: the proxy, its usual failure ratio, and the
+/// incident itself.
 pub type SavedIncident = (ProxyId, Ratio, Incident);
 
 #[derive(Debug, Default)]
@@ -67,7 +69,8 @@ struct ChangeAnalysis {
     /// Whether the first interval after the change is over. That interval can mix traffic from both revisions.
     is_past_first_interval: bool,
     /// Backends that were failing just before the change and have not recovered yet. They are not analysed, because the
-    /// change may not be the cause: without a reload, HAProxy keeps retrying earlier requests at the old address.
+    /// change may not be the cause. For example, a runtime change may fix a server's address while HAProxy is still
+    /// retrying earlier requests at the old address.
     failing_backends: BTreeSet<ProxyId>,
 }
 
@@ -100,7 +103,8 @@ impl Monitor {
     /// Returns the open incidents, at most one per proxy.
     pub fn incidents(&self) -> Vec<SavedIncident> {
         let incidents = self.proxies.iter().filter_map(|(proxy, health)| {
-            // An unanswered request also gets a 5xx response, so both detectors can report the same failures.
+            // HAProxy itself sends a 5xx response to an unanswered request, so both detectors can report the same
+            // failures.
             let detectors = [&health.errors, &health.unanswered].into_iter();
             let open = detectors
                 .filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
@@ -119,8 +123,10 @@ impl Monitor {
         self.history.baseline()
     }
 
-    /// Starts the analysis of `revision`, which HAProxy has just loaded. A `scope` of `None` skips the analysis.
-    /// Callers pass `None` if the node already ran this revision, either as a canary or before the agent started.
+    /// Starts the analysis of `revision`, which HAProxy has just loaded.
+    ///
+    /// `scope` has the proxies that the change can affect. `None` skips the analysis. Callers pass `None` if the node
+    /// already ran this revision, either as a canary or before the agent started.
     pub fn begin(
         &mut self,
         now: Duration,
@@ -164,7 +170,7 @@ impl Monitor {
             .cloned()
             .collect();
 
-        // If recording of the history is paused, a new revision resumes it.
+        // A new revision ends any current gap in the history, such as the gap after an alarm.
         self.record_from = self.record_from.min(now);
         self.change = Some(ChangeAnalysis {
             started_at: now,
@@ -306,8 +312,8 @@ impl ChangeAnalysis {
     }
 
     fn observe(&mut self, now: Duration, interval: &Interval) {
-        // Skip the first interval, because it mixes the traffic of both revisions. The exception is a reload
-        // (`is_partial`), after which the counters cover only the new revision.
+        // Skip the first interval, because it mixes the traffic of the old and the new revision. Keep it if a reload
+        // has reset the counters (`is_partial`), because they then cover only the new revision.
         let is_first_interval = !self.is_past_first_interval;
         self.is_past_first_interval = true;
         if !is_first_interval || interval.is_partial {
@@ -351,8 +357,9 @@ impl ChangeAnalysis {
 
     fn to_traffic_alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
-        // A user can exempt the alarm by passing one of `names` to `--accept`. The first name is the proxy's own. The
-        // other names are the frontends that route to the proxy, and apply only to an alarm about lost traffic.
+        // A user can exempt the alarm by passing one of `names` to `--accept`. The first name is the proxy's own. For a
+        // backend, the other names are modified frontends that route to it. They exempt only an alarm about lost
+        // traffic (`Metric::Traffic`), so every other alarm keeps just the first name.
         let max_names = if alarm.metric == Metric::Traffic {
             MAX_TRAFFIC_ALARM_NAMES
         } else {
@@ -379,7 +386,10 @@ fn has_unusual_failures(backend: &ProxyId, interval: &Interval, baseline: &Basel
 }
 
 /// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and
-/// supports traffic analysis. An alarm cannot fail the revision if `is_exempt` returns `true` for the alarm's `names`.
+/// supports traffic analysis.
+///
+/// `is_exempt` receives an alarm's `names`, and returns whether the user has exempted the alarm with `--accept`. An
+/// exempt alarm cannot fail the revision.
 pub fn combine(
     revision: Revision,
     reports: &[(&NodeId, Option<&ChangeReport>)],
@@ -393,7 +403,7 @@ pub fn combine(
         .collect();
     let total_load: u64 = revision_reports.iter().map(|(_, report)| report.load).sum();
 
-    // The first alarm that does not fail the revision. It still makes the verdict inconclusive.
+    // The first alarm that is not enough to fail the revision. Such an alarm makes the verdict inconclusive.
     let mut tolerated_alarm = None;
     for (id, report) in &revision_reports {
         for alarm in &report.alarms {

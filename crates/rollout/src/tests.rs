@@ -27,7 +27,7 @@ backends: [{name: big}, {name: small}, {name: green}]
 const FRONTEND: u8 = 0;
 const BACKEND: u8 = 1;
 
-/// Returns the affected proxies (the [`Scope`]) if `from` is replaced with `to` in `SPEC`.
+/// Replaces the text `from` with `to` in `SPEC`, and returns the [`Scope`] of that change: the proxies that it affects.
 fn scope_of_edit(from: &str, to: &str) -> Scope {
     let load = |text: &str| spec::load(text).unwrap().spec;
     assert!(SPEC.contains(from));
@@ -56,7 +56,8 @@ impl Haproxy {
             .for_each(|column| *row.entry(column).or_default() += count);
     }
 
-    /// Adds `count` responses to the column `class`. If `backend` is `None`, the frontend generated the responses.
+    /// Adds `count` responses of a status `class`, such as `hrsp_2xx`. A `backend` of `None` means that the frontend
+    /// generated the responses.
     fn respond(&mut self, backend: Option<&'static str>, class: &'static str, count: u64) {
         self.add(
             FRONTEND,
@@ -164,7 +165,7 @@ impl Node {
     }
 
     /// Runs a rollout on this node alone. The node gets the traffic `old` while it runs the old spec, and `new` while
-    /// it runs the candidate. Proxies named in `accept` are not analysed.
+    /// it runs the candidate. `accept` names the proxies whose regressions are tolerated, as with `--accept`.
     ///
     /// Returns the verdict, and the seconds until the first rollback, if any. A rollback is not final: the canary may
     /// retry the candidate to rule out a coincidence, and can then pass.
@@ -370,7 +371,8 @@ fn canary_is_inconclusive_without_enough_data() {
         Node::after_a_minute_of(normal).run_canary(new_route, &[], normal, normal);
     assert_verdict(&conclusion, Verdict::Inconclusive, "backend green had 0");
 
-    // All requests were denied even before the change. The candidate is not blamed, but a pass needs successes.
+    // All requests were denied even before the change. The candidate does not fail, but it cannot pass without any
+    // successful request.
     let (conclusion, _) =
         Node::after_a_minute_of(denied).run_canary(frontend_change(), &[], denied, denied);
     assert_eq!(conclusion.verdict, Verdict::Inconclusive);
@@ -383,7 +385,7 @@ fn canary_is_inconclusive_without_enough_data() {
 }
 
 #[test]
-fn unreachable_node_never_passes() {
+fn canary_fails_if_its_node_becomes_unreachable() {
     let mut node = Node::after_a_minute_of(normal);
     let mut canary = node.start_canary(frontend_change(), &[]);
     let action = (0..60).find_map(|second| {
@@ -406,7 +408,7 @@ fn unreachable_node_never_passes() {
 }
 
 #[test]
-fn backends_of_an_accepted_frontend_may_lose_their_traffic() {
+fn accepting_a_frontend_tolerates_lost_traffic_at_its_backends() {
     let (conclusion, rollback) =
         Node::after_a_minute_of(normal).run_canary(frontend_change(), &["web"], normal, denied);
     assert_eq!(
@@ -418,11 +420,12 @@ fn backends_of_an_accepted_frontend_may_lose_their_traffic() {
 }
 
 #[test]
-fn change_without_canary_fails_on_5xx_or_lost_traffic_but_not_on_some_4xx() {
+fn change_without_canary_fails_on_5xx_or_lost_traffic() {
     let apply = |traffic| Node::after_a_minute_of(normal).apply(frontend_change(), &[], traffic);
     assert_verdict(&apply(normal), Verdict::Passed, "requests succeeded");
     assert_verdict(&apply(failing), Verdict::Failed, "backend big");
     assert_verdict(&apply(denied), Verdict::Failed, "backend big served 0");
+    // Rejecting only some requests with a 4xx may be intended, so it does not fail the change.
     let blocks_some: Traffic = |haproxy| {
         haproxy.respond(Some("big"), "hrsp_2xx", 68);
         haproxy.respond(Some("small"), "hrsp_2xx", 2);
@@ -487,6 +490,8 @@ fn runtime_change_is_not_blamed_for_retries_of_earlier_requests() {
         normal(haproxy);
         haproxy.add(BACKEND, "big", &["wretr"], 200);
     };
+    // Runs the traffic `before`, and then applies a runtime change. Connection retries (`wretr`) continue for
+    // `retry_seconds` after that change.
     let verdict = |before: Traffic, retry_seconds: u32| {
         let mut node = Node::after_a_minute_of(normal);
         node.apply(frontend_change(), &[], before);
@@ -587,7 +592,7 @@ fn steadily_failing_connections_are_gossiped() {
         haproxy.add(BACKEND, "big", &["wretr"], 5);
     };
     let mut node = Node::after_a_minute_of(normal);
-    // Ten seconds of retries are not enough for a report. A backend that is passed by name is always reported.
+    // Ten seconds of retries are not enough to report `big`. `small` is reported only because the caller requests it.
     node.run(10, retried);
     assert_eq!(node.monitor.backend_reports(&BTreeSet::new()), []);
     assert_eq!(node.monitor.backend_reports(&["small"].into()).len(), 1);
@@ -624,6 +629,7 @@ fn scope_of_a_haproxy_cfg_edit_is_derived_from_the_edited_section() {
         [ProxyId::backend("a")].into()
     );
     assert_eq!(between("retries 1", "retries 1 # why"), Scope::default());
+    // `gainers` are the proxies that gain a route.
     assert_eq!(
         between("default_backend a", "default_backend b").gainers,
         [ProxyId::backend("b")].into()
@@ -635,6 +641,7 @@ fn scope_of_a_haproxy_cfg_edit_is_derived_from_the_edited_section() {
 fn scope_covers_every_line_of_a_raw_entry() {
     let with_raw = r#"raw: ["option httplog\nbind :81\nuse_backend green if { path /g }"]"#;
     let scope = scope_of_edit("binds:", &format!("{with_raw}\n    binds:"));
+    // The second line changes the binds of `web` (`rebound`), and the third line adds a route to `green` (`gainers`).
     assert_eq!(scope.rebound, [ProxyId::frontend("web")].into());
     assert_eq!(scope.gainers, [ProxyId::backend("green")].into());
 }

@@ -52,7 +52,7 @@ impl RowKind {
 /// An error from parsing a statistics page. Row numbers start at 1 and exclude the header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StatisticsError {
-    /// The text does not start with the header. The value is the start of the text.
+    /// The text does not start with the header. Holds the first 40 characters of the text.
     #[error("expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}")]
     NoHeader(String),
     #[error("missing column {0}")]
@@ -192,8 +192,8 @@ impl<'a> Row<'a> {
         self.field("status").unwrap_or_default()
     }
 
-    /// Returns whether the server's first health check is pending. Until that check finishes, `status` shows only
-    /// whether the server receives traffic, not whether it is healthy.
+    /// Returns whether the server's first health check is pending. Until that check finishes, a `status` of `UP` means
+    /// only that the server receives traffic, not that it is healthy.
     pub fn is_untested(self) -> bool {
         self.field("check_status").is_some_and(is_untested)
     }

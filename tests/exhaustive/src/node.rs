@@ -26,7 +26,8 @@ pub(crate) struct Node {
     fingerprint: u64,
     /// `None` unless this node considers itself the leader.
     pub(crate) leader_term: Option<Term>,
-    /// The term in which this node, as leader, has collected the *head* (newest revision) of each node in a quorum.
+    /// Before a leader writes, it collects the *head* (newest revision) of each node in a quorum. This is the term in
+    /// which this node has done so.
     pub(crate) prepared_term: Option<Term>,
 }
 
@@ -81,7 +82,7 @@ impl Node {
         self.fingerprint = hasher.finish();
     }
 
-    /// Runs `operation`, which may modify the documents. The disk is copied first, because other states share it.
+    /// Runs `operation`, which may modify the documents. The disk is copied first, because other model states share it.
     pub(crate) fn update<T>(&mut self, operation: impl FnOnce(&Documents) -> T) -> Option<T> {
         let disk = Arc::new(MemoryStorage::clone(&self.disk));
         let result = operation(&load(&disk)?);
@@ -125,8 +126,9 @@ impl Node {
         lineage.unwrap_or_default()
     }
 
-    /// Runs one repair step, which fetches a revision from `other`. Returns `None` if nothing is fetched. `index` is
-    /// this node's index, and `peer` is the index of `other`.
+    /// Runs one repair step, in which this node fetches a revision from `other`. Returns `None` if nothing is fetched.
+    ///
+    /// The model numbers its nodes: this node is `index`, and `other` is `peer`.
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
         let leader_term = None;
         let view = view_of(index, leader_term, [(peer, other.head())])?;
@@ -139,7 +141,7 @@ impl Node {
             return None;
         };
 
-        // This call selects the peer to fetch from. The result is unused, because `other` is the only candidate.
+        // `next_holder` selects a peer that has the revision. That peer can only be `other`, so discard the result.
         fetch.next_holder(index_of)?;
         let revision_id = fetch.revision_id();
         let fetched =

@@ -133,7 +133,7 @@ impl MemoryNetwork {
         }
     }
 
-    /// Heals all partitions. A connection that lost data during the partition stays broken.
+    /// Heals all partitions, and delivers the deferred closes. A connection that lost data in a partition stays broken.
     pub fn heal(&self) {
         for host in lock(&self.shared.hosts).values() {
             host.side.store(0, Ordering::Relaxed);
@@ -180,7 +180,7 @@ impl MemoryInterface {
             identity: self.host.identity.clone(),
             remote: self.host.address,
             addresses: Vec::new(),
-            // There is no TLS, so the certificate is never read.
+            // An empty placeholder. This network has no TLS, so the certificate is never read.
             certificate: Arc::new(Vec::new().into()),
             via: None,
         };

@@ -146,12 +146,12 @@ impl Route53Recorder {
         self.shared.batches().clone()
     }
 
-    /// Asserts that no write of a superseded leader was applied. For each DNS name:
+    /// Asserts that no write of a superseded leader was applied. For each DNS name, the applied batches must satisfy:
     ///
     /// - Every batch that changes the name also changes its ownership record.
-    /// - The ownership value that a batch deletes is the value that the previous batch created.
+    /// - A batch deletes the same value of the ownership record that the previous batch created.
     /// - The term never decreases, and each term has only one writer.
-    /// - No ownership value is reused.
+    /// - No value of the ownership record is reused.
     #[track_caller]
     pub fn assert_fenced(&self) {
         let batches = self.batches();
@@ -354,7 +354,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     }
 }
 
-/// Serves one connection until either side closes it. An error means that the peer closed it.
+/// Serves one client connection until it closes. The caller ignores errors, which usually mean a closed connection.
 fn serve_connection(connection: &TcpStream, sender: IpAddr, shared: &Shared) -> io::Result<()> {
     connection.set_nonblocking(false)?;
     let mut requests = BufReader::new(connection.try_clone()?);

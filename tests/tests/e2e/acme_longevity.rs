@@ -15,7 +15,7 @@ const DOMAINS: usize = 300;
 const DAYS: i32 = 120;
 /// The days on which the CA is down. The first certificates are valid for 90 days, so their renewal is due on day 60.
 const OUTAGE_DAYS: std::ops::Range<i32> = 58..65;
-/// The number of orders that the account placed before the test. With these, the test exceeds the CA's 300-order limit.
+/// The number of orders that the account placed before the test. They push the total above the CA's limit of 300.
 const EARLIER_ORDERS: usize = 100;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 const ORDERS_TIMEOUT: Duration = Duration::from_secs(300);
@@ -81,8 +81,8 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
         acme.advance_clocks(HOUR * 24);
         acme.restart_leader();
         wait_current_or_backing_off(&acme);
-        // Check a tenth of the good names each day, so that each name is checked every ten days. A certificate with 20
-        // days left cannot expire between two checks.
+        // Check a tenth of the good names each day, so that each name is checked every ten days. Each check requires 20
+        // days of remaining validity, so no certificate can expire unnoticed between two checks.
         for number in good
             .iter()
             .skip(day.unsigned_abs() as usize % 10)
@@ -105,6 +105,7 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     wait_problem_lists_certificates(&acme, "certificate-missing", &broken);
     wait_problem_lists_certificates(&acme, "certificate-late", &[]);
     let (limits, ca) = (limits.lock().unwrap(), acme.ca.state());
+    // The fleet never hit a limit again before that limit's `Retry-After` time.
     assert_eq!(limits.exceeded_twice, Vec::<String>::new());
     assert_eq!(
         limits.exceeded.len(),
@@ -149,7 +150,7 @@ fn is_future(acme: &AcmeFleet, time: Option<i64>) -> bool {
 /// Waits until each certificate is either current (not due for renewal) or waiting for a retry.
 fn wait_current_or_backing_off(acme: &AcmeFleet) {
     wait_orders(acme, |_, order| {
-        // A failed preflight check is retried too soon for `is_future` to detect the backoff. Match the error instead.
+        // The backoff after a failed preflight check is too short for `is_future` to detect. Match its error instead.
         let fails_preflight =
             order.problem.contains("no A or AAAA") || order.problem.contains("not an HAProxy");
         fails_preflight

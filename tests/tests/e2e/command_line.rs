@@ -326,7 +326,7 @@ fn import_reads_a_directory_with_utf16_and_crlf_files() {
     let path = dir.display().to_string();
 
     let client = local_client(&scratch);
-    // The import succeeds. `expect_failure` with status 0 serves only to check the note on stderr.
+    // Despite its name, `expect_failure` only checks the exit status and stderr. Here it expects success and a note.
     let imported = client
         .run(&["spec", "import", &path])
         .expect_failure(0, &["20.cfg:6: listen stats: kept as raw text, because"]);
@@ -380,7 +380,8 @@ fn import_includes_referenced_files() {
         "haproxy.cfg:6: frontend web: `bind :443` is kept as a raw line: /etc/ssl/shop.pem is not in",
         "haproxy.cfg:10: key.pem was not imported and must exist on each node: the file contains a private key",
     ]);
-    // `lists/blocked` and `blocked` have the same file name, so the latter gets its directory, `conf`, as a suffix.
+    // `lists/blocked` and `blocked` have the same file name. The import therefore adds the directory's name to the
+    // second one: `blocked-conf.lst`.
     // Small files are inlined, but the spec refers to the large map by path.
     let files = &spec["files"];
     assert_eq!(files["blocked.lst"], "192.0.2.1\n");

@@ -103,7 +103,7 @@ fn replacing_elb_instances_takes_effect_immediately() {
     fleet.apply(1, &spec(&old_id, 8101));
     fleet.wait_routes_to(&fleet.node_numbers(), &[old_server]);
     // The new spec replaces all servers. Discovery normally delays such a mass removal until further polls confirm it
-    // (`shrink_confirm`). That delay must not apply to an instance list in the spec.
+    // (the `shrink_confirm` setting). That delay must not apply here, because the spec itself lists the instances.
     let started = std::time::Instant::now();
     fleet.apply(1, &spec(&new_id, 8102));
     fleet.wait_routes_to(&fleet.node_numbers(), &[new_server]);
@@ -162,7 +162,7 @@ fn discovered_containers_are_kept_while_their_agent_is_down() {
     docker.run("s3", &["hafleet.backend=app"]);
     fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2", "s3"]);
 
-    // A new leader must not remove the containers while it waits for the Docker node to report them again.
+    // A new leader must keep the containers as servers while it waits for the Docker node to report them again.
     let leader = fleet.wait_leader();
     let revision_before = fleet.endpoints_revision(docker_node);
     fleet.kill_agent(leader);

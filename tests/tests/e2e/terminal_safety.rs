@@ -62,13 +62,14 @@ fn untrusted_text_is_escaped() {
     let (fleet, _server) = fleet_with_malicious_server();
     let client = fleet.client();
 
-    // Store the control sequences as `-m` comments. Then pass them as invalid arguments, which error messages echo.
+    // Store the control sequences in the fleet, as the `-m` comments of two overrides.
     client
         .run(&["server", "maint", "app/s0", "-m", CONTROL_SEQUENCES])
         .expect_code(0);
     client
         .run(&["node", "drain", "n1", "-m", CONTROL_SEQUENCES])
         .expect_code(0);
+    // Pass the control sequences as invalid arguments, which error messages echo.
     for args in [
         &["dns", "release", CONTROL_SEQUENCES][..],
         &["node", "drain", CONTROL_SEQUENCES],
@@ -116,9 +117,10 @@ fn untrusted_text_is_escaped() {
     // The interactive `hafleet top` also escapes the control sequences.
     let mut terminal = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
     terminal.wait_for_text("app/s2");
-    // Filter the list for `s2`. The next Enter opens that server's last health check result.
+    // Type `/s2` and Enter, which filters the server list for `s2`.
     terminal.press("/s2\r");
-    // Retry, because HAProxy clears the result when the next health check starts.
+    // A second Enter shows the server's last health check result. Keep pressing Enter, because HAProxy clears that
+    // result whenever a new check starts.
     wait_until("the last check result is shown", FLEET_TIMEOUT, || {
         terminal.press("\r");
         terminal.screen().contains("owned\\u0007")
@@ -184,7 +186,8 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     assert_eq!(fleet.spec_revision(1), first_revision);
     assert!(runs_without_prompt(&["server", "remove", "app/s0"]));
 
-    // The command proceeds after a `y` or with `--yes`. JSON output and scripts never prompt.
+    // `apply` proceeds if the user types `y` or passes `--yes`. It never prompts with `--output json` or without a
+    // terminal. Each rollback restores the original spec for the next attempt.
     assert_eq!(answer_prompt(&apply, port_warning, "y\n"), Some(0));
     let rollback = ["rollback", first_revision.as_str()];
     client.run(&rollback).expect_code(0);

@@ -1,8 +1,11 @@
 //! Records the results of one certificate's preflight checks and order tasks.
 //!
-//! A *preflight check* tests whether an ACME challenge would succeed. An order is *pending* from when a CA accepts it
-//! until the certificate is downloaded. Each CA is identified by its *directory* URL. In stored records, `is_exposed`
-//! means that the key may be compromised.
+//! A *preflight check* tests whether an ACME challenge would succeed. Its outcome is *confirmed* if every name leads to
+//! this fleet, and *inconclusive* if no name failed but some were unreachable.
+//!
+//! An *order task* places or polls an order. An order is *pending* from when a CA accepts it until the certificate is
+//! downloaded. Each CA is identified by its *directory* URL. In stored records, `is_exposed` means that the key may be
+//! compromised.
 
 use hafleet_identity::Bundle;
 use hafleet_model::secrets::{BackoffCause, IssuanceRecord, OrderBackoff, PendingOrder};
@@ -33,15 +36,17 @@ const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
 /// How many times a changed preflight outcome may end a backoff early. Without a limit, flapping DNS would cause
 /// endless orders.
 const MAX_EARLY_RETRIES: u32 = 4;
-/// Replaces [`MAX_EARLY_RETRIES`] if the preflight outcome is inconclusive. Such an outcome counts as changed whenever
-/// the resolved addresses change, and some CDNs return different addresses for every lookup.
+/// The stricter limit that replaces [`MAX_EARLY_RETRIES`] after an inconclusive outcome. Such an outcome counts as
+/// changed whenever the resolved addresses change, and some CDNs return different addresses for every lookup.
 const MAX_INCONCLUSIVE_RETRIES: u32 = 2;
 /// The backoff after a CA issues an unusable certificate. Let's Encrypt allows one duplicate certificate per 34 hours.
 const DELAY_AFTER_UNUSABLE: SignedDuration = SignedDuration::from_hours(36);
 
 impl ManagedCertificate {
-    /// Records a preflight outcome. If the outcome has changed since the last order attempt, a user may have fixed DNS.
-    /// A confirmed or inconclusive outcome then ends any backoff that a failed challenge caused.
+    /// Records a preflight outcome, and may end the backoffs that failed challenges have caused.
+    ///
+    /// The backoffs end if the outcome has changed since the last order attempt, and is now confirmed or inconclusive.
+    /// Such a change suggests that a user has fixed DNS.
     pub(super) fn record_preflight(&mut self, outcome: PreflightOutcome, now: Timestamp) {
         self.preflight.record(outcome, now);
         let progress = &mut self.progress;
@@ -74,10 +79,12 @@ impl ManagedCertificate {
             // next backoff lasts minutes instead of a day.
             backoff.failures = backoff.failures.min(1);
         }
+        // Retry without ordering from the CA's staging environment first.
         self.is_expedited = true;
     }
 
-    /// Ignores the result if the spec now requests a different certificate, or no longer lists `ca` for it.
+    /// Records the result of an order task. Ignores the result if the spec has since changed the requested certificate,
+    /// or has removed `ca` from the certificate's `issuers`.
     pub(super) fn record_order(
         &mut self,
         ca: &Ca,
@@ -149,7 +156,7 @@ impl ManagedCertificate {
         self.next_poll = Some((now + interval, reason.to_owned()));
     }
 
-    /// Accepts `bundle` for storage, unless it is unusable or not valid yet.
+    /// Queues the issued certificate for storage in the secrets, unless it is unusable or not valid yet.
     fn record_issued(&mut self, directory: &str, bundle: Bundle, now: Timestamp) {
         let leaf = bundle.leaf();
         if let Err(reason) = self.check_usable(&bundle, now) {
@@ -182,7 +189,7 @@ impl ManagedCertificate {
 
     /// Returns whether `now` is within the first third of the stored certificate's lifetime.
     fn is_early_renewal(&self, now: Timestamp) -> bool {
-        // Only a scheduled renewal can count as early, not a required replacement.
+        // A certificate that had to be replaced regardless of the renewal schedule does not count as renewed early.
         if self.needs_replacement {
             return false;
         }
@@ -202,7 +209,8 @@ impl ManagedCertificate {
                 leaf.not_after
             ));
         }
-        // `record_issued` waits for a certificate to become valid, but it cannot wait longer than `ORDER_TIMEOUT`.
+        // If the certificate is not valid yet, `record_issued` keeps the order pending. An order is abandoned after
+        // `ORDER_TIMEOUT`, so a certificate that becomes valid later than that is unusable.
         if leaf.not_before > now + ORDER_TIMEOUT {
             return Err(format!(
                 "it is not valid before {}; check the leader's clock",
@@ -248,7 +256,8 @@ impl ManagedCertificate {
         } else {
             (self.progress.pending, self.next_poll) = (None, None);
         }
-        // For an account-wide error, `Connections::record_order` starts a backoff for the whole CA instead.
+        // Start a backoff for this certificate, unless the error affects the whole account. For such an error,
+        // `Connections::record_order` starts a backoff for all certificates of the CA.
         if !error.kind.affects_account() {
             self.back_off(directory, error, now);
         }

@@ -44,7 +44,7 @@ pub use telemetry::{AuditConfig, LogConfig, LogFormat, StatsdConfig, StatsdForma
 use dns_keys::DnsKeySection;
 use node::AddressesConfig;
 
-/// The prefix of environment variables that override keys. In their names, `__` separates a section from its key.
+/// The prefix of environment variables that override settings. In their names, `__` separates a section from a setting.
 const ENVIRONMENT_PREFIX: &str = "HAFLEET_AGENT_";
 pub const DEFAULT_PORT: u16 = 7440;
 /// A lower bound that keeps a CPU-starved node from being declared dead.
@@ -52,7 +52,7 @@ const MIN_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_millis(500);
 /// An upper bound that keeps failure detection from taking minutes.
 const MAX_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_secs(10);
 
-/// The agent configuration, with all defaults applied, including those that depend on other keys.
+/// The agent configuration, with all defaults applied, including those that depend on other settings.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
@@ -74,7 +74,8 @@ pub struct Config {
     /// serves traffic.
     #[serde(default)]
     pub witness: bool,
-    /// How long shutdown waits for this node to be removed from DNS. Set this if HAProxy stops with the agent.
+    /// How long the agent's shutdown waits for this node to be removed from DNS. This is useful if HAProxy stops
+    /// together with the agent.
     pub drain_on_stop: Option<TimeSpan>,
     /// How long a dead node remains a member.
     member_retention: Option<TimeSpan>,
@@ -165,7 +166,7 @@ impl Config {
     /// `HAFLEET_AGENT_LOG__FORMAT` sets `log.format`.
     ///
     /// # Errors
-    /// Returns all errors, each with its source, the key, the invalid value and the allowed values.
+    /// Returns all errors. Each names its file or variable, the setting, the invalid value and the allowed values.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let file_error = match path.metadata() {
             Ok(metadata) if metadata.is_file() => None,
@@ -188,7 +189,7 @@ impl Config {
                     .collect(),
             )
         })?;
-        let messages = config.validate_and_load_keys();
+        let messages = config.validate_settings_and_load_dns_keys();
         if !messages.is_empty() {
             let messages = messages.into_iter();
             let messages = messages.map(|message| format!("{}: {message}", path.display()));
@@ -227,8 +228,10 @@ impl Config {
         SocketAddr::new(self.listen, self.issuer.port)
     }
 
-    /// Returns the public, private and IPv6 addresses to publish in DNS. A witness has no addresses. An address that is
-    /// not configured defaults to `haproxy.address` if the IP versions match (`public` and `private` are IPv4).
+    /// Returns the public, private and IPv6 addresses to publish in DNS. A witness has no addresses.
+    ///
+    /// If `haproxy.address` is IPv4, it is the default for the public and private addresses. If it is IPv6, it is the
+    /// default for the IPv6 address.
     pub fn addresses(&self) -> BTreeMap<NodeAddress, ValueSource<IpAddr>> {
         if self.witness {
             return BTreeMap::new();
@@ -279,7 +282,7 @@ impl Config {
         self.data_dir.join("identity")
     }
 
-    fn validate_and_load_keys(&mut self) -> Vec<String> {
+    fn validate_settings_and_load_dns_keys(&mut self) -> Vec<String> {
         let mut errors = Vec::new();
         if self.port == 0 {
             errors.push("port: 0 is not allowed; use a port from 1 to 65535".into());
@@ -325,7 +328,7 @@ impl Config {
     }
 }
 
-/// Adds the defaults that depend on the host or on other keys.
+/// Adds the defaults that depend on the host or on other settings.
 fn with_dependent_defaults(figment: Figment) -> Figment {
     let host = rustix::system::uname();
     let data_dir = figment.extract_inner("data_dir");
@@ -333,7 +336,7 @@ fn with_dependent_defaults(figment: Figment) -> Figment {
     // The `UNSPECIFIED` fallback never takes effect: a missing or invalid `address` makes deserialization fail later.
     let address = figment.extract_inner("address");
     let address: IpAddr = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    // `join` sets a key only if the file and the environment do not.
+    // `Figment::join` applies a default only if neither the file nor the environment has that setting.
     figment
         .join(Serialized::default(
             "node_id",

@@ -120,7 +120,7 @@ impl HealthSnapshot<'_> {
                 nodes: vec![id.to_string()],
                 ..problem
             };
-            // A drained node gets no new clients, so few clients are affected.
+            // A failure on a drained node is only a warning, because that node gets no new clients.
             let level = match self.is_drained(report) {
                 true => Level::Warning,
                 false => Level::Critical,
@@ -175,12 +175,13 @@ impl HealthSnapshot<'_> {
     /// Reports a node that does not run the latest spec or server list. Only the first applicable cause is reported.
     fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
+        // `local_config` is set if the node is meant to run something other than the fleet's spec. On a canary, that is
+        // the rollout's candidate. On any other node, it is a configuration that a user has set.
         if let Some(local_config) = &report.local_config {
             if report.canary.is_none() {
                 return Some(local_config_problem(id, local_config));
             }
-            // On a canary, `local_config` describes the rollout's candidate. A failure to apply the fleet's spec takes
-            // precedence over a failure to apply the candidate, and is reported below.
+            // If the canary has failed to apply the fleet's spec, `failed_spec_problem` below reports that instead.
             if !matches!(report.apply, ApplyState::Failed { .. }) {
                 return failed_candidate_problem(id, local_config);
             }
@@ -250,7 +251,7 @@ fn local_config_problem(id: &NodeId, local_config: &LocalConfiguration) -> Probl
 }
 
 fn failed_candidate_problem(id: &NodeId, candidate: &LocalConfiguration) -> Option<Problem> {
-    // Report only a failure. A healthy canary is already covered by the problem with the ID `rollout`.
+    // Report only a failure. Another problem, with the ID `rollout`, already shows that a rollout is in progress.
     let error = candidate.error.as_ref()?;
     Some(Problem {
         cause: truncate_text(error),

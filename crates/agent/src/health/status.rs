@@ -70,7 +70,7 @@ pub(crate) async fn node(
     source: &StatusSource,
     request: Request<v1::GetNodeRequest>,
 ) -> RpcResult<v1::NodeDetail> {
-    // The ID is only validated, because `Relay` has already routed the call to the node that it names.
+    // `Relay` has already routed the call to the requested node. The handler only needs to reject an invalid ID.
     validate_node_id(&request.get_ref().node_id)?;
     let view = source.fleet.view();
     let status = source.status(&view);
@@ -101,8 +101,10 @@ pub(crate) async fn node(
     }))
 }
 
-/// Lists the HAProxy processes that reloads have replaced, oldest first. `observed` comes from the data plane's last
-/// poll. `counters` was read after that poll, so a process that only `counters` lists was just replaced and has age 0.
+/// Lists the HAProxy processes that reloads have replaced, oldest first.
+///
+/// `observed` comes from the data plane's last poll, and `counters` is more recent. A process that appears only in
+/// `counters` was replaced after that poll, and is listed with age 0.
 fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec<v1::OldProcess> {
     let current_connections = |pid: u32| {
         counters
@@ -219,8 +221,8 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.canary.is_some() && !is_designated_canary {
-                // This former canary still reports a candidate. API clients do not wait for a node that shows a
-                // candidate. Hide the candidate, so that they wait until the node runs the fleet's spec again.
+                // The rollout has ended for this node, but its report still shows the candidate. Hide the candidate. An
+                // API client that waits for all nodes to run the fleet's spec would otherwise skip this node.
                 status.own_configuration = None;
                 status.tries.clear();
             }

@@ -3,8 +3,10 @@
 //! No leader is involved. CRLs are signed and cumulative, so any node can accept them from any other, even during a
 //! network partition.
 //!
-//! An `authority` is the ID of the CA that signed a CRL. A node usually has one CRL per CA. However, two copies of a
-//! CA's key can sign CRLs independently. If neither CRL includes the other's revocations, the node keeps both.
+//! An `authority` is the ID of the CA that signed a CRL. A CA gives each new CRL a higher sequence *number*.
+//!
+//! A node usually has one CRL per CA. However, two copies of a CA's key can sign CRLs independently. If neither CRL
+//! includes the other's revocations, the node keeps both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -127,8 +129,8 @@ impl RevocationStore {
         };
         self.persist(list.signer(), updated.lists_from(list.signer().as_str()))?;
         let was_applied = self.credentials.add_crl(list.der())?;
-        // `revoked` counts individually revoked certificates. `holders` counts the users and nodes whose certificates
-        // are all revoked up to a cutoff time.
+        // `revoked` counts individually revoked certificates. A CRL can also revoke all certificates that a user or
+        // node received before a cutoff time. `holders` counts those users and nodes.
         tracing::info!(
             authority = %list.signer(),
             number = list.number(),
@@ -142,8 +144,10 @@ impl RevocationStore {
     /// Replaces the CRL files of `authority` with `lists`, which are ordered newest first.
     ///
     /// The newest CRL goes to `AUTHORITY.crl`, the only file that older agents read. Every other CRL goes to
-    /// `AUTHORITY-DIGEST.crl`. The previous content of `AUTHORITY.crl` may be one of those other CRLs. They are
-    /// therefore written first, so that a crash loses nothing.
+    /// `AUTHORITY-DIGEST.crl`.
+    ///
+    /// `AUTHORITY.crl` is written last, because its old content may be a CRL that is still needed. That CRL is then
+    /// already saved under its new name, so a crash cannot lose it.
     fn persist(&self, authority: &CaId, lists: &[Arc<RevocationList>]) -> Result<(), AddCrlError> {
         let path_of = |name: String| self.directory.join(name);
         let mut current_paths = Vec::new();
@@ -238,14 +242,15 @@ impl RevocationStore {
 
 /// The control loop that fetches CRLs from peers and announces this node's CRLs.
 ///
-/// Its *startup check* first queries all peers, so that this node accepts no document from a revoked node (I11).
+/// The loop begins with a *startup check*, which fetches the CRLs of all peers. This node accepts no documents until
+/// that check finishes, so it cannot accept any from a revoked node (I11).
 pub(crate) struct RevocationLoop {
     store: RevocationStore,
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     /// Tracks which peers have responded to the startup check, and how long to wait for the others.
     startup_query: RevocationQuery,
-    /// The digests that peers gossiped for CRLs that this node has already fetched. These CRLs are not fetched again.
+    /// Each peer gossips a digest of its CRLs. These are the digests whose CRLs this node has already fetched.
     merged_digests: BTreeSet<Digest>,
 }
 
@@ -285,8 +290,7 @@ impl RevocationLoop {
         matches!(result, Ok(Ok(())))
     }
 
-    /// Advances the startup check by fetching CRLs from the connected peers. This node accepts no documents until the
-    /// check finishes.
+    /// Advances the startup check by fetching CRLs from the connected peers.
     ///
     /// Returns the remaining time to wait for other peers, if a timeout is running.
     async fn run_startup_check(&mut self) -> Option<Duration> {
@@ -299,8 +303,9 @@ impl RevocationLoop {
                 self.startup_query.record_response(node, now);
             }
         }
-        // A node that has a spec may be the fleet's only node, so it must not wait forever for a peer. The spec cannot
-        // have come from a peer during this check: the node stored it in an earlier run, or has just written it.
+        // Start the timeout if this node has a spec. It may be the fleet's only node, and must not wait forever for a
+        // peer. A revoked peer cannot trigger this, because no documents are accepted during the check. The node either
+        // stored the spec in an earlier run, or has just written it.
         if self.cluster.document(DocumentKind::Spec).borrow().is_some() {
             self.startup_query.start_timeout(now);
         }
@@ -355,8 +360,11 @@ pub(crate) struct CrlSource {
 
 /// Returns the peers to fetch CRLs from. An empty result means that this node is up to date.
 ///
-/// A peer qualifies if it has a higher CRL number than this node (`local`). A peer with the same number qualifies if
-/// its digest differs from this node's. The exception is a digest in `merged`, whose CRLs were already fetched.
+/// `local` has this node's CRLs. For each CA, a peer qualifies in either of these cases:
+///
+/// - Its CRL number is higher than the local one.
+/// - The numbers are equal, but the peer's digest differs from the local one. Digests in `merged` do not count, because
+///   their CRLs were already fetched.
 pub(crate) fn crl_sources(
     view: &View,
     local: &Revocations,

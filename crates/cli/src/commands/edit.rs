@@ -110,8 +110,8 @@ fn leader_ignored_feed(response: &v1::WriteSpecResponse) -> bool {
     let Some(revision) = &response.revision else {
         return false;
     };
-    // `file put --feed` marks a file update as automated, so that rollbacks do not revert it. A leader that supports
-    // `--feed` sets `feed_file` in the new revision. If that field is empty, the leader ignored the option.
+    // `hafleet file put --feed` also submits an edit. `--feed` marks that edit as automated, so that rollbacks do not
+    // revert it. A leader that supports `--feed` sets `feed_file` in the new revision.
     let has_new_content = !response.unchanged && revision.digest != revision.parent_digest;
     has_new_content && revision.feed_file.is_empty()
 }
@@ -138,8 +138,8 @@ fn spec_after_removal(current: &Spec, edit: &v1::SpecEdit) -> Spec {
     spec
 }
 
-/// Parses `ADDRESS:PORT` and `KEY=VALUE` arguments into a JSON object of spec fields. Returns an empty string if there
-/// are none.
+/// Parses `ADDRESS:PORT` and `KEY=VALUE` arguments into a JSON object of spec fields. Returns an empty string if `args`
+/// is empty.
 fn parse_fields(args: &[String]) -> Result<String, Failure> {
     let mut fields = Map::new();
     for arg in args {

@@ -28,7 +28,7 @@ use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::Printer;
 use crate::{identity, prompt, systemd};
 
-/// The directory of the node's identity, in which the agent renews its certificate.
+/// The node's identity directory. The agent also writes renewed certificates there.
 const NODE_IDENTITY_DIR: &str = "/var/lib/hafleet/identity";
 const SECONDS_PER_DAY: u64 = 86_400;
 /// The lifetime of certificates that the root CA issues.
@@ -182,8 +182,8 @@ fn find_unmanaged_haproxy() -> Option<String> {
     })
 }
 
-/// Handles `init` on a machine that is already a node. With `--join`, replaces the node's certificate if that
-/// certificate is unusable or the fleet rejects it. Fails without `--join`, or if the certificate still works.
+/// Replaces the certificate of a machine that is already a node. Requires `--join`, and a current certificate that
+/// either cannot be loaded or is rejected. In all other cases, fails because the machine is already initialised.
 async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let config = Config::load(Path::new(AGENT_CONFIG_PATH)).map_err(Failure::invalid)?;
     let node = &config.node_id;
@@ -295,7 +295,8 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
         vec![address],
         Path::new(NODE_IDENTITY_DIR),
     )?;
-    // Save the intermediate CA in the node's identity directory. Once started, the agent stores that CA in the fleet.
+    // Save the intermediate CA in the node's identity directory. When the agent starts, it stores that CA in the
+    // fleet's secrets.
     intermediate_ca::stage(
         &intermediate_ca::create(&root_ca, ca_dir)?,
         Path::new(NODE_IDENTITY_DIR),
@@ -368,7 +369,7 @@ async fn join_fleet(host: &str, args: &InitArgs, target: &Target) -> Result<Node
         render_agent_config(&node, &credentials.identity().fleet, address, &seed);
     let mut next_steps = Vec::new();
     if args.witness {
-        // A top-level key must precede the `[tls]` table.
+        // Prepend the setting, because TOML would treat an appended line as part of the `[tls]` table.
         agent_config.insert_str(0, "witness = true\n");
         next_steps.push(
             "A witness counts toward the quorum and runs no HAProxy. To verify, run on any load \

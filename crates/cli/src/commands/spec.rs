@@ -115,8 +115,9 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
     let mut revisions = history.revisions.clone();
-    // `tried` lists the rollouts that were rolled back. Insert a row for each, keeping the rows sorted newest first.
-    for canary in history.tried.iter().map(canary_history_entry) {
+    // `tried` lists the rollouts that were rolled back. Their candidates never became revisions, so insert an extra row
+    // for each. The rows stay sorted newest first.
+    for canary in history.tried.iter().map(rolled_back_canary_entry) {
         let seconds = |info: &v1::RevisionInfo| info.written_at.as_ref().map(|at| at.seconds);
         let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&canary);
         let index = revisions.iter().take_while(is_later).count();
@@ -147,7 +148,7 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
     sections.join("\n\n")
 }
 
-fn canary_history_entry(canary: &v1::TakenBack) -> v1::RevisionInfo {
+fn rolled_back_canary_entry(canary: &v1::TakenBack) -> v1::RevisionInfo {
     let provenance = canary.provenance.clone().unwrap_or_default();
     let nodes = canary.node_ids.join(", ");
     let outcome = format!("rolled back on {nodes}: {}", canary.reason);

@@ -1,17 +1,18 @@
 //! Validates *frames* (encoded gossip messages) before they reach chitchat, the gossip library.
 //!
+//! A node's *state* is a set of keys and values. Each change to that state gets the node's next *version* number.
 //! A *digest* lists the known nodes and their latest versions. A *delta* carries the values that the receiver lacks.
 //! One exchange has three messages: `Syn` (a digest), `SynAck` (a digest and a delta) and `Ack` (a delta).
 //!
 //! Chitchat trusts its peers, and some messages make it panic. A panic would stop this node's failure detection. This
 //! module therefore parses each message first, following chitchat's wire format (`message.rs`, `digest.rs`, `delta.rs`
-//! and `serialize.rs` in version 0.11.2). It rejects a message that contains any of the following:
+//! and `serialize.rs` in chitchat 0.11.2). It rejects a message that contains any of the following:
 //!
 //! - A delta that declares a maximum version below the version of one of its values.
 //! - A version that is close to overflowing.
 //! - More nodes than fit in a digest. Every node must be able to send its digest in one message.
-//! - *Forged state*: state of this node, with a higher version than this node has published. A peer may send back
-//!   versions that this node did publish, in reply to an outdated digest. That is harmless.
+//! - *Forged state*: state that is attributed to this node, but has a higher version than this node has published.
+//!   Published versions are accepted, because a peer may send them back in reply to an outdated digest.
 //! - A newer generation of this node.
 //!
 //! A peer that holds forged state or a newer generation considers this node's real updates outdated, and ignores them
@@ -47,7 +48,7 @@ const MAX_DECOMPRESSED_LEN: usize = 1024 * 1024;
 const MAX_BLOCK_LEN: usize = u16::MAX as usize;
 /// The length of chitchat's magic number, protocol version and message type.
 const PREAMBLE_LEN: usize = 4;
-/// The length of the three counters in a digest entry.
+/// The length of the three counters in a digest entry: a heartbeat and two versions.
 const COUNTERS_LEN: usize = 24;
 const GENERATION_LEN: usize = 8;
 const PORT_LEN: usize = 2;
@@ -234,7 +235,7 @@ impl FrameRules {
     fn check_delta(&self, input: &mut &[u8]) -> Result<(), FrameError> {
         let decompressed = read_blocks(input)?;
         let mut input = decompressed.as_slice();
-        // A delta lists each node followed by its values. These two variables refer to the node that was read last.
+        // A delta lists each node followed by its values. The next two variables describe the node that was read last.
         // `latest_version` is `None` before the first node, and 0 before a node's first value.
         let mut latest_version: Option<u64> = None;
         let mut version_limit = MAX_COUNTER;
@@ -297,8 +298,10 @@ impl FrameRules {
     }
 }
 
-/// Fails with `ForgedLocalState` if `version` exceeds `limit`, the result of [`FrameRules::check_delta_node`]. Other
-/// nodes' versions always pass: their limit is [`MAX_COUNTER`], and `check_counter` has already enforced it.
+/// Fails with `ForgedLocalState` if `version` exceeds `limit`, which comes from [`FrameRules::check_delta_node`].
+///
+/// Only a version of the local node can fail. For other nodes, `limit` is [`MAX_COUNTER`], which `check_counter` has
+/// already enforced.
 fn reject_unpublished_version(version: u64, limit: u64) -> Result<u64, FrameError> {
     if version <= limit {
         Ok(version)

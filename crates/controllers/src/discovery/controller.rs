@@ -51,9 +51,9 @@ pub struct DiscoveryController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
-    /// The overrides hold a rollout's candidate spec. They are watched because the candidate's sources also run.
+    /// The overrides hold a rollout's candidate spec. The engine also runs the candidate's sources.
     overrides: watch::Receiver<Option<Arc<Document>>>,
-    /// The membership at the start of the last round.
+    /// The membership when this task last ran.
     membership: Option<MembershipSnapshot>,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
@@ -108,7 +108,8 @@ impl DiscoveryController {
         term_state.configure(&document, candidate, &self.fleet.specs)
     }
 
-    /// Handles the queued requests. Returns the approvals that await a write, and the user who made the last approval.
+    /// Handles the queued requests. Returns the approvals whose replies must wait for the endpoints to be written, and
+    /// the user who made the last of those approvals.
     fn handle_requests(&mut self) -> (Vec<UnwrittenApproval>, Option<String>) {
         let (mut approvals, mut approver) = (Vec::new(), None);
         let Some(term_state) = &mut self.term_state else {
@@ -139,10 +140,11 @@ impl DiscoveryController {
         (approvals, approver)
     }
 
-    /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest endpoints header.
+    /// Writes the endpoints, and returns the header of their newest revision.
     ///
-    /// `endpoints_author` may be a user who approved server removals. That approval does not cover the certificates, so
-    /// their author is always this controller.
+    /// A source can also discover services with TLS certificates. Those certificates are stored first, with this
+    /// controller as their author. `endpoints_author` applies only to the endpoints, because it may be a user who has
+    /// merely approved server removals.
     async fn write_endpoints(&mut self, endpoints_author: &str) -> Result<Option<Header>, String> {
         let writer = &self.certificate_writer.clone();
         let certificates_author = &self.author();

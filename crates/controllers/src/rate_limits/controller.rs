@@ -1,8 +1,8 @@
 //! Synchronizes the counters of fleet-wide rate limits.
 //!
 //! Every second, each agent sends its HAProxy's per-client counts (`ClientRates`) to the leader. The leader responds
-//! with the sum of the other nodes' counts, and the agent writes that sum to HAProxy. The sum expires within seconds.
-//! If the leader or the agent is down, HAProxy therefore falls back to counting only its own traffic.
+//! with the sum of the other nodes' counts, and the agent writes that sum to HAProxy. The sum expires in HAProxy within
+//! seconds. If the leader or the agent is down, HAProxy therefore falls back to counting only its own traffic.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -62,7 +62,7 @@ impl FleetCounts {
 
 pub struct RateLimitController {
     pub renderer: Renderer,
-    /// The counters that this node collects while it leads.
+    /// The counts of all nodes. This node receives them only while it is the leader.
     pub counts: FleetCounts,
 }
 
@@ -129,7 +129,7 @@ pub(crate) fn to_messages(counts: CountsByLimit) -> Vec<v1::CountedClients> {
     counts.into_iter().map(to_message).collect()
 }
 
-/// Parses the counts that another agent has sent. Fails if a client is not an IPv6 or IPv4-mapped address.
+/// Parses the counts that another agent has sent. Each client must be an IPv6 or IPv4-mapped address.
 pub(crate) fn from_messages(limits: Vec<v1::CountedClients>) -> Result<CountsByLimit, String> {
     let parse = |message: v1::CountedClients| {
         let clients = message.clients.into_iter().map(|(client, count)| {

@@ -1,4 +1,5 @@
-//! Computes the table on the Backends page. It has a row per server of one backend, and a column per load balancer.
+//! Computes the table on the Backends page. It has a row per server of one backend, and a column per load balancer
+//! (node).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +16,7 @@ const MAX_ROWS: usize = 40;
 /// One server's state on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CellState {
-    /// Down on this load balancer, but not down on at least half of the load balancers that have the server.
+    /// Down on this load balancer. At least half of the load balancers that have the server report another state.
     Outlier,
     /// Down on this load balancer, and on most of the load balancers that have the server.
     Down,
@@ -259,8 +260,10 @@ fn build_row(
     }
 }
 
-/// Returns a server's last check result, preferably from a node on which the server is not up. `is_disputed` means
-/// that only some nodes report the server as down. In that case, the result is prefixed with its node's ID.
+/// Returns a server's last check result, preferably from a node on which the server is not up.
+///
+/// `is_disputed` means that some nodes report the server as down and others do not. The result then starts with the ID
+/// of the node that it came from.
 fn check_detail(by_node: &BTreeMap<&str, &ServerView>, is_disputed: bool) -> String {
     let not_up = by_node
         .iter()
@@ -424,7 +427,7 @@ mod tests {
 
     #[test]
     fn server_that_is_going_down_still_counts_as_up() {
-        // `UP 1/3` means up but going down. With `MAX_ROWS` copies, the table is folded.
+        // `UP 1/3` means up but going down. Test both a small table and one that is large enough to be folded.
         for copies in [1, MAX_ROWS] {
             let statuses = ["UP", "no check", "UP 1/3", "DOWN 1/2", "DRAIN"].repeat(copies);
             let (node_ids, mut overview) = fleet(&[statuses.as_slice()]);

@@ -14,12 +14,12 @@ use super::FleetSnapshot;
 use super::form::Form;
 use super::response::ElbError;
 
-/// The only `AdditionalAttributes` key that AWS defines. Its value has no effect, because HAProxy always rejects
-/// requests that could cause an HTTP desync (request smuggling).
+/// The only `AdditionalAttributes` key that AWS defines. The selected mode is stored but has no effect, because HAProxy
+/// always rejects requests that could cause an HTTP desync (request smuggling).
 const DESYNC_MODE: &str = "elb.http.desyncmitigationmode";
 const DESYNC_MODES: [&str; 3] = ["monitor", "defensive", "strictest"];
 const DEFAULT_EMIT_INTERVAL_MINUTES: u16 = 60;
-/// The number of characters of an unknown key that an error message quotes.
+/// The length at which an unknown key is truncated in an error message.
 const MAX_QUOTED_CHARS: usize = 80;
 
 fn check_range(name: &str, number: u16, allowed: &RangeInclusive<u16>) -> Result<(), ElbError> {
@@ -138,7 +138,8 @@ fn modify_access_log(form: &Form, attributes: &mut Attributes) -> Result<(), Elb
     if let Some(bucket) = form.text("S3BucketName") {
         bucket.clone_into(&mut log.bucket);
     }
-    // An empty prefix must clear the stored prefix. Check with `has`, because `text` treats an empty value as missing.
+    // An empty `S3BucketPrefix` must clear the stored prefix. `Form::text` treats an empty value as missing, so use
+    // `Form::has` to detect the parameter.
     if form.has("S3BucketPrefix") {
         form.text("S3BucketPrefix")
             .unwrap_or_default()

@@ -1,7 +1,7 @@
 //! The Elastic Load Balancing API for Classic Load Balancers (version 2012-06-01).
 //!
 //! A request is authenticated (`signature`), parsed (`form`), dispatched by its action, and answered in XML
-//! (`response`):
+//! (`response`). The other modules implement the API:
 //!
 //! - `describe` and `health` implement the read-only actions.
 //! - `change`, `instances`, `attributes` and `listener_policies` implement the other actions, which edit the spec's
@@ -107,7 +107,7 @@ pub trait Elb: Send + Sync + 'static {
     /// Returns the named certificate with its chain and private key, as PEM.
     fn certificate(&self, name: &str) -> Option<Confidential>;
 
-    /// Returns whether `instance` was registered with `balancer` at any time in this node's history.
+    /// Returns whether `instance` is or was registered with `balancer`, according to this node's spec history.
     fn was_registered(&self, balancer: &str, instance: &str) -> bool;
 
     /// Queries EC2 for the state of each instance, such as `running`. Instances unknown to EC2 are omitted. Returns
@@ -128,7 +128,7 @@ pub struct FleetSnapshot {
     pub certificates: BTreeSet<String>,
     /// The address to report as a load balancer's `DNSName` if the spec publishes no DNS record for it.
     pub address: String,
-    /// Live nodes whose agents are too old to accept a load balancer's exclusions, such as `except_instances`.
+    /// Live nodes whose agents are too old to support a load balancer's exclusion fields, such as `except_instances`.
     pub outdated_nodes: Vec<String>,
 }
 
@@ -329,7 +329,8 @@ impl ApiState {
         signature
             .verify(key.secret.expose(), head, body, Timestamp::now())
             .map_err(reject)?;
-        // An access key is tied to its owner's certificate, and is valid only as long as that certificate.
+        // An access key stores the certificate of the user who owns it. The key works only while that certificate is
+        // valid.
         let credentials = self.gate.credentials();
         let verified = credentials.verify_token_owner(&key.certificate);
         let (identity, certificate) = verified.map_err(|problem| {

@@ -75,8 +75,8 @@ pub(super) async fn reload(
     })
 }
 
-/// Returns the HAProxy processes that serve traffic under a service manager. Normally these are the workers of
-/// `main_process`. If no such workers are found, searches all processes that use `config`.
+/// Returns the HAProxy processes that serve traffic under a service manager. Normally these are the workers of the
+/// service's `main_process`. If it has no workers, they are looked up among all processes that use `config`.
 fn service_workers(
     main_process: Option<ProcessId>,
     binary: &Path,
@@ -214,9 +214,10 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
 
 /// Returns the number of failed reloads that `master` reports in its environment.
 ///
-/// Up to HAProxy 3.0, the master re-executes itself in wait mode after a failed reload. Its environment then lists all
-/// HAProxy processes, and the master's entry (`type=m`) has the count. Later versions do not update the count until the
-/// next reload. This function returns 0 for those versions.
+/// Up to HAProxy 3.0, a master whose reload has failed re-executes itself with `HAPROXY_MWORKER_WAIT_ONLY=1`. Its new
+/// environment lists all HAProxy processes, and the master's own entry (`type=m`) has the count.
+///
+/// Returns 0 for later versions, which do not update the count until the next reload.
 fn failed_reloads(master: ProcessId) -> u32 {
     let bytes = fs::read(format!("/proc/{}/environ", master.pid)).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);

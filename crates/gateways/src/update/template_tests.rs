@@ -36,8 +36,8 @@ fn inventory(instances: Vec<Instance>) -> Inventory {
     }
 }
 
-/// Renders `text`, ignoring warnings. Mako templates also get the Jinja file name `x.j2`, because the template language
-/// is detected from the content.
+/// Renders the template `text`, ignoring warnings. The file name is always `x.j2`, even for a Mako template, because
+/// the template language is detected from the content.
 fn render(text: &str, instances: Vec<Instance>) -> Result<String, UpdateError> {
     Template::new(Path::new("x.j2"), text.to_owned()).render(
         &inventory(instances),
@@ -155,7 +155,7 @@ fn tags_cannot_inject_lines() {
 }
 
 #[test]
-fn built_in_template_has_one_server_per_address() {
+fn built_in_template_skips_instances_without_an_address() {
     let mut without_address = instance(3, &[]);
     without_address.private_ip = None;
     let mixed_inventory = inventory(vec![instance(1, &[]), instance(2, &[]), without_address]);
@@ -200,7 +200,7 @@ fn built_in_template_needs_a_private_ipv4_address() {
     let built_in = Template::built_in();
     assert!(built_in.would_have_no_servers(&inventory(vec![ipv6_only.clone()])));
     assert!(!built_in.would_have_no_servers(&inventory(vec![ipv6_only.clone(), instance(2, &[])])));
-    // The check does not apply to a custom template, which may use public or IPv6 addresses.
+    // A custom template may use public or IPv6 addresses, so it is never assumed to have no servers.
     let custom = Template::new(Path::new("x.j2"), String::new());
     assert!(!custom.would_have_no_servers(&inventory(vec![ipv6_only])));
 }

@@ -15,9 +15,9 @@ const DEFAULT_MIN_VERSION: &str = "TLSv1.2";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ParsedBind {
     /// The sockets, each as `ADDRESS PORT`. A dual-stack socket has two entries. If any address cannot be parsed, the
-    /// only entry is the line's original address list.
+    /// set instead has one entry: the line's unparsed address list.
     pub(super) endpoints: BTreeSet<String>,
-    /// The options and their values, as written.
+    /// The options and their values, without `name`. `v4v6` and `v6only` are omitted too if `endpoints` reflects them.
     pub(super) options: Vec<String>,
 }
 
@@ -137,6 +137,7 @@ pub(super) fn to_spec(
             format!("a structured bind needs a single port and an optional IP address, not `{address}`")
         })?;
         let mut bind = Map::new();
+        // A dual-stack socket gets no `address`, because a spec bind listens on both IPv4 and IPv6 by default.
         if let ListenAddress::Single(address) = listen_address {
             bind.insert("address".into(), json!(address.to_string()));
         }
@@ -170,10 +171,11 @@ fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Va
         }
     }
 
+    // `min_version` is `None` if the line has no `ssl-min-ver` and the global default uses `no-tlsv…` or `force-…`.
     let min_version = min_version.filter(|min_version| min_version.starts_with("TLSv1."));
     let min_version =
         min_version.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;
-    // `client_ca` renders `ca-file` together with `verify required`, so the line must have both or neither.
+    // The spec field `client_ca` stands for `ca-file` plus `verify required`, so the line must have both or neither.
     let has_partial_client_auth = requires_client_cert != ca_file.is_some();
     if !has_ssl || certificates.is_empty() || has_partial_client_auth {
         return Err(

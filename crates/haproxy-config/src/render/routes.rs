@@ -8,8 +8,9 @@
 //! - Within a group, shadowed routes are dropped. For example, `/api/v1/` never wins if `/api/` precedes it. Among the
 //!   remaining routes, the longest match is also the first match.
 //! - A request is looked up in the table of its host name, then of the longest matching wildcard, then of "any host".
-//!   A specific host would thus always win, even if the spec lists a general route first. To preserve the spec's order,
-//!   the general route is copied into the table of each more specific group that has a later, overlapping route.
+//! - That lookup order favours specific hosts, but the spec may list a more general route first. For example, `/` for
+//!   any host may precede `/api/` for `a.com`. If their prefixes overlap, the general route is therefore copied into
+//!   the specific host's table, where it takes precedence.
 //!
 //! These copies can multiply entries. Beyond [`MAX_ENTRIES`], each route is rendered as a `use_backend` line instead.
 //!
@@ -92,8 +93,10 @@ struct Rule<'a> {
     target: Cow<'a, str>,
 }
 
-/// Compiles consecutive `routes` into the path, wildcard and host maps of `frontend`, or returns `None` if the maps
-/// would be too large. A frontend can have several such runs of routes, so the map names include `run_index`.
+/// Compiles `routes` into the path, wildcard and host maps of `frontend`. Returns `None` if the maps are too large.
+///
+/// `routes` is a *run*: consecutive routes that match only on host and path. A route with any other condition ends the
+/// run, so a frontend can have several runs. `run_index` makes the names of their maps unique.
 pub(super) fn build_maps(
     frontend: &str,
     run_index: usize,
@@ -116,8 +119,8 @@ pub(super) fn build_maps(
     ])
 }
 
-/// The `(key, value)` entries of the three maps. `hosts` and `wildcards` map a host to its group. `paths` holds the
-/// tables of all groups, and maps to backends.
+/// The tables of all groups, as the `(key, value)` entries of three maps. `paths` maps a group and a path prefix to a
+/// backend. `hosts` and `wildcards` map a host name or its suffix to a group.
 #[derive(Debug, Default)]
 struct Tables {
     hosts: Vec<(String, String)>,
@@ -140,30 +143,30 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         .collect();
     let mut rules_by_host: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     let mut suffixes = BTreeSet::new();
-    // The indexes of the rules for a wildcard or for any host.
-    let mut generic_rules = Vec::new();
+    // The indexes of the general rules, which are those for a wildcard or for any host.
+    let mut general_rules = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
         match &rule.host {
             Some(HostPattern::Exact(host)) => rules_by_host.entry(host).or_default().push(index),
             Some(HostPattern::Suffix(suffix)) => {
                 suffixes.insert(suffix.as_str());
-                generic_rules.push(index);
+                general_rules.push(index);
             }
-            None => generic_rules.push(index),
+            None => general_rules.push(index),
         }
     }
-    let generic_rules_matching = |host_or_suffix: &str| -> Vec<usize> {
+    let general_rules_matching = |host_or_suffix: &str| -> Vec<usize> {
         let is_match = |index: &usize| match &rules[*index].host {
             Some(HostPattern::Suffix(suffix)) => host_or_suffix.ends_with(suffix.as_str()),
             _ => true,
         };
-        generic_rules.iter().copied().filter(is_match).collect()
+        general_rules.iter().copied().filter(is_match).collect()
     };
     let mut tables = Tables::default();
 
     // The group of each exact host name.
     for (host, host_rules) in &rules_by_host {
-        let mut applicable_rules = generic_rules_matching(host);
+        let mut applicable_rules = general_rules_matching(host);
         applicable_rules.extend_from_slice(host_rules);
         applicable_rules.sort_unstable();
         let belongs_to_group = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
@@ -186,7 +189,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
 
     // The group of each wildcard.
     for suffix in &suffixes {
-        let applicable_rules = generic_rules_matching(suffix);
+        let applicable_rules = general_rules_matching(suffix);
         let group = format!("*{suffix}");
         append_group_table(
             &rules,
@@ -203,7 +206,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     }
 
     // The "any host" group. Its name is empty, so its keys consist of the prefix alone.
-    let mut any_host_rules = generic_rules;
+    let mut any_host_rules = general_rules;
     any_host_rules.retain(|index| rules[*index].host.is_none());
     append_group_table(&rules, &any_host_rules, |_| true, "", &mut tables.paths);
 
@@ -214,9 +217,11 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     (tables.paths.len() <= max_entries).then_some(tables)
 }
 
-/// Appends the table of `group` to `entries`. `applicable_rules` has the indexes of the rules that match the group's
-/// hosts, in spec order. The table contains the rules that `belongs_to_group` accepts. It also contains a rule for a
-/// more general host if that rule's prefix overlaps the prefix of a later rule in the table.
+/// Appends the table of `group` to `entries`.
+///
+/// `applicable_rules` has the indexes of the rules that match the group's hosts, in spec order. `belongs_to_group`
+/// selects the group's own rules among them. Each of the other rules is more general. Such a rule is copied into the
+/// table only if its prefix overlaps that of a later rule in the table.
 fn append_group_table(
     rules: &[Rule<'_>],
     applicable_rules: &[usize],
@@ -234,7 +239,8 @@ fn append_group_table(
             included.push(rule);
         }
     }
-    // Drop a rule if its prefix starts with an earlier rule's prefix. Prefixes end in a slash, so check at each slash.
+    // Drop a rule if an earlier rule shadows it. Every prefix ends in a slash, so `/api/v1/` can be shadowed only by
+    // `/`, `/api/` or `/api/v1/`.
     let mut earlier_prefixes = BTreeSet::new();
     for rule in included.into_iter().rev() {
         let is_shadowed = rule

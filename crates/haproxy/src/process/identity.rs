@@ -57,8 +57,8 @@ impl ProcessId {
 
     /// Reaps the process and returns its exit status, if it has exited and is the agent's child.
     ///
-    /// HAProxy daemons become the agent's children through [`adopt_daemons`]. Call this only for such a daemon, because
-    /// other children are reaped by the code that waits for them.
+    /// Call this only for an HAProxy daemon, which becomes the agent's child through [`adopt_daemons`]. Any other child
+    /// is reaped by the code that spawned it.
     pub(crate) fn reap(self) -> Option<ExitStatus> {
         let stat = Stat::read(self.pid)?;
         if !stat.has_exited() || stat.started != self.started {
@@ -111,7 +111,8 @@ impl ProcessId {
         self.is_alive().then_some(uid)
     }
 
-    /// Returns whether the process has `path` as its `argv[0]` and is in hafleet's mount namespace.
+    /// Returns whether the process has `path` as its `argv[0]`. Returns `false` for a process outside hafleet's mount
+    /// namespace, where the same path may be a different file.
     pub(crate) fn was_started_as(self, path: &Path) -> bool {
         let arguments = self.command_line();
         arguments
@@ -202,16 +203,18 @@ impl Stat {
     }
 }
 
-/// Makes the agent a subreaper. The daemons that it starts then become its children, so it can read their exit status.
-/// The daemons keep running if the agent exits.
+/// Makes the agent a subreaper (`PR_SET_CHILD_SUBREAPER`). An HAProxy that daemonizes then becomes a child of the agent
+/// instead of init, so the agent can read its exit status. The daemons keep running if the agent exits.
 pub(crate) fn adopt_daemons() {
     if let Err(error) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         tracing::warn!(%error, "failed to become a subreaper; HAProxy's exit status will be unknown");
     }
 }
 
-/// Reaps every exited child that is a daemon or a daemon's orphan, apart from `except`. Skips the children in the
-/// agent's own session: they are ordinary commands, and other code waits for them.
+/// Reaps the exited daemons, and the exited processes that daemons have orphaned. Does not reap `except`.
+///
+/// A daemon runs in its own session. Children in the agent's session are ordinary commands, and are left to the code
+/// that spawned them.
 pub(crate) fn reap_daemons(except: Option<ProcessId>) {
     let Some(own_stat) = Stat::read(std::process::id()) else {
         return;

@@ -1,5 +1,6 @@
 //! Controls an HAProxy *service*, which is an HAProxy that systemd, an init script or another supervisor runs. The
-//! agent only requests starts and reloads. It finds the processes by the configuration file on their command line.
+//! agent only requests starts and reloads. To find the service's processes, it looks for the configuration file on
+//! their command lines.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _};
@@ -107,7 +108,8 @@ impl ProcessMode {
         }
     }
 
-    /// Returns the command that clears systemd's start rate limit after repeated failures. Other modes have none.
+    /// Returns `systemctl reset-failed UNIT`, which lets systemd start a unit again after repeated failures. Returns
+    /// `None` in the other modes.
     pub(crate) fn reset_failed_command(&self) -> Option<Vec<String>> {
         matches!(self, Self::Systemd { .. }).then(|| self.command_for("reset-failed"))
     }
@@ -183,7 +185,8 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
         command: command.clone(),
         source,
     };
-    // Capture stderr in a file, because a daemon that inherited a pipe would keep it open and block the read.
+    // Capture stderr in a file instead of a pipe. The HAProxy daemon would inherit a pipe and keep it open, so reading
+    // the pipe would never finish.
     let mut stderr_file = tempfile::tempfile().map_err(run_error)?;
     let (program, arguments) = command_line
         .split_first()

@@ -40,7 +40,7 @@ pub(super) struct ActiveProcess {
     pub(super) sockets: Arc<[ListeningSocket]>,
     /// The servers whose slow start began in the previous process.
     pub(super) slow_starts: SlowStarts,
-    /// The parts of the configuration that were omitted at startup, each with the reason.
+    /// The configuration items that were left out so that HAProxy could start, each with the reason.
     pub(super) omitted: Vec<String>,
 }
 
@@ -85,7 +85,7 @@ pub(super) struct Adopted {
     pub(super) current: Option<ActiveProcess>,
     /// The soft-stopped processes that are still draining.
     pub(super) old: OldProcesses,
-    /// The highest generation ever started from this directory.
+    /// The highest generation ever started from this data directory.
     pub(super) generation: u64,
     /// Whether any configuration was ever applied on this node.
     pub(super) was_applied: bool,
@@ -93,12 +93,12 @@ pub(super) struct Adopted {
     pub(super) manual_states: BTreeMap<String, AdminState>,
     /// The `haproxy.cfg` that the previous agent was applying when it died. That apply may have changed some servers.
     pub(super) interrupted_config: Option<String>,
-    /// The lock on the old data directory, if the active process was started from a different one.
+    /// The lock on the original data directory, if the recorded process was started from a different one.
     pub(super) previous_dir_lock: Option<File>,
 }
 
 /// Finds hafleet's HAProxy processes and selects the active one. The recorded process is preferred if it still serves.
-/// The fallback is the newest process that responds. All others are soft-stopped, to complete an interrupted reload.
+/// The fallback is the newest process that responds. Any other process is left over from a reload, and is soft-stopped.
 pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     let mut managed = find_managed(files);
     let recorded = match read_applied(files)? {
@@ -112,7 +112,8 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
             None
         }
     };
-    // If the recorded process is not in `managed`, it may have been started from another data directory.
+    // `managed` lists only the processes that were started from this data directory. If the recorded process is missing
+    // from it, the directory may have been moved or copied.
     let mut previous_dir_lock = None;
     if let Some(state) = &recorded
         && !contains_process(&managed, state.process)
@@ -249,8 +250,10 @@ pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
     })
 }
 
-/// Returns the longer `hard-stop-after` of the current and the previous configuration, or `None` if either has no
-/// limit. Both are read because an old process may have been started from either.
+/// Returns how long an old process may keep draining, or `None` if there is no limit.
+///
+/// The old process may have been started from either the current or the previous `haproxy.cfg`. The result is therefore
+/// the longer of their `hard-stop-after` values.
 pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
     let texts = [files.read_config(), files.read_previous()];
     let texts = texts.into_iter().filter_map(|text| text.ok().flatten());
@@ -292,8 +295,10 @@ pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     }
 }
 
-/// Restores the previous `haproxy.cfg` if `state` matches that file and not the current one. This happens if an agent
-/// died after writing a new file and before activating it. Returns the discarded text, or `None` if nothing changed.
+/// Reverts a `haproxy.cfg` that an agent wrote but did not activate before it died. In that case, the digest in `state`
+/// matches the saved copy of the previous file, and that copy is restored.
+///
+/// Returns the text of the discarded file, or `None` if nothing was reverted.
 fn restore_recorded_config(
     files: &Files,
     state: &AppliedState,

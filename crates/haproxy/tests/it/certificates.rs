@@ -1,5 +1,7 @@
-//! Certificates in a real HAProxy: which one is served, and whether a change needs a reload. A *fleet certificate* is
-//! replicated in the fleet's secrets and written to `certificates/`. A node's own files are in `certs/`.
+//! Tests which certificate a real HAProxy serves, and whether a certificate change needs a reload.
+//!
+//! A *fleet certificate* is replicated in the fleet's secrets and written to `certificates/`. Certificates that exist
+//! only on one node are in `certs/`.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -177,8 +179,8 @@ fn bind_certificates_change_at_runtime_where_supported() {
             return;
         }
 
-        // Remove certificate `c` through the Runtime API while no agent runs. The loop above caused two reloads, so
-        // the active socket is that of the third process.
+        // Stop the agent by dropping `proxy`, and remove certificate `c` through the Runtime API. The next agent must
+        // add it again. The loop above caused two reloads, so the active socket is that of the third process.
         drop(proxy);
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
         let show_crt_lists = RuntimeCommand::new(&["show", "ssl", "crt-list"]).unwrap();
@@ -211,12 +213,14 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
         let text = spec(&names.join(", "), "", app);
         let with_cleartext_bind = text.replace("binds: [", "binds: [{port: 8080}, ");
         let first = apply(&mut proxy, &with_cleartext_bind, 1).await;
-        // Lose one certificate in a reboot. `simulate_reboot` removes only directories, so `remove_file` deletes it.
+        // Simulate a reboot that loses the file of one certificate. `simulate_reboot` cannot delete a regular file, so
+        // delete the file afterwards.
         let file = home.path().join("certificates/c9");
         simulate_reboot(proxy, first.pid, &file).await;
         std::fs::remove_file(&file).unwrap();
 
         let mut proxy = home.open().await;
+        // HAProxy starts without the lost certificate, and the cleartext bind serves requests.
         let restart = proxy.restore_last().await.unwrap().unwrap();
         assert!(restart.omitted.join("\n").contains("c9"), "{restart:?}");
         assert_eq!(
@@ -369,7 +373,7 @@ fn certificate_is_validated_before_it_is_stored() {
             panic!("{result:?}");
         };
         let message = diagnostics.to_string();
-        // The message must not mention the temporary `candidate-*` files of the validation.
+        // Validation uses temporary files named `candidate-*`. The message must not mention them.
         assert!(!message.contains("candidate"), "{message}");
         let remaining = std::fs::read_dir(home.path().join("certificates")).unwrap();
         assert_eq!(remaining.count(), 0);

@@ -9,10 +9,11 @@
 //! - counters and times.
 //!
 //! A disabled health check counts as no health check. Servers are compared once their checks have a final result.
-//! The specs set a global `maxconn`, because its default could differ between the two processes. HAProxy computes that
-//! default at startup from the available file descriptors, and each health check reserves one.
 //!
-//! `response_equivalence` compares the responses of real servers, and also varies the spec's files.
+//! The specs set the global `maxconn` explicitly, because its default could differ between the changed process and the
+//! fresh one. HAProxy derives that default at startup from the free file descriptors, and each health check uses one.
+//!
+//! A related test, `response_equivalence`, compares the responses of real servers and also varies the spec's files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -36,17 +37,17 @@ const BACKENDS: [&str; 3] = ["b0", "b1", "b2"];
 /// The `srv_admin_state` bit for `disabled` in `haproxy.cfg`. It is not compared, because no command can set it.
 const DISABLED_IN_CONFIG: u32 = 0x04;
 
-/// The only server address that has a listener.
+/// The only server address on which the test accepts connections. Health checks of all other addresses fail.
 pub(crate) const LIVE_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9001);
 
-/// The ways in which the generated configurations may differ.
+/// The ways in which the generated configurations of one case may differ from each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Variation {
     /// They differ only in what Runtime API commands can change.
     Runtime,
-    /// They also differ in which backends exist.
+    /// They differ in which backends exist, and in the servers of those backends.
     Backends,
-    /// They also differ in settings that may need a reload.
+    /// They have the same backends, but may differ in settings that need a reload, such as the balancing algorithm.
     Unrestricted,
 }
 
@@ -160,7 +161,8 @@ fn spec_text(
         ));
     }
     if variation == Variation::Backends {
-        // `k0` and `k1` are in every such spec, so HAProxy always has the backend templates for the extra backends.
+        // HAProxy can add a backend at runtime only if it has loaded a template with the same settings. `k0` and `k1`
+        // provide the templates for both kinds of extra backend: without and with a cookie.
         text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
     }
     for (name, fields) in extra_backends {
@@ -224,7 +226,7 @@ async fn snapshot(home: &Home) -> BTreeSet<String> {
     for state in socket.servers_state().await.unwrap().iter() {
         let is_checked = state.is_check_enabled();
         let state = ServerState {
-            // Only `is_checked` is compared, because a disabled check equals an absent one.
+            // Compare `is_checked` instead of `check_state`, so that a disabled check equals an absent one.
             check_state: None,
             admin_state: state.admin_state & !DISABLED_IN_CONFIG,
             ..state.clone()
@@ -267,7 +269,7 @@ async fn snapshot(home: &Home) -> BTreeSet<String> {
     rows
 }
 
-/// Returns whether every checked server has its final status: up if it has a listener, and otherwise down.
+/// Returns whether every health-checked server has its final status: up at [`LIVE_SERVER`], and down elsewhere.
 async fn checks_have_settled(socket: &RuntimeSocket) -> bool {
     let stats = socket.stat().await.unwrap();
     let states = socket.servers_state().await.unwrap();
@@ -295,7 +297,8 @@ fn runtime_changes_equal_fresh_start() {
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let (home, mut proxy) = Home::with_proxy().await;
         for case in 0..CASES {
-            // Most cases use `Variation::Runtime`. After a reload, the test would merely compare two fresh processes.
+            // Most cases use `Variation::Runtime`, which avoids reloads. A case that reloads proves little, because it
+            // compares two fresh processes.
             let variation = match case % 8 {
                 3 => Variation::Unrestricted,
                 7 => Variation::Backends,

@@ -91,7 +91,8 @@ fn start_tcp_servers(spec: &Spec) {
     }
 }
 
-/// Starts an echo server at `address`, unless one exists. It sends `greeting` first, and `reply_prefix` with each echo.
+/// Starts an echo server at `address`, unless one exists. The server sends `greeting` on each new connection, and
+/// `reply_prefix` before each echo.
 fn start_echo_server(address: SocketAddr, greeting: &'static [u8], reply_prefix: &'static [u8]) {
     static BOUND: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
     if !BOUND.lock().unwrap().insert(address) {
@@ -150,8 +151,8 @@ fn curl_summary(arguments: &str) -> String {
 /// The `curl` arguments that imitate the CDN of the `shop` example. The caller appends the client's address.
 const FROM_CDN_FORWARDED_FOR: &str = "--interface 198.51.100.7 -H X-Forwarded-For:";
 
-/// Returns the requests for the example `name`, as `curl` arguments and a substring of the expected [`curl_summary`].
-/// `@CERTS@` stands for the certificate directory.
+/// Returns the requests for the example `name`. Each is a pair of `curl` arguments and a text that the [`curl_summary`]
+/// must contain. In the arguments, `@CERTS@` stands for the certificate directory.
 fn test_requests(name: &str) -> Vec<(String, &'static str)> {
     let cases: &[(&str, &str)] = match name {
         "website" => &[
@@ -335,8 +336,8 @@ fn every_example_applies_and_serves_requests() {
             let spec = loaded.spec;
             write_certificates(&home, &spec);
             let _servers = HttpServers::start(&home, &spec);
-            // Start the servers before the apply, so that they pass the first health check. The `postgres` servers must
-            // start afterwards instead: they share a port with HAProxy, and HAProxy must bind that port first.
+            // Start the TCP servers before the apply, so that they pass the first health check. Those of the `postgres`
+            // example start only after the apply, because they share a port with HAProxy, which must bind it first.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }
@@ -346,7 +347,7 @@ fn every_example_applies_and_serves_requests() {
             let mut observed = assert_http_responses(&home, name).await;
             observed.extend(assert_tcp_responses(name, &spec).await);
 
-            // A dry run of the same requests must predict the results that were observed.
+            // Run the same requests as routing tests, in a dry run. Its traces must match the observed results.
             let tests: Vec<_> = observed
                 .iter()
                 .map(|request| request.test.clone())

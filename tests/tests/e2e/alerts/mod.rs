@@ -46,9 +46,12 @@ const SCENARIOS: &[&[Scenario]] = &[
 
 /// The IDs of problems that have no scenario here.
 ///
-/// Most need a special HAProxy or special clients, so other end-to-end tests trigger them. Four have only unit tests.
-/// Each of those four takes at least ten minutes to appear, clears too quickly, or cannot occur while the problem
-/// `rollout` is active.
+/// Most need a special HAProxy or special clients, so other end-to-end tests trigger them. Four have only unit tests,
+/// for one of these reasons:
+///
+/// - The problem takes at least ten minutes to appear.
+/// - It clears too quickly to observe.
+/// - It cannot occur while the problem with the ID `rollout` is active.
 const TESTED_ELSEWHERE: [&str; 20] = [
     "address-not-served",
     "address-nowhere",
@@ -190,7 +193,7 @@ fn delayed_reload_problems() {
 #[test]
 #[ignore = "needs root"]
 fn dns_problems() {
-    // Use a single node. Otherwise a leader that cannot publish would transfer the leadership to another node.
+    // Use a single node. Otherwise a leader that cannot update DNS would transfer the leadership to another node.
     let fleet = monitored_fleet_with(cluster::tsig_key_config)
         .nodes(1)
         .start();

@@ -57,7 +57,7 @@ impl UpdateFixture {
         self.scratch.path().join("etc").join(name)
     }
 
-    /// Writes a template whose frontend responds with the instance IDs. `lines` are appended, starting at line 9.
+    /// Writes a template whose frontend responds with the instance IDs. The extra `lines` start at line 9 of the file.
     fn write_template(&self, lines: &[&str]) {
         let template = format!(
             "\
@@ -230,7 +230,7 @@ fn failed_update_changes_nothing() {
         fixture.assert_serves_instances(&[&instance]);
     };
 
-    // Inject AWS faults. Launch another instance first, so that a successful update would change the file.
+    // Launch another instance, so that a successful update would change the file. Then inject each AWS fault.
     fixture.cloud.launch_instance(&web_group, &[]);
     for (fault, code, message) in [
         (AwsFault::Down, EXIT_UNREACHABLE, "is unreachable"),
@@ -259,7 +259,7 @@ fn failed_update_changes_nothing() {
     expect_unchanged();
     fixture.cloud.clear_fault();
 
-    // The security group `nobody` has no instances. That is an error even if another group has some.
+    // The security group `nobody` has no instances. The update fails even if `web`, which has some, is also selected.
     let empty_group = ["--security-group", "nobody"];
     fixture.expect_failure(&empty_group, EXIT_REFUSED, &["nobody", "--allow-empty"]);
     expect_unchanged();
@@ -270,7 +270,7 @@ fn failed_update_changes_nothing() {
     );
     expect_unchanged();
 
-    // A template that HAProxy rejects, and one that cannot be rendered.
+    // HAProxy rejects the output of the first template. The second template uses an undefined variable.
     fixture.write_template(&["unknown_keyword on"]);
     fixture.expect_failure(
         &WEB_GROUP_ARGS,
@@ -323,7 +323,7 @@ backend servers
     );
     fs::write(fixture.path("haproxy.j2"), template.replace('\n', "\r\n")).unwrap();
     let base_args = ["--security-group", "web", "--safe-mode", "--region", REGION];
-    // The instance has only just been launched, so `--delay` excludes it.
+    // `--delay` excludes instances that are younger than the given number of seconds.
     fixture
         .update(&[&base_args[..], &["--delay", "3600"]].concat())
         .expect_failure(EXIT_REFUSED, &["no running instance"]);
@@ -401,7 +401,7 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
 #[test]
 fn interval_mode_exits_after_sigint_during_an_update() {
     let fixture = UpdateFixture::new();
-    // This endpoint never responds, so the update is still running when the signal arrives.
+    // This stand-in for EC2 never responds, so the update is still running when the signal arrives.
     let listener = bind_free_port();
     listener.set_nonblocking(true).unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());

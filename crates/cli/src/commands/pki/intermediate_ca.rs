@@ -1,8 +1,10 @@
 //! `hafleet pki intermediate`: creates or replaces an intermediate CA. Agents use that CA to issue certificates without
 //! the root CA's key. An intermediate CA is either shared by the whole fleet, or belongs to a single node.
 //!
-//! `FleetStatus::issuer` is the serial number of the fleet's intermediate CA, or empty if the fleet has none.
-//! `IntermediateArgs::authority` holds the command-line options that locate the root CA's directory, `ca_dir`.
+//! Two fields have older names:
+//!
+//! - `FleetStatus::issuer` is the serial number of the fleet's intermediate CA, or empty if the fleet has none.
+//! - `IntermediateArgs::authority` holds the command-line options that locate the root CA's directory (`ca_dir`).
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -75,7 +77,7 @@ pub(super) async fn run(
                 unchanged: has_intermediate && !args.replace,
             }
         }
-        // Replacement needs a leader: an agent never overwrites the fleet's CA with a CA from local files.
+        // `--replace` cannot use the fallback below: an agent never overwrites the fleet's CA with a local file.
         Err(failure) if args.replace => return Err(failure),
         // No leader is reachable. If this command runs as root on a node, save the CA in that node's identity
         // directory. The local agent stores the CA in the fleet later.
@@ -144,8 +146,8 @@ pub(super) async fn replace(
     target: &Target,
 ) -> Result<(), Failure> {
     let status_before = client.status().await?;
-    // `ca_dir` keeps a ledger of the certificates that were issued from it. The fleet's current CA may have been
-    // created on another machine and be missing from the ledger, so add that CA separately.
+    // Collect the serial numbers of the intermediate CAs to revoke. The ledger in `ca_dir` lists those created on this
+    // machine. The fleet's current intermediate CA may come from another machine, so add it explicitly.
     let mut old_serials = ledger::fleet_intermediates(ca_dir)?;
     old_serials.push(status_before.issuer.parse().map_err(Failure::invalid)?);
 
@@ -164,7 +166,7 @@ pub(super) async fn replace(
 
     let (caller, files) = load_credentials(target.identity.as_deref())?;
     if caller.is_issued_by_intermediate_ca() {
-        // Renew the caller's own certificate first, because agents will reject it after the revocation.
+        // The revocation below will invalidate the caller's own certificate, so get a new one from the root CA first.
         renew::renew_with_root_ca(
             root_ca,
             ca_dir,
@@ -244,8 +246,8 @@ fn create_for_node(
 ) -> Result<(), Failure> {
     let (root_ca, ca_dir) = ca_args.load()?;
     let revocations = crl_files::load(&root_ca, &ca_dir)?;
-    // If this node's CAs were revoked earlier, every CA that is valid from before `revoked_before` is rejected. The
-    // new CA's validity must therefore start no earlier than that time.
+    // Revoking a node's intermediate CAs sets a cutoff time, `revoked_before`. Agents reject any CA of that node whose
+    // validity starts before the cutoff. The new CA's validity must therefore start at or after that time.
     let revoked_before = revocations.revoked_before(&Holder::IntermediateCa(node.clone()));
     let intermediate = root_ca
         .issue_node_intermediate(node, args.valid_for, revoked_before, SystemTime::now())

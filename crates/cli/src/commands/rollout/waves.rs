@@ -25,8 +25,8 @@ use crate::options::WriteArgs;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// The maximum time to wait for the leader to record a rollout's outcome. The leader may write that record late if a
-/// different spec has replaced the rollout.
+/// The maximum time to wait for the leader to record a rollout's outcome. The record may be late if the rollout ended
+/// because a different spec was written.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Options of `apply` for fleets with `rollout`.
@@ -60,8 +60,8 @@ impl WavesArgs {
 
 /// Sends `request`. If another rollout is in progress, the command *queues*: it waits up to `wait`, and then retries.
 ///
-/// `base_revision` is the revision that was current before queuing. A retry sends it as `seen_revision`. The leader
-/// then rejects the spec if it would undo a change that was made in the meantime.
+/// `base_revision` is the revision that was current before queuing. A retry sends it as `seen_revision`, so that the
+/// leader can reject a spec that would undo changes made while the command was queued.
 pub(crate) async fn apply_queued(
     client: &mut Client,
     mut request: v1::ApplySpecRequest,
@@ -150,7 +150,8 @@ pub(crate) async fn finish(
 struct RolloutPhase {
     wave: u32,
     is_paused: bool,
-    /// Whether the leader suspects a regression. The canaries then run the fleet's spec until the candidate is retried.
+    /// Whether the leader has suspended the rollout because it suspects a regression. The canaries run the committed
+    /// spec until the leader retries the candidate.
     is_suspended: bool,
     has_wait_reason: bool,
 }
@@ -271,9 +272,9 @@ async fn wait_for_outcome(
 ) -> Result<v1::TrafficAnalysis, Failure> {
     let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
-        // The leader normally records the outcome before it stops reporting the rollout. The record can be missing if a
-        // different spec replaced the rollout. In that case, the candidate counts as promoted if the fleet's current
-        // spec has the candidate's digest.
+        // Check whether the candidate is now the committed spec. If so, it counts as promoted even without a recorded
+        // outcome. The leader normally records the outcome before it stops reporting the rollout, but the record can be
+        // missing if another write of the spec ended the rollout.
         let request = client.request(v1::GetSpecRequest::default());
         let latest = into_message(client.admin.get_spec(request).await).ok();
         let is_current_spec = latest
@@ -316,8 +317,8 @@ fn recorded_outcome(
 
 /// Waits for the verdict on a *guarded* revision. Returns `None` if no verdict is known or expected.
 ///
-/// A single-node fleet cannot use a canary. If its spec has `rollout`, the leader guards each new revision: it applies
-/// the revision directly, analyses the traffic, and rolls back on failure.
+/// A single-node fleet cannot use a canary. If its spec has a `rollout` section, the leader *guards* each new revision
+/// instead: it applies the revision directly, analyses the traffic, and rolls back on failure.
 ///
 /// # Errors
 /// Fails if the revision is rolled back or replaced.
@@ -384,7 +385,8 @@ pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutCompari
 pub(crate) fn suggest_rollouts(has_rollout: bool, response: &v1::WriteSpecResponse) {
     let revision = response.revision.clone().unwrap_or_default().revision;
     let sequence = revision.rsplit_once('.').map(|(_, sequence)| sequence);
-    // A revision is `TERM.SEQUENCE`. Show the hint only for the second and third revisions, so that it does not nag.
+    // Show the hint only for the fleet's second and third revisions, so that it does not nag. A revision has the form
+    // `TERM.SEQUENCE`.
     let is_early_revision = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
     if !has_rollout && response.known_nodes >= 3 && is_early_revision && print::stderr_is_terminal()
     {

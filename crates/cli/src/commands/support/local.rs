@@ -125,7 +125,8 @@ fn read_journal() -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Adds HAProxy's statistics and the state of the agent's systemd unit to `bundle`. Used if the agent does not respond.
+/// Adds HAProxy's statistics and the state of the agent's systemd unit to `bundle`. This runs in addition to
+/// [`collect`] if the agent does not respond.
 pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) {
     let property_names = [
         "ActiveState",

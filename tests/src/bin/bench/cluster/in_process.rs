@@ -23,6 +23,7 @@ const SLOW_GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay between convergence and the measurement of the idle fleet.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
+/// The delay between two writes is this duration times the number of nodes.
 const WRITE_DELAY_PER_NODE: Duration = Duration::from_millis(15);
 
 #[derive(Debug, Clone, Copy)]
@@ -39,13 +40,13 @@ pub(super) struct Rounds {
 pub(super) struct Limits {
     /// The time until all nodes have stored a write.
     pub(super) stored_s: f64,
-    /// The time until all nodes have detected a killed process.
+    /// The time until all nodes have detected a killed process. Its connections are reset.
     pub(super) killed_s: f64,
-    /// The time until all nodes have detected a lost machine.
+    /// The time until all nodes have detected a disconnected (*lost*) machine. Its connections time out.
     pub(super) lost_s: f64,
 }
 
-/// Measures a fleet of `size` nodes, and panics on a timeout. Without `limits`, the results are only informational.
+/// Measures a fleet of `size` nodes, and panics on a timeout. If `limits` is `None`, no result counts as a failure.
 /// Each result is appended to `results` as soon as it is known, so that it survives a later panic.
 pub(super) fn measure(
     size: usize,
@@ -213,7 +214,7 @@ fn choose_node_to_fail(size: usize, leader: usize, round: u32) -> usize {
     if round.is_multiple_of(4) {
         return leader;
     }
-    // The stride of 7 spreads the failures over the fleet.
+    // Advance by 7 nodes per round, to spread the failures over the fleet.
     let node = next(round as usize * 7);
     if node == leader { next(node) } else { node }
 }
