@@ -1,8 +1,7 @@
 //! A test fixture that simulates a web site: clients, two backend servers and load balancer machines.
 //!
-//! Each machine boots its own systemd in a network namespace, optionally with an HAProxy that was installed before
-//! hafleet. Clients and backend servers share one more namespace, called "outside" because it is outside the load
-//! balancers.
+//! Each machine boots its own systemd in a network namespace. A machine can start with a running HAProxy that hafleet
+//! does not manage yet. Clients and backend servers share one more namespace, called *outside*.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -145,7 +144,7 @@ impl Site {
     }
 
     /// Boots the machine `lb<number>` with `files` below `/etc`, and starts HAProxy with the unit of `distribution`.
-    /// Returns `None` if this host cannot boot systemd.
+    /// Returns `None` if the test environment cannot boot systemd.
     pub fn boot_with_haproxy(
         &self,
         number: u8,
@@ -195,7 +194,8 @@ impl Site {
         Some(machine)
     }
 
-    /// Boots the machine `lb<number>` with `services` installed but not started. Its last IP octet is `10 + number`.
+    /// Boots the machine `lb<number>` with `services` installed but not started. The last octet of the machine's IP
+    /// address is `10 + number`.
     pub fn boot_with_services(
         &self,
         number: u8,
@@ -218,7 +218,7 @@ impl Site {
         let (etc, units) = (directory.join("files/etc"), directory.join("files/units"));
         fs::create_dir_all(&etc).expect("directory should be accessible");
         fs::create_dir_all(&units).expect("directory should be accessible");
-        // Every machine can resolve the names of all possible machines.
+        // Machines are numbered from 1 to 9. List them all in `/etc/hosts`, including those that boot later.
         let hosts: String = (1..=9)
             .map(|number| format!("{} {}\n", address_of(number), host_name(number)))
             .collect();
@@ -364,7 +364,8 @@ impl SiteMachine {
         fs::read_to_string(self.systemd.host_path(path)).unwrap_or_default()
     }
 
-    /// Reads the HAProxy configuration at `path`, and returns hafleet's Runtime API socket (`haproxy-N.sock`).
+    /// Returns the path of hafleet's Runtime API socket (`haproxy-N.sock`), as set in the HAProxy configuration file at
+    /// `path`.
     pub fn hafleet_socket(&self, path: &str) -> String {
         let text = self.read(path);
         let mut lines = text
@@ -389,7 +390,8 @@ impl SiteMachine {
 
     /// Sends `command` to the Runtime API or master CLI socket at `path` on the machine, and returns the response.
     pub fn runtime_command(&self, path: &str, command: &str) -> String {
-        // A socket path is limited to 108 bytes. `host_path` only adds `/proc/PID/root`, so the result still fits.
+        // Reach the machine's socket through `/proc/PID/root`. This prefix is short enough for the 108-byte limit on
+        // socket paths.
         let path = self.systemd.host_path(path);
         let mut stream =
             UnixStream::connect(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"));

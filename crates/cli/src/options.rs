@@ -44,8 +44,8 @@ impl Target {
     }
 }
 
-/// The value of `--output`, which normally selects the format. For `compat update` it names the output file instead, to
-/// match the scripts that this command replaces.
+/// The value of `--output`. The option selects the format, except in `compat update`. That command replaces existing
+/// scripts, and uses `--output` for the output file as they do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
     Format(Format),
@@ -66,7 +66,7 @@ impl TypedValueParser for OutputParser {
         argument: Option<&clap::Arg>,
         value: &OsStr,
     ) -> Result<Output, clap::Error> {
-        // The command is `compat update`.
+        // This matches `compat update` and its alias `update`.
         if command.get_name() == "update" {
             return Ok(Output::File(value.into()));
         }
@@ -223,15 +223,16 @@ pub(crate) fn canary_expiry(text: &str) -> Result<Duration, String> {
     )
 }
 
-/// Parses `--for` where an expiry is required. `forever` fails with `no_expiry_error`.
+/// Parses `--for` for commands that require an expiry. Rejects `forever` with the message `no_expiry_error`.
 fn required_expiry(text: &str, no_expiry_error: &str) -> Result<Duration, String> {
     // Replace the syntax error from `expiry`, because it suggests `forever`, which is not allowed here.
     let Expiry(duration) = expiry(text).map_err(|_| FOR_SYNTAX.to_owned())?;
     duration.ok_or_else(|| no_expiry_error.to_owned())
 }
 
-/// Rewrites `apply --wait shop.yaml` as `apply shop.yaml --wait`, so that clap does not parse the file name as a
-/// duration. Does nothing if `--wait` has a value. Arguments after `--` never move.
+/// Moves a `--wait` that has no value behind the positional arguments that follow it. For example,
+/// `apply --wait shop.yaml` becomes `apply shop.yaml --wait`. Otherwise clap would parse the file name as the duration.
+/// Arguments after `--` never move.
 pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
     let end = arguments.iter().position(|argument| argument == "--");
     let end = end.unwrap_or(arguments.len());
@@ -257,9 +258,10 @@ pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
     }
 }
 
-/// Returns whether `argument` is a duration or a likely typo of one, such as `30`, `1.5` or an empty shell variable.
-/// [`move_bare_wait`] leaves such a typo as the value of `--wait`, where it causes a usage error. As a positional
-/// argument, the typo could be mistaken for a weight or a revision.
+/// Returns whether `argument` is a duration or a malformed duration, such as `30`, `1.5` or an empty string.
+///
+/// A malformed duration must remain the value of `--wait`, so that clap reports a usage error. If it became a
+/// positional argument, the command could accept it as a weight or a revision.
 fn resembles_duration(argument: &OsStr) -> bool {
     let bytes = argument.as_encoded_bytes();
     bytes.first().is_none_or(u8::is_ascii_digit)

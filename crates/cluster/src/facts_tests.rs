@@ -314,12 +314,13 @@ fn out_of_range_term_is_rejected() {
 fn stale_revision_keys_are_ignored_after_a_fleet_switch() {
     let mut switched = full_facts();
     Arc::make_mut(&mut switched.report).stored_revisions.clear();
-    // A node drops its documents when it joins another fleet. Their gossip keys remain, because keys are never deleted.
+    // A node drops its documents when it joins another fleet. Gossip keys are never deleted, so the node's new values
+    // are written over its old values, and the keys for the dropped documents remain.
     let mut values = to_gossip(&full_facts());
     values.extend(to_gossip(&switched));
     assert_eq!(decode(&values).unwrap(), switched);
 
-    // The node reports the document again after fetching a revision.
+    // After the node has fetched a spec from its new fleet, the spec's revision is decoded again.
     values.extend(to_gossip(&full_facts()));
     assert_eq!(decode(&values).unwrap(), full_facts());
 }
@@ -327,7 +328,7 @@ fn stale_revision_keys_are_ignored_after_a_fleet_switch() {
 #[test]
 fn unknown_keys_are_ignored() {
     let mut values = to_gossip(&full_facts());
-    // A key `held.<kind>` holds the node's newest revision of that kind of document.
+    // Keys of the form `held.<kind>` report the node's newest revision of each document. This kind does not exist.
     values.insert("held.unknown_kind".into(), "?".into());
     values.insert("unknown_key".into(), "good".into());
     assert_eq!(decode(&values).unwrap(), full_facts());

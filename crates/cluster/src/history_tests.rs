@@ -1,5 +1,7 @@
-//! Tests of fork detection and convergence in [`History`]. A history is oldest first, and its *head* is the newest
-//! revision. An *ancestry* lists the ancestors of an incoming revision, newest first.
+//! Tests of fork detection and convergence in [`History`].
+//!
+//! A history lists revisions from oldest to newest, and its *head* is the newest revision. An *ancestry* lists the
+//! ancestors of an incoming revision in the opposite order. *Adopting* an incoming revision makes it the new head.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +26,8 @@ fn history(revision_ids: &[RevisionId]) -> History {
     History::new(revision_ids.to_vec())
 }
 
-/// Returns the classification that adds the missed ancestors `between` and turns `lost` into conflicts.
+/// Returns the expected classification of a revision that is adopted. `between` lists its ancestors that the local
+/// history lacks. `lost` lists the local revisions that become conflicts.
 fn adoption(between: &[RevisionId], lost: &[RevisionId]) -> Classification {
     Classification::Adopt(Adoption {
         between: between.to_vec(),
@@ -61,9 +64,10 @@ fn all_local_revisions_become_conflicts_without_a_common_ancestor() {
     assert_eq!(classification, adoption(&[id(3, 1)], &[id(1, 1), id(1, 2)]));
 }
 
-/// `classify_final` is for a sender that cannot supply more ancestors.
+/// The ancestry ends at 1.8, so it does not show whether 1.9 descends from the local head. `classify` asks for more
+/// ancestors. `classify_final` is used when the sender has no more, and assumes a fork.
 #[test]
-fn short_ancestry_counts_as_a_fork_only_in_classify_final() {
+fn incomplete_ancestry_counts_as_a_fork_only_in_classify_final() {
     let local = history(&[id(1, 1)]);
     assert_eq!(
         local.classify(id(1, 9), &[id(1, 8)]),
@@ -90,7 +94,7 @@ fn empty_history_needs_the_full_ancestry() {
 }
 
 #[test]
-fn greater_digest_wins_at_the_head() {
+fn greater_digest_wins_between_heads_with_the_same_revision_number() {
     let mut both = [id_with_body(1, 2, "one"), id_with_body(1, 2, "other")];
     both.sort();
     let [lesser, greater] = both;
@@ -109,7 +113,8 @@ fn greater_digest_wins_at_the_head() {
 #[test]
 fn divergent_older_revision_is_not_adopted() {
     let local = history(&[id(1, 1), id(1, 2)]);
-    // The local revision 1.1 has a successor, so it wins regardless of the digests.
+    // The incoming revision is also numbered 1.1, but has another digest. The local 1.1 already has a successor, so
+    // the local revision wins regardless of the digests.
     for body in ["one", "other"] {
         assert_eq!(
             local.classify(id_with_body(1, 1, body), &[]),
@@ -119,11 +124,11 @@ fn divergent_older_revision_is_not_adopted() {
 }
 
 #[test]
-fn older_unknown_revision_is_a_conflict_unless_possibly_trimmed() {
+fn unknown_older_revision_is_a_conflict_unless_it_predates_the_history() {
     let local = history(&[id(1, 1), id(3, 2)]);
     assert_eq!(local.classify(id(1, 1), &[]), Classification::Known);
     assert_eq!(local.classify(id(2, 2), &[id(1, 1)]), Classification::Lost);
-    // Revision 1.3 may have been trimmed from this history, so it is not a conflict.
+    // This history has been trimmed to start at 1.5. Revision 1.3 may have been part of it, so it is not a conflict.
     let trimmed = history(&[id(1, 5), id(1, 6)]);
     assert_eq!(trimmed.classify(id(1, 3), &[]), Classification::Older);
 }
@@ -147,8 +152,8 @@ fn trees() -> impl Strategy<Value = Vec<(usize, u64)>> {
     prop::collection::vec((0..20_usize, 0..3_u64), 1..20)
 }
 
-/// Returns the path from the root to each revision in `tree`. The parent index `n` selects the `n`th revision, and 0
-/// starts a new root. An index that is too large wraps around.
+/// Returns the path from the root to each revision in `tree`. Parent indices count the earlier revisions from 1, and
+/// wrap around if they are too large. A revision with the parent index 0 is a root.
 fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
     let mut paths: Vec<Vec<RevisionId>> = vec![Vec::new()];
     for (number, (parent, term_increment)) in tree.iter().enumerate() {
@@ -210,7 +215,7 @@ proptest! {
         }
     }
 
-    /// The head is the same even if two revisions with different digests share the highest revision number.
+    /// The generated trees include ties, in which revisions with different digests share the highest revision number.
     #[test]
     fn head_is_independent_of_arrival_order(tree in trees(), order in prop::collection::vec(0..20_usize, 20..40)) {
         let paths = paths_of(&tree);

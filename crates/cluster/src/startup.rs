@@ -41,8 +41,8 @@ use crate::write::Writer;
 
 /// The threshold of gossip's phi accrual failure detector.
 const PHI_THRESHOLD: f64 = 8.0;
-/// The number of heartbeat intervals that the failure detector averages. Each sample takes 8 bytes per peer, so
-/// thousands of samples would take megabytes in a large fleet.
+/// The number of heartbeat intervals that the failure detector averages. The number is kept small to save memory: each
+/// interval takes 8 bytes per peer, so thousands of intervals would take megabytes in a large fleet.
 const HEARTBEAT_SAMPLES: usize = 100;
 /// How long gossip retains a dead node. This is long enough for every node to learn of the failure, and short enough
 /// that a crash-looping agent does not fill gossip messages with its old generations.
@@ -279,7 +279,7 @@ impl Components {
         }
     }
 
-    /// Builds the task that fetches the conflicts that only peers have stored.
+    /// Builds the task that fetches conflicts from peers, if this node has not stored them.
     fn build_conflict_gatherer(
         &self,
         config: &ClusterConfig,
@@ -379,7 +379,7 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         cluster_id: config.fleet.to_string(),
         gossip_interval: interval,
         listen_addr: config.address,
-        // `Links` connects to the seeds, and the driver starts gossip with them, so chitchat needs no seed list.
+        // Chitchat needs no seed list. `Links` connects to the seeds, and the driver starts gossiping with each seed.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI_THRESHOLD,
@@ -390,8 +390,9 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         },
         marked_for_deletion_grace_period: DELETED_KEY_GRACE_PERIOD,
         catchup_callback: None,
-        // chitchat publishes a copy of each live node's state on a watch channel, filtered by this predicate. hafleet
-        // does not read that channel, so rejecting all nodes avoids the copies. Failure detection is unaffected.
+        // For each live node that this predicate accepts, chitchat copies the node's state to a watch channel. hafleet
+        // never reads that channel, so the predicate rejects all nodes to avoid the copies. Despite its name, the
+        // predicate does not affect failure detection.
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }

@@ -47,7 +47,7 @@ pub fn to_endpoints(
 }
 
 /// Merges the servers of all of a backend's sources. If two servers have the same address and port, the later server is
-/// dropped. If they have the same name, the later server's address and port are appended to its name.
+/// dropped. If two servers have the same name, the later server gets a qualified name, such as `web-192.0.2.1:80`.
 pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     let mut socket_addrs = BTreeSet::new();
     let mut by_name = BTreeMap::new();
@@ -64,8 +64,8 @@ pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     by_name.into_values().collect()
 }
 
-/// Resolves name clashes in `discovered`. `stored` holds the backend's current endpoints, which keep their names.
-/// Names must be stable, because drains and weight overrides refer to servers by name.
+/// Resolves name clashes in `discovered` without renaming the backend's current servers, which are in `stored`. Names
+/// must be stable, because drains and weight overrides refer to servers by name.
 ///
 /// If a new server has the same name as another server, the new server gets a [`qualified_name`].
 pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
@@ -88,7 +88,7 @@ pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
         let is_shared = addresses_by_name
             .get(&endpoint.name)
             .is_some_and(|socket_addrs| socket_addrs.len() > 1);
-        // A qualified name stays qualified after the other server with that name is gone.
+        // A server keeps its qualified name even after the clash has ended.
         let was_qualified = stored_name == Some(&qualified);
         if is_shared || was_qualified {
             endpoint.name = qualified;
@@ -190,7 +190,8 @@ fn container_address(docker: &DockerSource, server: &DiscoveredServer) -> Result
     }
 }
 
-/// Selects the port. A discovered port overrides the `port` in the spec. For DNS sources, the precedence is reversed.
+/// Selects the port. A discovered port overrides the `port` in the spec. DNS sources are the exception: their `port` in
+/// the spec overrides the port in an SRV record.
 fn port(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     let port = match source {
         Source::Ec2(ec2) => match tag_value(server, ec2.port_tag.as_deref()) {

@@ -57,7 +57,7 @@ pub enum CheckTarget {
 /// The request of an HTTP health check, which passes on a status from 200 to 399.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HttpCheck {
-    /// The host name in the request. HAProxy uses it to select a route and a certificate.
+    /// The host name in the request. HAProxy uses this name to select a route and a certificate.
     pub host: String,
     pub path: String,
     pub tls: bool,
@@ -69,7 +69,7 @@ impl HttpCheck {
     pub fn for_name(spec_name: &PublishedName, tls_ports: &BTreeSet<u16>) -> Option<Self> {
         let check = spec_name.health_check.as_ref()?;
         Some(Self {
-            // A host name cannot contain `*`, so substitute an arbitrary label.
+            // The published name may be a wildcard, but a request needs a concrete host. Any label can replace `*`.
             host: normalize_name(&spec_name.name).replacen('*', "health-check", 1),
             path: check.path.clone()?,
             tls: tls_ports.contains(&check.port),
@@ -77,14 +77,14 @@ impl HttpCheck {
     }
 }
 
-/// The result of one attempt to create and update a zone's health checks at the provider.
+/// The result of one attempt to bring a zone's health checks at the provider in line with the desired checks.
 #[derive(Debug, Clone, Default)]
 pub struct CheckSyncResult {
     /// The provider's ID for each desired check that already exists.
     pub ids: BTreeMap<CheckKey, String>,
     /// The error that prevented the creation of the remaining desired checks.
     pub error: Option<ProviderError>,
-    /// The time until the rate limit allows the next creation. It is set only if the rate limit has postponed a check.
+    /// How long to wait before creating the next check. Set only if the rate limit has postponed a creation.
     pub retry_after: Option<Duration>,
 }
 
@@ -108,7 +108,7 @@ pub fn is_checkable(address: IpAddr) -> bool {
     }
 }
 
-/// Returns the first published address of `node` that is reachable from the internet.
+/// Returns the first address of `node` that `spec_name` publishes and that is reachable from the internet.
 fn checkable_address(spec_name: &PublishedName, node: &NodeObservation) -> Option<IpAddr> {
     let mut address_kinds = spec_name.addresses.iter();
     address_kinds.find_map(|kind| {
@@ -132,8 +132,10 @@ pub fn uncheckable_nodes<'a>(
         .collect()
 }
 
-/// Returns the desired health checks of a name, with child checks before their parent. `tls_ports` are the ports on
-/// which HAProxy terminates TLS.
+/// Returns the desired health checks of a published name. Each published or draining node gets a check, if it has a
+/// checkable address. With failover routing, the last entry is an `AnyOf` check over the checks of the primary nodes.
+///
+/// `tls_ports` are the ports on which HAProxy terminates TLS.
 pub fn desired_checks(
     spec_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -184,6 +186,7 @@ pub fn desired_checks(
     checks
 }
 
+/// Selects the provider's check IDs for the published name `name` from `ids`, which covers the whole zone.
 pub fn check_ids_for(name: &str, ids: &BTreeMap<CheckKey, String>) -> HealthCheckIds {
     let name = normalize_name(name);
     let mut checks = HealthCheckIds::default();

@@ -1,4 +1,7 @@
-//! Computes the desired record sets of a DNS name that resolves to the fleet's nodes. Performs no I/O.
+//! Computes the desired record sets of a DNS name in the spec. Performs no I/O.
+//!
+//! The *main name* has A and AAAA records with the addresses of the fleet's nodes. Its *aliases* are other names that
+//! point to the main name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,6 +24,7 @@ pub struct HealthCheckIds {
 /// `SetIdentifier`).
 const MAX_IDENTIFIER_LEN: usize = 128;
 
+/// The number of hexadecimal digits in the digest that ends a truncated identifier.
 const DIGEST_LEN: usize = 16;
 
 /// Returns a set identifier, which distinguishes record sets with the same name and type. The identifier starts with
@@ -33,7 +37,7 @@ pub fn record_set_identifier(fleet: &FleetName, suffix: &str) -> String {
         return full;
     }
     let digest = Digest::of(suffix.as_bytes()).to_string();
-    // Strip the algorithm prefix, which leaves the hexadecimal digits.
+    // Keep only the hexadecimal digits, which follow the algorithm name and a colon.
     let digest = digest.rsplit(':').next().unwrap_or_default();
     let digest: String = digest.chars().take(DIGEST_LEN).collect();
     let truncated = full
@@ -46,8 +50,8 @@ pub fn identifier_prefix(fleet: &FleetName) -> String {
     format!("hafleet-{fleet}-")
 }
 
-/// Returns the desired record sets of a name and its aliases, keyed by name. If there is no address to publish, every
-/// name maps to an empty list.
+/// Returns the desired record sets of the main name and its aliases, keyed by name. If there is no address to publish,
+/// every name maps to an empty list.
 pub fn desired_records(
     spec_name: &PublishedName,
     fleet: &FleetName,
@@ -94,7 +98,7 @@ struct RecordSetBuilder<'a> {
 }
 
 impl RecordSetBuilder<'_> {
-    /// Builds the A and AAAA record sets of the main name, `spec_name`, according to its routing policy.
+    /// Builds the A and AAAA record sets of the main name, according to its routing policy.
     fn address_sets(&self) -> Vec<RecordSet> {
         let in_service = &self.selection.published;
         let mut sets = Vec::new();
@@ -223,7 +227,7 @@ impl RecordSetBuilder<'_> {
         self.nodes.get(id).map_or(0, |node| node.weight)
     }
 
-    /// Builds the sets that point `name` at the main name, `spec_name`. Depending on `alias_type`, the result is one
+    /// Builds the sets that point the alias `name` at the main name. Depending on `alias_type`, the result is one
     /// CNAME, or one Route 53 alias record for each of `address_types`.
     fn alias_sets(
         &self,

@@ -45,7 +45,7 @@ impl InstanceBatcher {
         F: Future<Output = Result<Vec<Instance>, SourceError>>,
     {
         self.register(ids);
-        // The first caller to get the lock fetches the IDs of all waiting callers.
+        // The first caller to get the lock queries AWS on behalf of all waiting callers.
         let mut cache = self.cache.lock().await;
         let is_usable = |batch: &CachedBatch| {
             let max_age = match batch.result {
@@ -61,8 +61,9 @@ impl InstanceBatcher {
             let batch_ids = &self.recent_ids(max_age) | ids;
             let started_at = Instant::now();
             let result = fetch(batch_ids.clone()).await;
-            // Measure an error's age from the end of the query. Otherwise the error from a slow query would expire
-            // immediately, and each waiting caller would repeat that query.
+            // The age of a successful result counts from the start of the query, but the age of an error counts from
+            // the end. Otherwise, a query that takes longer than `ERROR_TTL` to fail would cache an expired error, and
+            // each waiting caller would repeat the query.
             let fetched_at = if result.is_ok() {
                 started_at
             } else {
@@ -159,6 +160,7 @@ mod tests {
         }
     }
 
+    /// Returns the instance IDs of 100 lookups, with two IDs per lookup.
     fn lookups() -> impl Iterator<Item = BTreeSet<String>> {
         (0..100).map(|number| [format!("i-a{number}"), format!("i-b{number}")].into())
     }

@@ -3,7 +3,7 @@
 //! Keys are ECDSA P-256 (RFC 5480), which every TLS stack supports.
 //!
 //! A certificate's *holder* is the node or user to which it was issued. Revoking a holder records a *cutoff* time. The
-//! holder's certificates are revoked if their validity starts before the cutoff.
+//! revocation covers each of the holder's certificates whose validity starts before the cutoff.
 
 use std::io;
 use std::net::IpAddr;
@@ -44,7 +44,8 @@ pub(crate) const NAME_PREFIX: &str = "hafleet ";
 /// A failure to create, store, load or use a root or intermediate CA.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// Saving would overwrite a root CA. Also returned if another process creates any destination file during a save.
+    /// Saving would overwrite a root CA. Saving any other certificate returns this error too, if another process
+    /// creates one of the files concurrently.
     #[error(
         "{path} already exists, and replacing the root CA would lock out every node; use another \
          directory or move the file away"
@@ -110,8 +111,8 @@ pub struct IssueRequest {
     /// The holder's revocation cutoff, if any ([`crate::Revocations::revoked_before`]). The new certificate's validity
     /// starts at or after the cutoff, so that the revocation does not cover the new certificate.
     pub revoked_before: Option<Timestamp>,
-    /// For a renewal, the time at which the original certificate became valid. Cutoffs are compared with this time, so
-    /// that a renewal cannot evade a revocation.
+    /// For a renewal, the time at which the original certificate became valid. Revocation checks compare the cutoff
+    /// with this time instead of the new start time. A holder therefore cannot evade a revocation by renewing.
     pub held_since: Option<Timestamp>,
     /// Whether the certificate must never be renewed. Applies only to users.
     pub is_temporary: bool,
@@ -307,8 +308,8 @@ impl RootCa {
                 path: certificate_path.clone(),
                 source,
             })?;
-        // Read the fleet name from the subject, `CN=hafleet <fleet>`. An intermediate CA is rejected here, because its
-        // subject continues with `issuer <name>`.
+        // Read the fleet name from the subject, `CN=hafleet <fleet>`. This also rejects an intermediate CA: its subject
+        // is `CN=hafleet <fleet> issuer <name>`, and a fleet name cannot contain spaces.
         let name_in_subject = details
             .subject
             .strip_prefix("CN=")
@@ -354,9 +355,9 @@ impl RootCa {
     /// Signs a new CRL and returns it as PEM. It contains all entries of this CA's `previous` CRLs plus those in
     /// `request`, and has a higher CRL number.
     ///
-    /// `now` becomes the cutoff of each holder in `request`. Certificates are backdated by five minutes, so those
-    /// issued up to five minutes after `now` are revoked too. This margin covers clock skew between this machine and an
-    /// intermediate CA.
+    /// `now` becomes the cutoff of each holder in `request`. Certificates are backdated by five minutes, so the cutoff
+    /// also covers a certificate that a CA issues within five minutes after `now` without knowing of the revocation.
+    /// This margin allows for clock skew between this machine and an intermediate CA.
     ///
     /// # Errors
     /// Fails if signing fails.
@@ -462,10 +463,10 @@ pub(crate) fn to_pem_with_extensions(
     if let Some(since) = request.held_since {
         let write_held_since = |writer: DERWriter<'_>| extension::write_time(since, writer);
         let kind = match request.principal {
-            // `PortableHeldSince` is `HeldSince` with a different OID. Nodes need it for Go clients such as Prometheus,
-            // because Go's certificate parser rejects the OID of `HeldSince` as too large.
+            // Both extensions store `held_since`, and differ only in their OID. Go's certificate parser rejects the OID
+            // of `HeldSince` as too large. Go programs such as Prometheus connect to nodes, so nodes get the other OID.
             Principal::Node(_) => Extension::PortableHeldSince,
-            // Users keep `HeldSince`, because hafleet 0.3.0 needs it to recognize a revoked user's renewed certificate.
+            // Users get `HeldSince`, because hafleet 0.3.0 needs it to recognize a revoked user's renewed certificate.
             Principal::User { .. } => Extension::HeldSince,
         };
         der = extension::add(&der, kind, write_held_since, ca_key)?;

@@ -1,5 +1,6 @@
-//! Symlink-safe path resolution. A path is resolved once, to an open directory and a file name. A user who controls
-//! part of the path therefore cannot redirect root's later operations to another file.
+//! Symlink-safe path resolution. A path is resolved once, to an open directory and a file name, and all later
+//! operations are relative to that directory. An unprivileged user who controls part of the path therefore cannot
+//! redirect a root process to another file.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -48,8 +49,10 @@ impl Location {
         Ok(std::fs::read_link(fd_path)?.join(&self.name))
     }
 
-    /// Resolves `path` one component at a time, like the kernel. If this process runs as root, it accepts a non-root
-    /// user's symlink only if that user also owns the directory that contains the resolved entry.
+    /// Resolves `path` one component at a time, like the kernel.
+    ///
+    /// If this process runs as root, a non-root user's symlink may lead only into a directory that the same user owns.
+    /// The check applies to the final directory, which contains the resolved entry.
     fn resolve(path: &Path, follow_last: bool) -> io::Result<Self> {
         let is_root = rustix::process::geteuid().is_root();
         let mut directory = open_start_directory(path)?;
@@ -119,8 +122,8 @@ impl Location {
     pub(crate) fn create_directory(&self, mode: u32) -> io::Result<()> {
         rustix::fs::mkdirat(&self.directory, &self.name, Mode::from_raw_mode(mode))?;
         let created = self.open(OFlags::RDONLY | OFlags::DIRECTORY)?;
-        // Since `mkdirat`, an attacker may have swapped in another directory to gain ownership of it. A newly created
-        // directory is empty, so change the owner only if the directory is empty.
+        // Between `mkdirat` and `open`, an attacker could swap in an existing directory, in order to be made its owner.
+        // A newly created directory is empty, so change the owner only if the opened directory is empty.
         let mut entries = Dir::read_from(&created)?;
         let is_empty =
             entries.all(|entry| entry.is_ok_and(|entry| is_dot_entry(entry.file_name())));
@@ -201,8 +204,8 @@ impl Location {
         File::from(directory).sync_all()
     }
 
-    /// Transfers a file that root has just created to the owner of the directory, so that an unprivileged process can
-    /// use the files in its own directory.
+    /// If root has created a file in a non-root user's directory, makes that user the file's owner. The user's
+    /// unprivileged processes can then use the file.
     fn inherit_directory_owner(&self, created: &File) -> io::Result<()> {
         let directory_stat = rustix::fs::fstat(&self.directory)?;
         if created.metadata()?.uid() != 0 || directory_stat.st_uid == 0 {
@@ -219,8 +222,8 @@ impl Location {
         }
     }
 
-    /// Rejects a hard-linked file that is in a non-root user's directory but belongs to another user. The directory's
-    /// owner could have created the link to make root modify a sensitive file.
+    /// Rejects a file with several hard links, unless its directory belongs to root or to the file's owner. Any other
+    /// directory owner could have linked to a sensitive file, in order to make root modify that file.
     fn reject_foreign_hard_link(&self, file: &File) -> io::Result<()> {
         let (metadata, directory_owner) =
             (file.metadata()?, rustix::fs::fstat(&self.directory)?.st_uid);

@@ -1,7 +1,8 @@
 //! The state that each node publishes about itself through gossip.
 //!
-//! Each field of a report is gossiped under its own key, and must be small. A report describes only its own node. It
-//! never carries a document's body; bodies are always fetched separately and verified against their digests.
+//! Each field of a report is gossiped under its own key, and must be small. A report holds only its own node's state
+//! and observations. It never carries a document's body. Bodies are fetched separately, and verified against their
+//! digests.
 
 mod capability;
 mod traffic;
@@ -28,7 +29,8 @@ pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm,
 pub use vip::{ReservedAddress, VipFault, VipOwnership};
 
 /// The state that one node publishes about itself. Timestamps are in Unix milliseconds.
-/// Serialized field names are released and cannot change.
+///
+/// Released agents depend on the serialized field names, so those names cannot change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub id: NodeId,
@@ -61,12 +63,14 @@ pub struct NodeReport {
     /// digest that identifies the resource. `None` from agents older than 0.4.0.
     #[serde(rename = "access", default)]
     pub aws_access: Option<BTreeMap<String, bool>>,
-    /// Whether the node is still discovering its peers. This phase follows the agent's start, or a period in which the
-    /// agent was frozen. During this phase, the node does not replace a lost leader.
+    /// Whether the node is still discovering its peers, because the agent has just started or has resumed after a
+    /// stall. Until the node has settled, it does not try to replace a missing leader.
     #[serde(default)]
     pub is_settling: bool,
-    /// Whether the node's membership is still unconfirmed. It is confirmed once the node reaches a majority of its
-    /// configured seeds, or once a confirmed leader counts it in a quorum. A new node leads only if no other node can.
+    /// Whether the node has yet to be confirmed as a member. A new node leads only if no other node can.
+    ///
+    /// A node is confirmed when it reaches a majority of its configured seeds. It is also confirmed when a leader that
+    /// is not new itself counts the node in a quorum.
     #[serde(default)]
     pub is_new: bool,
     /// Whether HAProxy is about to stop together with the agent, so that clients must be sent to other nodes.
@@ -96,8 +100,8 @@ pub struct NodeReport {
     /// `hafleet adopt`. While this field is set, no revision of the spec counts as applied on this node.
     #[serde(rename = "own_configuration", default)]
     pub local_config: Option<LocalConfiguration>,
-    /// The candidate that the node runs, or should run, as a canary. Older agents do not know `canary`, so a canary
-    /// also sets `local_config`.
+    /// The candidate that the node runs, or should run, as a canary. Older agents ignore this field. A canary therefore
+    /// also sets `local_config`, which tells those agents that the node does not run the fleet's spec.
     #[serde(rename = "tries", default)]
     pub canary: Option<CanaryState>,
     #[serde(rename = "knows_rollouts", default)]
@@ -113,8 +117,8 @@ pub struct NodeReport {
     /// The proxies with elevated failure rates; `None` from agents that do not report them.
     #[serde(rename = "answers", default)]
     pub traffic_failures: Option<TrafficFailures>,
-    /// This node's failures and latency for each backend that looks degraded on any node. They show whether a problem
-    /// is specific to one node.
+    /// This node's failure counts and latency for each backend that is degraded here or on a peer. Comparing these
+    /// values across nodes shows whether a problem is specific to one node.
     #[serde(rename = "paces", default)]
     pub backend_performance: Vec<BackendPerformance>,
     /// The node's analysis of whether the running spec revision made its traffic worse.
@@ -126,8 +130,8 @@ pub struct NodeReport {
     /// For each CA, the CRL number of the newest certificate revocation list that the node holds.
     #[serde(default)]
     pub revocations: BTreeMap<String, u64>,
-    /// For each CA, a digest of all revocation lists that the node holds. Older agents report only `revocations`,
-    /// because they keep only the newest list of each CA.
+    /// For each CA, a digest of all revocation lists that the node holds. Older agents leave this field empty, because
+    /// they keep only the newest list of each CA.
     #[serde(default)]
     pub revocation_digests: BTreeMap<String, Digest>,
     /// A digest of the node's record of the certificates issued to users and nodes. `None` if that record is empty, or
@@ -146,7 +150,7 @@ pub struct NodeReport {
     /// The addresses in the machine's subnets that cannot be VIPs.
     #[serde(default)]
     pub reserved_addresses: BTreeMap<IpAddr, ReservedAddress>,
-    /// The VIP faults that the node observes, as pairs of VIP and fault.
+    /// The faults that the node has observed at VIPs, each with the affected VIP.
     #[serde(default)]
     pub vip_faults: Vec<(IpAddr, VipFault)>,
     /// The VIPs that the node can hold. The value is `Some` for each VIP that the node currently holds.
@@ -170,7 +174,9 @@ pub struct NodeReport {
 }
 
 /// A fault that a node reports. Every node reports faults of its own machine. The leader also reports fleet-wide
-/// faults, such as DNS records that it cannot publish. The serialized names are released and cannot change.
+/// faults, such as DNS records that it cannot publish.
+///
+/// Released agents depend on the serialized names, so those names cannot change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeCondition {
@@ -221,12 +227,13 @@ pub enum NodeCondition {
     ElasticIpsImmovable,
     #[serde(rename = "ways")]
     RoutingTestsFailing,
-    /// Users listed in `lb_agent.users` do not exist on the machine.
+    /// The agent setting `lb_agent.users` lists users that do not exist on the machine, or are shared accounts.
     #[serde(rename = "users")]
     UnknownUsers,
-    /// Private keys are being uploaded without TLS.
+    /// The emulated ELB API listens without TLS, so private keys that clients upload to it are not encrypted.
     #[serde(rename = "clear")]
     PlaintextKeyUpload,
+    /// The agent cannot use a token file that protects `/metrics`.
     #[serde(rename = "tokens")]
     ScrapeTokensRejected,
     /// An update of an address list file was rejected, for example because the list shrank too much. The previous
@@ -287,9 +294,11 @@ pub struct ClockOffset {
 }
 
 impl ClockOffset {
-    /// The smallest offset that is reported. Smaller offsets can be measurement errors: agents compare whole seconds,
-    /// and a busy agent responds a second or two late. A clock with working NTP stays within 0.1 s. AWS signatures and
-    /// TSIG tolerate an offset of five minutes, so an operator is warned long before they fail.
+    /// The smallest offset that is reported.
+    ///
+    /// A smaller offset can be a measurement error, because agents compare whole seconds and a busy agent responds a
+    /// second or two late. The threshold is far above the 0.1 s that working NTP achieves. It is also far below the
+    /// five minutes at which AWS signatures and TSIG start to fail.
     const THRESHOLD_SECS: u64 = 5;
 
     pub fn is_significant(ahead_s: i64) -> bool {
@@ -331,7 +340,7 @@ pub struct CertificateState {
     pub serial: String,
     pub not_before_ms: i64,
     pub not_after_ms: i64,
-    /// A problem with the certificate in use, or with the new certificate files that should replace it.
+    /// A problem with the certificate in use, or with newer certificate files on disk that the agent could not load.
     pub error: Option<String>,
 }
 
@@ -500,7 +509,8 @@ pub enum StallReason {
     Stopped,
     #[serde(rename = "silent")]
     Unresponsive,
-    /// The process responds but is not listening on its ports. A newer agent's unknown reason also parses as `Other`.
+    /// The process responds but is not listening on its ports. Reasons that only a newer agent knows also deserialize
+    /// to this variant.
     #[serde(other)]
     Other,
 }
@@ -538,7 +548,7 @@ pub struct DegradedBackend {
     pub expected: u32,
     /// The names of the first few servers that are DOWN.
     pub down: Vec<String>,
-    /// HAProxy's description of the last health check of the first server in `down`, or empty.
+    /// The result of the last health check, as HAProxy describes it, for the first server in `down`. May be empty.
     pub cause: String,
     /// When the backend became degraded, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
@@ -623,7 +633,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_warning_covers_three_weeks_or_a_quarter_of_lifetime() {
+    fn expiry_warning_period_is_a_quarter_of_the_lifetime_up_to_three_weeks() {
         const DAY: i64 = 24 * 3_600_000;
         let valid_for = |days: i64| CertificateState {
             serial: "01".into(),

@@ -1,8 +1,8 @@
 //! Parses HAProxy's statistics, and turns successive samples into counts per interval.
 //!
-//! HAProxy 2.6 to 3.4 count in the same way. When a response completes, both its frontend and its backend count it. No
-//! column counts the responses that a frontend generated itself. This module computes them as the total of all
-//! frontends minus the total of all backends.
+//! When a response completes, both its frontend and its backend count it. No column counts the responses that a
+//! frontend generated itself. This module computes them as the total of all frontends minus the total of all backends.
+//! The counters behave the same in HAProxy 2.6 to 3.4.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -116,11 +116,10 @@ counts! {
     failed_handshakes,
     /// Bytes sent to clients.
     bytes_out,
-    /// The estimated total time spent on HTTP requests, which reveals slow responses. The estimate is the interval's
-    /// length times the number of requests in progress at its end. `busy_ms / requests` is the mean response time
-    /// (Little's law).
+    /// An estimate of the total time spent on HTTP requests: the number of requests in progress at the end of the
+    /// interval, multiplied by the interval's length. By Little's law, `busy_ms / requests` is the mean response time.
     busy_ms,
-    /// Samples in which a frontend had reached `maxconn`.
+    /// The number of samples in which a frontend had reached `maxconn`.
     saturated,
 }
 
@@ -135,8 +134,8 @@ impl AddAssign for Counts {
 }
 
 impl Counts {
-    /// Returns the number of failed requests. In HTTP mode, that is `errors`, which already includes `unanswered`. In
-    /// TCP mode, it is `unanswered`, and `errors` is 0.
+    /// Returns the number of failed requests: `errors` in HTTP mode, and `unanswered` in TCP mode. The maximum covers
+    /// both modes, because `errors` includes `unanswered` in HTTP mode and is 0 in TCP mode.
     pub(crate) fn failures(&self) -> u64 {
         self.errors.max(self.unanswered)
     }
@@ -158,12 +157,14 @@ impl Counts {
 /// [`ProxyRow::since`], they are deltas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ProxyRow {
-    /// At this stage, a frontend's counts include those of its backends. [`attribute_to_proxies`] separates them later.
+    /// The counts as HAProxy reports them, so a frontend's counts include those of its backends.
+    /// [`attribute_to_proxies`] separates them.
     counts: Counts,
     is_http: bool,
     /// For a frontend, the requests that reached backend selection. For a backend, the requests that were routed to it.
-    /// This excludes requests that were malformed, denied or served by HAProxy itself. In TCP mode, open connections do
-    /// not count, because they may still be waiting for `inspect-delay`.
+    ///
+    /// The count excludes requests that were malformed, denied or served by HAProxy itself. In TCP mode, it also
+    /// excludes open connections, because `inspect-delay` may still be postponing their routing.
     routable: u64,
     /// HTTP requests that have started but not finished.
     in_progress: u64,
@@ -175,6 +176,7 @@ pub(crate) struct ProxyRow {
     pub(crate) mean_response_ms: u64,
 }
 
+/// The numbers of requests that have reached each stage. See [`ProxyRow::routable`] for the meaning of `routable`.
 struct RequestStages {
     started: u64,
     completed: u64,
@@ -182,7 +184,7 @@ struct RequestStages {
 }
 
 impl ProxyRow {
-    /// Reads a row of `show stat`. The Management Guide, section 9.1, defines the columns. Request counts use these:
+    /// Reads a row of `show stat` (Management Guide, section 9.1). The request counts come from these columns:
     ///
     /// - `conn_tot`, `stot`, `req_tot`: all connections, sessions and HTTP requests.
     /// - `scur`: sessions that are still open.
@@ -361,8 +363,10 @@ impl Interval {
     }
 }
 
+/// A converter from successive [`Sample`]s to [`Interval`]s.
 #[derive(Debug, Default)]
 pub(crate) struct Sampler {
+    /// The time of the latest sample, and that sample.
     last: Option<(Duration, Sample)>,
 }
 
@@ -388,7 +392,7 @@ impl Sampler {
         for (proxy, row) in &mut sample.rows {
             let before = earlier.rows.get(proxy).copied().unwrap_or_default();
             // A handshake in progress counts as failed until it succeeds, so the cumulative count can fall. Keep the
-            // highest count so far, so that the samples 5, 4, 5 do not report a new failure.
+            // highest count so far. Otherwise, the cumulative counts 5, 4, 5 would report the fifth failure twice.
             let failed = &mut row.counts.failed_handshakes;
             *failed = before.counts.failed_handshakes.max(*failed);
             deltas.push((proxy, row.since(&before)));
@@ -429,8 +433,8 @@ fn attribute_to_proxies(
     // A request is *unrouted* if no route matched. A frontend counts such a request as `routable`, but no backend does.
     let unrouted_http = frontend_excess(|row| if row.is_http { row.routable } else { 0 });
     let unrouted_tcp = frontend_excess(|row| if row.is_http { 0 } else { row.routable });
-    // If a TCP frontend routes to an HTTP backend, no TCP backend counts the connection, and it looks unrouted. Correct
-    // this by capping the count at the excess of all proxies, HTTP and TCP together.
+    // If a TCP frontend routes to an HTTP backend, no TCP backend counts the connection, so `unrouted_tcp` wrongly
+    // includes it. The excess over both modes does not have this error, so use that excess as a cap.
     let unrouted_tcp = unrouted_tcp.min(frontend_excess(|row| row.routable));
     let millis = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let attributed = rows.iter().map(|&(proxy, mut row)| {
@@ -445,7 +449,8 @@ fn attribute_to_proxies(
             };
             row.in_progress = row.in_progress.min(excess_in_progress);
         }
-        // TCP has no status codes, so connections that did not fail count as successful if clients received data.
+        // TCP has no status codes. If the proxy sent any data to clients, count every closed connection as successful
+        // unless it failed or was rejected.
         if !row.is_http && counts.bytes_out > 0 {
             let lost = counts.failures().saturating_add(counts.rejections);
             counts.succeeded = counts.completed.saturating_sub(lost);

@@ -11,7 +11,8 @@ pub const REGION: &str = "eu-west-1";
 /// An AMI that moto has in every region.
 const IMAGE_ID: &str = "ami-12c6146b";
 
-/// Mock EC2 and Auto Scaling services at [`MockAws::endpoint`]. The helper methods bypass the fault proxy.
+/// Mock EC2 and Auto Scaling services. The code under test reaches them through the fault proxy, at
+/// [`MockAws::endpoint`]. The helper methods call moto directly, so injected faults do not affect them.
 #[derive(Debug)]
 pub struct MockAws {
     moto: Arc<Moto>,
@@ -52,7 +53,7 @@ impl MockAws {
         super::MockRoute53::from_moto(Arc::clone(&self.moto))
     }
 
-    /// Starts an additional proxy on `address`, for use by a single client.
+    /// Starts an additional proxy on `address`, so that a test can inject faults for a single client.
     ///
     /// # Panics
     /// Panics if `address` is not local.
@@ -213,7 +214,8 @@ impl MockAws {
         self.moto.call(REGION, "autoscaling", &parameters);
     }
 
-    /// Tags an instance so that `strict_moto_server.py` reports it as being in its Auto Scaling group's warm pool.
+    /// Simulates moving an instance to its Auto Scaling group's warm pool. The method only sets a tag, which our moto
+    /// wrapper, `strict_moto_server.py`, translates into that state.
     pub fn move_to_warm_pool(&self, id: &str) {
         self.set_tag(id, "test:warmed", "yes");
     }
@@ -229,16 +231,16 @@ impl MockAws {
         first_element_text(&self.moto.call(REGION, "ec2", &parameters), "instanceId")
     }
 
-    /// Tags a Spot Instance so that `strict_moto_server.py` reports it as about to be interrupted.
+    /// Simulates an interruption notice for a Spot Instance. Like [`Self::move_to_warm_pool`], it only sets a tag.
     pub fn interrupt_spot_instance(&self, id: &str) {
         self.set_tag(id, "test:interrupted", "yes");
     }
 
-    /// Launches an instance in the security group `default` of another account. Returns `(role ARN, instance ID)`. The
-    /// role belongs to that account.
+    /// Launches an instance in the AWS account `account_id`, in the security group `default`. Returns the ARN of an IAM
+    /// role in that account, and the instance ID.
     pub fn add_account(&self, account_id: &str) -> (String, String) {
         let role = format!("arn:aws:iam::{account_id}:role/hafleet");
-        // The credentials of the assumed role make moto run the next call in the role's account.
+        // moto selects the account by the caller's credentials, so assume the role before launching the instance.
         let assume = [
             ("Action", "AssumeRole"),
             ("RoleArn", role.as_str()),

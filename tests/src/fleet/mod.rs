@@ -1,5 +1,5 @@
-//! A fleet under test: its nodes, the switch between them, and the *outside* namespace with clients and backend
-//! servers.
+//! A fleet under test. Each node runs in its own network namespace, and a virtual switch connects the namespaces.
+//! Clients and backend servers run in one more namespace, called *outside*.
 //!
 //! Nodes are numbered from 1. Node `i` has the ID `n<i>` and the address `10.77.0.<10 + i>`.
 
@@ -55,7 +55,8 @@ impl Fleet {
         FleetBuilder::default()
     }
 
-    /// Starts a three-node fleet that serves `Fleet::spec("first")`. Returns the fleet and that spec's revision.
+    /// Starts a three-node fleet and applies [`Self::spec`] with the marker `first`. Returns the fleet and that spec's
+    /// revision.
     pub fn start_serving() -> (Self, String) {
         let fleet = Self::builder().start();
         let revision = fleet.apply_and_wait(1, &fleet.spec("first"));
@@ -79,7 +80,8 @@ impl Fleet {
         &self.outside
     }
 
-    /// Attaches a new namespace at `10.77.0.<200 + number>`, for a host that is unknown to the fleet.
+    /// Connects a new namespace to the switch, with the address `10.77.0.<200 + number>`. The namespace simulates a
+    /// machine that is not a member of the fleet.
     pub fn add_external_host(&self, number: u8) -> Namespace {
         let namespace = Namespace::new("external");
         self.network
@@ -114,6 +116,7 @@ impl Fleet {
         &self.scratch
     }
 
+    /// Returns the numbers of all nodes that are not in `excluded`.
     pub fn all_except(&self, excluded: &[usize]) -> Vec<usize> {
         let all = self.node_numbers().into_iter();
         all.filter(|number| !excluded.contains(number)).collect()
@@ -123,7 +126,7 @@ impl Fleet {
         &self.network
     }
 
-    /// Returns an admin CLI client with the endpoints of all nodes.
+    /// Returns an admin CLI client that can connect to any node.
     pub fn client(&self) -> CliClient<'_> {
         self.client_as(ADMIN_USER, &self.node_numbers())
     }
@@ -133,8 +136,8 @@ impl Fleet {
         self.client_as(ADMIN_USER, &[number])
     }
 
-    /// Returns a CLI client for `user` with the endpoints of the nodes `numbers`. The CA must already have issued the
-    /// user's identity.
+    /// Returns a CLI client for `user` that connects only to the nodes in `numbers`. The CA must already have issued
+    /// the user's certificate.
     pub fn client_as(&self, user: &str, numbers: &[usize]) -> CliClient<'_> {
         CliClient {
             namespace: Some(&self.outside),

@@ -1,8 +1,10 @@
 //! A Kubernetes cluster beside a fleet, with an HTTP server for each pod and NodePort.
 //!
-//! "Node" means a Kubernetes Node, and "node" means a member of the fleet. Cluster number C runs on the *host* (a
-//! network namespace) that `Fleet::add_external_host(C)` creates. All pods and Nodes have addresses of that host, in
-//! `10.<100 + C>.0.0/16`. There is no kube-proxy: a NodePort responds with the name of its Node.
+//! In the comments, a capitalized "Node" is a Kubernetes Node, and a "fleet node" is a member of the fleet.
+//!
+//! Cluster number C runs in the network namespace that `Fleet::add_external_host(C)` creates. Its pods and Nodes listen
+//! in that network namespace, on addresses in `10.<100 + C>.0.0/16`. There is no kube-proxy, so a NodePort does not
+//! forward to pods. It responds with the name of its Node instead.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -52,7 +54,8 @@ fn kubeconfig_path(settings: &AgentSettings, cluster: &str) -> PathBuf {
     settings.home.join(format!("{cluster}.kubeconfig"))
 }
 
-/// Returns a spec with one health-checked backend, `app`. `sources` and `fields` are YAML for that backend.
+/// Returns a spec with one health-checked backend, `app`. Each of `sources` is the YAML of a discovery source, and each
+/// of `fields` is an additional YAML line of the backend.
 pub fn spec_with_sources(sources: &[&str], fields: &[&str]) -> String {
     let sources: String = sources
         .iter()
@@ -75,7 +78,7 @@ pub struct Cluster {
     name: String,
     number: u8,
     /// The last two bytes of the next address that [`Self::allocate_address`] returns.
-    next_host: AtomicU16,
+    next_address_suffix: AtomicU16,
     /// The server behind each Node's NodePort.
     node_ports: Vec<BackendServer>,
     pub control_plane: ControlPlane,
@@ -90,7 +93,7 @@ pub struct Pod {
 }
 
 impl Cluster {
-    /// Starts the cluster. Every node of `fleet` gets a route to the cluster, and the service account's kubeconfig.
+    /// Starts the cluster. Every fleet node gets a route to the cluster, and the service account's kubeconfig.
     pub fn start(fleet: &Fleet, name: &str, number: u8) -> Self {
         let host = fleet.add_external_host(number);
         let address = Fleet::external_address(number);
@@ -109,7 +112,7 @@ impl Cluster {
         let mut cluster = Self {
             name: name.to_owned(),
             number,
-            next_host: AtomicU16::new(1),
+            next_address_suffix: AtomicU16::new(1),
             node_ports: Vec::new(),
             control_plane: ControlPlane::start(host, address),
         };
@@ -162,6 +165,7 @@ impl Cluster {
         format!("/api/v1/namespaces/{NAMESPACE}/{resource}")
     }
 
+    /// Returns the API path of the `EndpointSlice` objects in [`NAMESPACE`].
     pub fn slices_path() -> String {
         format!("/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices")
     }
@@ -171,11 +175,11 @@ impl Cluster {
         Fleet::external_address(self.number)
     }
 
-    pub fn kubeconfig_path(&self, fleet: &Fleet, number: usize) -> PathBuf {
-        kubeconfig_path(fleet.node(number).settings(), &self.name)
+    pub fn kubeconfig_path(&self, fleet: &Fleet, node_number: usize) -> PathBuf {
+        kubeconfig_path(fleet.node(node_number).settings(), &self.name)
     }
 
-    /// Returns the YAML of a discovery source for `service`, with the additional `fields`, such as `via: pods`.
+    /// Returns the YAML of a discovery source for `service`. `fields` holds additional settings, such as `via: pods`.
     pub fn source(&self, service: &str, fields: &str) -> String {
         format!(
             "kubernetes: {{ cluster: {}, namespace: {NAMESPACE}, service: {service}, {fields} }}",
@@ -185,7 +189,10 @@ impl Cluster {
 
     /// Returns an unused address that is routed to this cluster.
     pub fn allocate_address(&self) -> Ipv4Addr {
-        let [high, low] = self.next_host.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+        let [high, low] = self
+            .next_address_suffix
+            .fetch_add(1, Ordering::Relaxed)
+            .to_be_bytes();
         Ipv4Addr::new(10, 100 + self.number, high, low)
     }
 
@@ -215,7 +222,7 @@ impl Cluster {
             .patch(&format!("/api/v1/nodes/{name}/status"), &status);
     }
 
-    /// Creates a pod on `node`. The pod's server is listening, but the pod is not marked as ready.
+    /// Creates a pod on the Node named `node`. The pod's server is listening, but the pod is not marked as ready.
     pub fn create_pod_on(&self, node: &str) -> Pod {
         let address = self.allocate_address();
         // The last two bytes of the address make the name unique.
@@ -252,7 +259,7 @@ impl Cluster {
         (0..count).map(start).collect()
     }
 
-    /// Starts `count` pods, applies a spec that uses them, and waits until all nodes of `fleet` route to them.
+    /// Starts `count` pods, applies a spec that uses them, and waits until all fleet nodes route to them.
     pub fn serve_pods(&self, fleet: &Fleet, count: usize) -> Vec<Pod> {
         let pods = self.start_pods(count);
         fleet.apply_and_wait(

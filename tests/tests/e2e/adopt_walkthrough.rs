@@ -1,5 +1,6 @@
-//! Runs the manual's walkthrough in which three running HAProxy servers become a fleet under load. The test prints a
-//! transcript of its commands, and checks that the manual shows the same commands.
+//! Runs the manual's walkthrough for adopting existing load balancers. Three machines that run HAProxy become a fleet
+//! while they serve traffic. The test prints a transcript of its commands, and checks that the manual shows the same
+//! commands.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -50,7 +51,7 @@ impl Transcript {
         let output = machine.run("sh", &["-c", &script]).expect_code(code);
         let mut displayed = output.text.clone();
         if let Some(input) = input {
-            // Hide the input, and show an ellipsis after the join token prompt, which ends in "on lb1): ".
+            // The only input is a join token, whose prompt ends in "on lb1): ". Show an ellipsis instead of the token.
             displayed = displayed
                 .replace(input, "")
                 .replace("on lb1): ", "on lb1): …\n");
@@ -140,8 +141,9 @@ fn three_serving_load_balancers_become_a_fleet() {
         join(&mut transcript, lb1, other);
         transcript.run(other, "hafleet adopt --yes");
     }
-    // Reload lb3 just before the merge, so that gossip may deliver lb3's new PID during the merge. `adopt --merge` must
-    // still report that the merge itself needed no reload.
+    // `adopt --merge` turns the three adopted configurations into one spec, and reports whether that caused a reload.
+    // It must not blame itself for an earlier reload. To test this, reload lb3 just before the merge, so that lb3's new
+    // PID may arrive through gossip during the merge.
     lb1.hafleet(&["node", "reload", "lb3"]).expect_code(0);
     let merged = transcript.run(lb1, "hafleet adopt --merge");
     merged.expect_output(&[
@@ -170,7 +172,8 @@ fn three_serving_load_balancers_become_a_fleet() {
         Duration::from_millis(20),
     );
     transcript.run(lb1, "hafleet node drain lb2");
-    // Stop the clients of lb2, as DNS or an upstream load balancer would after noticing the drain.
+    // Stop all clients, and resume the load without lb2. DNS or an upstream load balancer would likewise stop sending
+    // clients to a drained node.
     let keep_alive_outcome = keep_alive_clients.stop();
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
@@ -185,7 +188,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
 
-    // No server listens on the new ports, so `apply` fails and suggests a rollback.
+    // Apply a spec with wrong server ports. No server listens on them, so `apply` fails and suggests a rollback.
     transcript.run(lb1, "sed 's/port: 800/port: 900/' shop.yaml > bad.yaml");
     let bad =
         transcript.run_with_input(lb1, "hafleet apply bad.yaml --wait 30s", None, EXIT_FAILED);

@@ -19,7 +19,8 @@ use serde_json::Value;
 
 use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
-/// A three-node fleet whose backend `app` has the health-checked servers s8101 to s8104. Each responds with its name.
+/// A three-node fleet whose backend `app` has the health-checked servers s8101 to s8104. Each server is named after its
+/// port, and responds with its name.
 struct RollFixture {
     fleet: Fleet,
     servers: Vec<BackendServer>,
@@ -83,8 +84,8 @@ impl RollFixture {
         self.roll_with_exact_args(&[&["app"], &TIMING_ARGS[..], args].concat())
     }
 
-    /// Runs `hafleet roll`, the short form of `hafleet backend roll`. Connection options come first, because `args` may
-    /// end with `-- COMMAND`.
+    /// Runs `hafleet roll`, the short form of `hafleet backend roll`. Unlike [`Self::roll`], this adds neither the
+    /// backend's name nor [`TIMING_ARGS`]. Connection options come first, because `args` may end with `-- COMMAND`.
     fn roll_with_exact_args(&self, args: &[&str]) -> CommandOutput {
         let client = self.fleet.client();
         let mut command = Command::new(hafleet_binary());
@@ -105,7 +106,8 @@ impl RollFixture {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Returns a shell script that appends its server's name to [`RECORD_FILE`], and then runs `commands`.
+    /// Returns a shell script for use as a roll's command. The script appends the current server's name to
+    /// [`RECORD_FILE`], and then runs the shell code in `commands`.
     fn recording_script(&self, commands: &str) -> String {
         let file = self.state_dir.join(RECORD_FILE);
         format!("echo $HAFLEET_SERVER >> {}; {commands}", file.display())
@@ -142,8 +144,8 @@ impl RollFixture {
         fleet.wait_routes_to(&fleet.node_numbers(), servers);
     }
 
-    /// Waits until all nodes report `count` servers as down. Until then, a stopped server still counts as up, and
-    /// `--min-up` could forbid taking it out of service.
+    /// Waits until all nodes report `count` servers as down. A roll that starts earlier still counts the stopped
+    /// servers as up, so `--min-up` could forbid taking them out of service.
     fn wait_down(&self, count: usize) {
         let expression = format!(
             "size(lbs) == 3 && lbs.all(lb, size(lb.servers.filter(s, s.state == 'down')) == {count})"
@@ -222,7 +224,7 @@ fn request_with_cookie(stream: &mut TcpStream, server: &str) -> String {
         let length = stream.read(&mut buffer).expect("the node responds");
         assert!(length > 0, "the connection closed early: {response}");
         response += &String::from_utf8_lossy(&buffer[..length]);
-        // All server names have the same length, so this detects a complete body from any server.
+        // The body is the responding server's name. All names are equally long, so a body of that length is complete.
         if let Some((_, body)) = response.split_once("\r\n\r\n")
             && body.len() == server.len()
         {
@@ -412,7 +414,7 @@ fn unsafe_roll_is_rejected_before_any_change() {
     rejected.expect_stderr(&["did not respond: n3"]);
     assert_eq!(fixture.recorded_servers().len(), 3);
 
-    // Invalid arguments are rejected too. `--allow-missing` tolerates the agent that is down.
+    // Invalid arguments are rejected too. `--allow-missing 1` keeps the killed agent from causing a different error.
     for (args, message) in [
         (
             &["ap", "--", "true"][..],
@@ -496,7 +498,7 @@ fn interrupted_roll_stops_after_the_current_server() {
     assert_eq!(fixture.recorded_servers(), ["s8101"]);
     assert!(fixture.overrides().is_empty());
 
-    // A second SIGINT kills the command.
+    // If the roll receives SIGINT twice, it kills the running command instead of waiting for it.
     let interrupt_twice =
         fixture.recording_script("kill -INT $PPID; sleep 0.3; kill -INT $PPID; sleep 1000");
     let output = fixture.roll(&["--resume", "--", "sh", "-c", &interrupt_twice]);
@@ -579,7 +581,7 @@ fn down_servers_are_rolled_first_and_do_not_block_a_roll() {
     assert_eq!(fixture.recorded_servers(), ["s8103", "s8101"]);
     fixture.servers.extend(servers);
 
-    // All servers are down, so all four can be rolled together.
+    // Stop all four servers. `--min-up` has nothing left to protect, so they can be rolled in one batch.
     fixture.servers.clear();
     fixture.wait_down(4);
     let servers =

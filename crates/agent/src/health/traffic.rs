@@ -1,7 +1,8 @@
 //! Feeds HAProxy's counters to the node's traffic [`Monitor`], and gossips the monitor's results.
 //!
-//! The monitor detects *incidents*, which are periods of elevated failures at a frontend or backend, and analyses each
-//! new spec revision for regressions. [`problems`] turns the reports of all nodes into problems.
+//! The monitor detects *incidents*, which are periods of elevated failures at a frontend or backend. It also analyses
+//! each new spec revision for regressions. The submodule [`problems`] derives the problems that `hafleet status` shows
+//! from the gossiped results of all nodes.
 
 mod problems;
 
@@ -29,7 +30,7 @@ pub(super) use problems::detect_problems;
 /// The minimum interval between two gossiped reports that differ only in their counters.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The node's traffic monitor. The API shares it in order to read the traffic history that precedes a change.
+/// The node's traffic monitor. RPC handlers also use the monitor, to read the traffic history from before a change.
 pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
 /// The traffic fields of the node's report.
@@ -62,8 +63,8 @@ pub(crate) struct TrafficTracker {
 }
 
 impl TrafficTracker {
-    /// Restores the open incidents from `file`. An unreadable file is ignored, because the only loss is the record of
-    /// which change caused each incident.
+    /// Creates the tracker, and restores the open incidents from `file`. An unreadable file is ignored. The monitor
+    /// then detects the incidents again, but no longer knows which change caused them.
     pub(crate) fn open(
         cluster: Cluster,
         specs: SpecCache,
@@ -120,9 +121,11 @@ impl TrafficTracker {
 
     /// Notifies the monitor if HAProxy now runs another revision.
     ///
-    /// The monitor analyses the revision's *scope*, which is the frontends and backends that the revision changes. If
-    /// the old or new spec is unreadable, the scope is global. Two revisions get no scope and are not analysed: the
-    /// first revision after the agent starts, and a promoted candidate that this node already ran as a canary.
+    /// The monitor analyses the revision's *scope*: the frontends and backends that the revision changes. If the old or
+    /// new spec is unreadable, the scope includes all of them.
+    ///
+    /// The first revision after the agent starts gets no scope, and is therefore not analysed. The same applies to a
+    /// promoted candidate that this node has already run as a canary.
     fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
         let candidate_digest = self.track_candidate(report);
         if let Some(running) = &self.running
@@ -159,8 +162,8 @@ impl TrafficTracker {
         );
     }
 
-    /// Returns the digest of the candidate that this node runs or has just run as a canary. The first call after the
-    /// rollout has ended still returns the digest, so that the caller can recognise a promotion. Later calls do not.
+    /// Returns the digest of the candidate that this node runs as a canary. After the node has stopped being a canary,
+    /// one more call returns the digest. The caller can then check whether the new revision is that candidate.
     fn track_candidate(&mut self, report: &NodeReport) -> Option<Digest> {
         if let Some(canary) = report.canary.filter(|canary| canary.is_running) {
             self.last_candidate = Some(canary.candidate);
@@ -206,9 +209,9 @@ impl TrafficTracker {
         drop(monitor);
         if let Some((reported_at, published)) = &self.last_published {
             let is_due = reported_at.elapsed() >= REPORT_INTERVAL;
-            let only_numbers_differ = current.analysis == published.analysis
+            let only_counters_differ = current.analysis == published.analysis
                 && current.subjects() == published.subjects();
-            if current == *published || (only_numbers_differ && !is_due) {
+            if current == *published || (only_counters_differ && !is_due) {
                 return;
             }
         }
@@ -221,7 +224,8 @@ impl TrafficTracker {
     }
 }
 
-/// An incident or backend in a report, without its counters. A change to the set of subjects is gossiped immediately.
+/// An entry of a report, without its counters. If the set of these entries changes, the report is gossiped without
+/// waiting for [`REPORT_INTERVAL`].
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Subject<'a> {
     Incident { proxy: &'a str, since_ms: i64 },

@@ -1,4 +1,5 @@
-//! Resolves YAML aliases (`*name`), and keeps an edit of an anchored value (`&name`) from changing its aliases.
+//! Resolves YAML aliases (`*name`). Also ensures that editing an anchored value (`&name`) leaves the values of its
+//! aliases unchanged.
 //!
 //! This supports in-place edits of a spec's text. A [`Node`] is a parsed YAML value with its position in that text, and
 //! a [`Splice`] replaces one range of the text.
@@ -14,7 +15,7 @@ use super::splice::Splice;
 use super::syntax::{Anchor, Entry, Kind, Node, Source};
 use super::{Fields, format, unsupported_syntax};
 
-/// The anchors of a document, by ID.
+/// The anchored values of a YAML document, by the ID that the parser gave to each anchor.
 #[derive(Default)]
 pub(super) struct Anchors<'n>(HashMap<usize, Anchored<'n>>);
 
@@ -76,7 +77,8 @@ impl<'n> Anchors<'n> {
         entries.find(|(_, entry)| entry.key.as_ref().is_some_and(is_key))
     }
 
-    /// Finds the first `<<` entry of `mapping` that supplies `key`. Returns that entry and all fields that it supplies.
+    /// Finds the first merge entry (`<<`) of `mapping` that imports the field `key`. Returns that entry and all fields
+    /// that it imports.
     pub(super) fn find_merge(
         &self,
         mapping: &'n Node<'n>,
@@ -107,7 +109,8 @@ impl<'n> Anchors<'n> {
             });
             entries.collect::<Vec<_>>().join(", ")
         };
-        // Numbers, booleans, null and `<<` use only these characters. Any other scalar is a string and can be quoted.
+        // Quoting would turn a number, a boolean, null or `<<` into a string, so these must stay unquoted. They use
+        // only the characters below. A scalar with any other character is already a string, and is safe to quote.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._+-~<".contains(c);
         let content = match &node.kind {
             Kind::Scalar(text, ScalarStyle::Plain) if text.chars().all(is_plain) => {
@@ -123,8 +126,8 @@ impl<'n> Anchors<'n> {
     /// Returns extra splices that keep `edit` from changing the value of any alias. `ancestors` are the collections
     /// that contain the edit.
     ///
-    /// If the edit deletes or changes an anchored value, the anchor moves to the first alias: `*name` becomes `&name`
-    /// followed by a copy of the old value. Later aliases then refer to that copy.
+    /// If the edit deletes or changes an anchored value, the anchor moves to the value's first alias. That alias,
+    /// `*name`, is replaced by `&name` and a copy of the old value. Later aliases then refer to the copy.
     pub(super) fn preserve_aliases(
         &self,
         source: Source<'_>,
@@ -160,8 +163,8 @@ impl<'n> Anchors<'n> {
         Ok(splices)
     }
 
-    /// Returns whether the edit of `ancestor` would change the value at `alias`. A merge (`<<: *name`) is unaffected if
-    /// the enclosing mapping overrides the edited key.
+    /// Returns whether an edit inside `ancestor` would change the value at `alias`, which refers to `ancestor`.
+    /// Normally it would. The exception is a merge (`<<: *name`) into a mapping that overrides the edited key.
     fn is_affected(&self, alias: &Alias<'n>, ancestor: &Ancestor<'n>) -> bool {
         match (alias.merged_into, ancestor.key) {
             (Some(mapping), Some(edited_key)) => self.find(mapping, edited_key).is_none(),

@@ -34,8 +34,8 @@ fn spec() -> Value {
 
 /// Writes a value as YAML, in a layout that a seed selects.
 ///
-/// Each generated comment contains the path of its entry and a byte offset, as in `# /backends/app/servers/a/ 17.`
-/// The offset makes the comment unique.
+/// The writer adds random comments, such as `# /backends/app/servers/a/ 17.`. Each comment has the path of the entry
+/// that it belongs to, and its own byte offset in the text. The offset makes the comment unique.
 struct Writer {
     /// The state of the pseudo-random number generator.
     random: u64,
@@ -121,8 +121,10 @@ impl Writer {
         self.text += "\n";
     }
 
-    /// Returns the entries of a collection. A mapping's entries start at a random key. A mapping sometimes gets a merge
-    /// key (`<<`) that refers to an anchored mapping, the *base*. Entries that the base supplies are then omitted.
+    /// Returns the entries of a collection. The entries of a mapping are rotated by a random amount.
+    ///
+    /// A mapping sometimes gets a merge key (`<<`), which imports the entries of an anchored mapping, the *base*.
+    /// Entries that have the same value in the base are then omitted.
     fn children(&mut self, value: &Value, path: &str) -> Vec<Child> {
         let Value::Object(fields) = value else {
             let items = value.as_array().into_iter().flatten();
@@ -158,7 +160,7 @@ impl Writer {
         self.text += &format!("{quote}{key}{quote}");
     }
 
-    /// If a value equal to `value` has an anchor, sometimes writes an alias to it. Returns true if it wrote an alias.
+    /// Sometimes writes an alias, if an equal value has been written with an anchor. Returns whether it wrote an alias.
     fn try_write_alias(&mut self, value: &Value) -> bool {
         let anchor = self.anchors.iter().find(|(_, anchored)| *anchored == value);
         let Some((name, _)) = anchor else {
@@ -180,8 +182,8 @@ impl Writer {
         let name = self.one_in(3).then(|| format!("n{}", self.choose(24)));
         if let Some(name) = &name {
             self.text += &format!(" &{name}");
-            // Store a placeholder until `value` is completely written. If a nested anchor reuses the name meanwhile, it
-            // overwrites the placeholder, and the name keeps the nested value.
+            // In YAML, an anchor name refers to its latest definition, which may be nested inside `value`. Store a
+            // placeholder for now. Below, `value` replaces the placeholder only if no nested anchor has taken the name.
             self.anchors.insert(name.clone(), placeholder.clone());
         }
         match value {
@@ -241,7 +243,8 @@ impl Writer {
         }
     }
 
-    /// Writes the value of an entry in a block collection. A *compact* value starts right after the `-`: `- a: 1`.
+    /// Writes the value of an entry in a block collection. If `can_be_compact` is set, a nested collection may start on
+    /// the same line as the list item's dash, as in `- a: 1`.
     fn block_value(
         &mut self,
         value: &Value,
@@ -282,7 +285,8 @@ impl Writer {
     fn block_scalar(&mut self, text: &str, path: &str, column: usize) {
         self.push_one_of(&[" |", " >"]);
         let trailing_line_breaks = text.len() - text.trim_end_matches('\n').len();
-        // The chomping indicator (strip, clip or keep), then an indentation indicator if the text starts with a space.
+        // Write the chomping indicator (strip, clip or keep) for 0, 1 or 2 trailing line breaks. A text that starts
+        // with a space also needs an indentation indicator.
         self.text += ["-", "", "+"][trailing_line_breaks];
         self.text += if text.starts_with(' ') { "2" } else { "" };
         self.end_line(path);
@@ -385,7 +389,8 @@ fn edit_strategy() -> impl Strategy<Value = v1::SpecEdit> {
     ]
 }
 
-/// Returns `text` after `edit`. `apply_edits` ignores edits of the spec's `files`, so the `files` module applies them.
+/// Returns the result of applying `edit` to `text`. Edits of the spec's `files` section use the functions of the
+/// `files` module, because `apply_edits` ignores such edits.
 fn apply(text: &str, edit: &v1::SpecEdit) -> Result<String, Failure> {
     let file = edit.file.as_str();
     if file.is_empty() {

@@ -54,15 +54,16 @@ pub async fn plan(
     let planned = PlannedSpec {
         text: spec,
         replaces_parts,
-        // With an author, the plan warns if it would undo other users' changes. Only the coordinator checks that.
+        // Passing the author enables a warning if the spec would undo other users' changes. Only the coordinator needs
+        // that warning.
         author: (!this_node_only).then_some(&author),
     };
 
-    // Adding the digests moves lines, so map line numbers in errors back to the submitted text.
+    // Adding the digests can move lines of the spec. Map the line numbers in errors back to the submitted text.
     let shift_lines = |failure| resolved.line_shift.remap_failure(failure);
 
-    // Rendering fails if the spec has content that only an admin may submit, and the caller is not an admin. With
-    // `allow_unvalidated`, the caller still gets a comparison with the current spec.
+    // Rendering fails if a non-admin submits content that only an admin may submit. If `allow_unvalidated` is set, the
+    // handler then returns only a comparison with the current spec, without the nodes' plans.
     let rendered = changes.local.renderer.read(spec, origin);
     let mut rendered = match rendered.map_err(shift_lines) {
         Err(failure) if allow_unvalidated => {
@@ -123,7 +124,7 @@ impl Changes {
     /// Returns the steps that this node would take to run the `rendered` spec, or the error that prevents planning.
     async fn plan_locally(&self, rendered: &RenderedSpec) -> v1::NodePlan {
         let node_id = self.fleet.node.to_string();
-        // An operator has replaced the fleet's spec on this node, so a new spec would change nothing here.
+        // If this node runs a local configuration instead of the fleet's spec, a new spec would change nothing here.
         if let Some(local_config) = self.local.local_config.current() {
             return v1::NodePlan {
                 node_id,
@@ -189,7 +190,8 @@ impl Changes {
         descriptions
     }
 
-    /// Warns if the domain `name` does not resolve, or resolves to an address that no node has. A timeout is ignored.
+    /// Returns a warning if the domain `name` does not resolve, or resolves to an address that no node has. A lookup
+    /// that times out causes no warning.
     async fn dns_warning(&self, name: &str) -> Option<String> {
         let lookup = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 80)));
         let resolved: Vec<_> = match lookup.await.ok()? {

@@ -31,7 +31,7 @@ pub async fn check(
     request: Request<v1::CheckSpecRequest>,
 ) -> RpcResult<v1::CheckSpecResponse> {
     let caller = caller(&request)?;
-    // The permit limits concurrent validations by callers who may only preview specs.
+    // A caller who may preview specs but not apply them needs a permit. Permits limit concurrent validations.
     let permit = changes.permits.acquire_for_validation(caller).await?;
     let origin = SpecOrigin::Proposed(access::spec_permission(caller));
     let author = caller.identity.principal.to_string();
@@ -51,14 +51,15 @@ pub async fn check(
         .files
         .resolve_proposal(&spec, files, permit.as_ref())
         .await?;
-    // `resolved.text` refers to the files by digest, so its line numbers can differ from those of the submitted text.
-    // `line_shift` converts the line numbers in diagnostics back.
+    // Resolving rewrites the spec to refer to its files by digest, which can move lines. `line_shift` maps the line
+    // numbers in diagnostics back to the text that the caller submitted.
     let line_shift = resolved.line_shift;
     let rendered_spec = changes.local.renderer.read(&resolved.text, origin);
     let mut rendered_spec = rendered_spec.map_err(|failure| line_shift.remap_failure(failure))?;
     rendered_spec.enforces_tests = !without_tests;
 
-    // Another agent sets `this_node_only` to check a spec with this node's HAProxy. That agent runs the other checks.
+    // `this_node_only` is set when another agent needs the spec validated by this node's HAProxy version. The calling
+    // agent runs all other checks itself.
     let report = match this_node_only {
         true => {
             changes
@@ -84,7 +85,8 @@ pub async fn check(
     }))
 }
 
-/// Audits the call if the caller submitted a spec. An empty `spec` refers to the stored spec, and is not audited.
+/// Records the call in the audit log if the caller submitted a spec. An empty `spec` refers to the stored spec, and
+/// such a call is not recorded.
 pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
     if !spec.is_empty() {
         audit_context(request).set_subject("a proposed spec");
@@ -156,7 +158,7 @@ pub async fn apply(
     let intent = intent.with_preparation_time(request.spent);
     Ok(match changes.apply(proposal, intent).await? {
         Applied::Committed(written) => written.into_response(&audit),
-        // A rollout has started. This wrote the overrides instead of the spec, so audit the revision of the overrides.
+        // Starting a rollout writes the overrides, not the spec, so the audit log records the overrides' revision.
         Applied::Staged {
             response,
             overrides_revision,
@@ -218,7 +220,8 @@ pub async fn rollback(
     let intent = intent.with_preparation_time(request.spent);
     let author = intent.author.clone();
     let (mut written, plan) = changes.writer.roll_back(options, intent).await?;
-    // A new revision ends a rollout implicitly. If the rollback wrote no new revision, abort the rollout explicitly.
+    // A rollback must end any active rollout. Writing a new spec revision does that implicitly. If the spec was already
+    // in the requested state, nothing was written, so abort the rollout explicitly.
     if written.is_unchanged
         && let Some((rollout, _)) = changes.fleet.rollout()
     {
@@ -235,7 +238,8 @@ pub async fn rollback(
     Ok(response)
 }
 
-/// Returns the text of a spec revision, without its reference to the teams' parts.
+/// Returns the text of a spec revision. The stored text also refers to the attachment that holds the teams' parts, and
+/// that reference is removed.
 pub async fn get(
     fleet: &Fleet,
     request: Request<v1::GetSpecRequest>,
@@ -298,7 +302,8 @@ pub async fn diff(
         feeds: !request.keep_feeds,
         parts: !request.keep_parts,
     };
-    // The `keep_` flags request a preview of a rollback to `to`. Compare with the text that this rollback would commit.
+    // A request with `keep_feeds` or `keep_parts` previews a rollback to the revision `to`. The new side of the diff is
+    // then the text that the rollback would commit.
     let new = match request.keep_feeds || request.keep_parts {
         true => restored_text(&changes.fleet, &to, scope)?,
         false => to.body().to_owned(),
@@ -335,7 +340,7 @@ pub async fn files(
     let contents = contents.filter_map(|(name, file)| Some((name, file.text()?)));
     let selected = contents.filter(|(file_name, _)| name.is_empty() || **file_name == name);
     let files = selected.map(|(file_name, content)| {
-        // An `Attached` entry is a reference to content that is stored outside the spec text. Inline files have none.
+        // An `Attached` entry refers to content outside the spec text. An inline file gets an empty reference instead.
         let reference = match entries.get(file_name) {
             Some(SpecFile::Attached(stored)) => stored.clone(),
             _ => AttachedFile::default(),

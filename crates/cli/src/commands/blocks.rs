@@ -2,7 +2,7 @@
 //!
 //! A *block* rejects one network, optionally until an expiry time. A program can label its blocks with an *owner*, and
 //! later remove only the blocks with that label. A network can therefore have several blocks, one per owner.
-//! A *longer* block is one that expires later. The term does not refer to the prefix length.
+//! "Longer" and "shorter" compare the expiry times of blocks, not their prefix lengths.
 
 use std::net::IpAddr;
 
@@ -22,8 +22,8 @@ use crate::failure::{Exit, Failure};
 use crate::options::{BasicWriteArgs, Expiry, Target, expiry};
 use crate::print::{self, Printer, Tone, note, plain, truncated_list};
 
-/// After `block add` or `block remove`, longer or overlapping blocks may remain in effect. The table shows at most this
-/// many of them. JSON output has all of them.
+/// The maximum number of rows in the table of remaining blocks. JSON output has no limit. The remaining blocks are the
+/// longer or overlapping blocks that stay in effect after `block add` or `block remove`.
 const MAX_REMAINING_SHOWN: usize = 20;
 
 /// Options of `block`.
@@ -188,8 +188,8 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
 
 /// Puts the CIDRs into exactly one of two request fields: the plain `networks` list, or a `BlockSelection`.
 ///
-/// `--owner` and `--exact` use the `BlockSelection`, which an older leader ignores. The plain list stays empty so that
-/// such a leader rejects the request. Otherwise that leader would change the blocks of other owners.
+/// `--owner` and `--exact` need the `BlockSelection`. An older leader ignores that field, finds the plain list empty,
+/// and rejects the request. This is intended: given the plain list, that leader would also change other owners' blocks.
 fn request_fields(
     networks: &[NetworkArg],
     owner: Option<&str>,
@@ -268,7 +268,7 @@ fn report_write(
         }
     })?;
 
-    // An unreachable node causes only a note, but a live node that has not applied the write fails the command.
+    // A live node that has not applied the write makes the command fail. An unreachable node causes only a note.
     let describe = |node: &&v1::BlocksOnNode| {
         let reason = pending_reason(node, response).unwrap_or_default();
         format!("not applied on {}: {reason}", node.node_id)
@@ -305,7 +305,7 @@ fn pending_reason(node: &v1::BlocksOnNode, response: &v1::WriteBlocksResponse) -
     }
 }
 
-/// Formats a table of the blocks that stay in effect. The leader reports each network's longest block.
+/// Formats a table of the blocks that stay in effect. `remaining` has only the longest block of each network.
 fn format_remaining(remaining: &[v1::BlockedNetwork], now: Timestamp) -> String {
     let rows = remaining.iter().take(MAX_REMAINING_SHOWN).map(|blocked| {
         let provenance = blocked.provenance.clone().unwrap_or_default();

@@ -43,7 +43,8 @@ pub(crate) struct Entry {
 pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     let all_entries = entries(PAGE);
     if args.ids.is_empty() {
-        // List only problems. A problem's title is its ID, whereas a general section has a title like "Messages".
+        // List only the entries that describe a problem. Their title equals their ID, such as `backend-down`. Other
+        // entries have an ordinary title, such as "Messages".
         let problems: Vec<_> = all_entries
             .into_iter()
             .filter(|entry| entry.id == entry.title)
@@ -144,8 +145,9 @@ struct Heading {
 
 fn parse_headings(page: &str) -> Vec<Heading> {
     let mut headings: Vec<Heading> = Vec::new();
-    // An HTML anchor defines an alias for the heading directly before it, or else for the heading directly after it.
-    // `pending_aliases` collects the aliases for the next heading. An anchor with text on both sides is ignored.
+    // An HTML anchor defines an alias for an adjacent heading. An anchor that directly follows a heading belongs to
+    // that heading. Any other anchor is kept in `pending_aliases` for the next heading, but is discarded if text comes
+    // before that heading.
     let mut pending_aliases: Vec<String> = Vec::new();
     let (mut in_heading, mut directly_after_heading) = (false, false);
     for (event, range) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {

@@ -26,8 +26,8 @@ use crate::progress::Progress;
 
 /// The time allowed, beyond the check interval, for a health check to time out and for the agents to report the result.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
-/// The time to watch the health checks if their settings are unknown, as in a complete haproxy.cfg or a template.
-/// This is `REPORT_DELAY` plus the six seconds that HAProxy needs by default to mark a server down.
+/// The time to watch the health checks if their settings are unknown, for example because the spec has raw HAProxy
+/// configuration or a template. It is `REPORT_DELAY` plus the 6 s that HAProxy needs by default to mark a server down.
 const DEFAULT_WATCH_TIME: Duration = Duration::from_secs(8);
 
 /// The time that `--explain` waits for all nodes if `--wait` is not given.
@@ -92,8 +92,9 @@ impl WriteWatcher {
 
     /// Runs the three steps in the module documentation.
     ///
-    /// The last step runs in two cases: `write` requests a verdict, or the leader *guards* the revision. In a
-    /// single-node fleet, the leader guards a revision by analysing its traffic and rolling back on failure.
+    /// The last step runs only if `write` has `--rollback-on-failure` or `--require-pass`, or if the leader *guards*
+    /// the revision. Guarding replaces a rollout in a single-node fleet: the leader analyses the traffic after the
+    /// write, and rolls the write back on failure.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
@@ -127,8 +128,8 @@ impl WriteWatcher {
             None => return Ok(()),
         };
 
-        // An inconclusive verdict can hide the outage of a backend that has no traffic. Check the status again, because
-        // a stalled agent may have reported the outage after `watch_health_checks` returned.
+        // A stalled agent may report an outage only after `watch_health_checks` has returned. If that backend has no
+        // traffic, the analysis misses the outage too, and is inconclusive. In that case, check the status once more.
         if analysis.verdict() == Verdict::Inconclusive && !changes.watch_time.is_zero() {
             let request = client.request(v1::GetStatusRequest {});
             let status = into_message(client.admin.get_status(request).await)?;
@@ -150,8 +151,8 @@ impl WriteWatcher {
     ) -> Vec<&'s v1::Problem> {
         let mut outages: Vec<_> = backend_outages(status).collect();
         outages.retain(|problem| {
-            // An added backend cannot have been down before the write, but `down_before` may still list its name. This
-            // happens if a rollback had just removed a backend of that name, and the status was out of date.
+            // Ignore `down_before` for a backend that this write added. Such an entry is stale: it describes an earlier
+            // backend of the same name, which a rollback removed just before the write.
             let was_down = self.down_before.contains(&problem.subject)
                 && !changes.added.contains(&problem.subject);
             !was_down && changes.is_watched(&problem.subject)
@@ -197,14 +198,15 @@ impl WriteWatcher {
         let request =
             client.request_with_timeout(v1::WatchStatusRequest {}, remaining + REPORT_DELAY);
         let mut updates = into_message(client.admin.watch_status(request).await)?;
-        // The outage in the latest status. It is reset if the backend recovers.
+        // The outage in the latest status update. It becomes `None` again if the backend recovers.
         let mut outage = None;
         while let Ok(Some(Ok(status))) = timeout_at(watch_end, updates.next()).await {
             let current_outage = self
                 .first_outage(client, &status, changes, revision)
                 .await?;
-            // After the first report of an outage, wait only `REPORT_DELAY` for the other nodes to report it too.
-            // An added backend gets the whole watch time, because it may be down until its first health checks pass.
+            // When an existing backend goes down, end the watch after `REPORT_DELAY`, which lets the other nodes report
+            // the outage too. An added backend may be down until its first health checks pass, so its outage does not
+            // shorten the watch.
             let existed_before = |problem: &v1::Problem| !changes.added.contains(&problem.subject);
             if current_outage.is_some_and(existed_before) && outage.is_none() {
                 watch_end = Instant::now() + REPORT_DELAY;
@@ -252,8 +254,8 @@ struct BackendChanges {
     watch_time: Duration,
     /// The backends that the write added. By default they are not watched, because they had no traffic to lose.
     added: BTreeSet<String>,
-    /// The backends to watch after a write of a single part. The set may include added backends. If this is `None`,
-    /// every backend outside `added` is watched.
+    /// If the write changed a single part, the exact set of backends to watch, which may include added backends.
+    /// Otherwise `None`, and all backends except those in `added` are watched.
     part_backends: Option<BTreeSet<String>>,
 }
 
@@ -282,7 +284,7 @@ impl BackendChanges {
     }
 }
 
-/// Compares the spec that the write created with its parent revision.
+/// Determines the backends to watch, by comparing the spec that the write created with its parent revision.
 async fn fetch_backend_changes(
     client: &mut Client,
     revision_info: &v1::RevisionInfo,
@@ -290,7 +292,7 @@ async fn fetch_backend_changes(
     write: &WriteArgs,
 ) -> Result<BackendChanges, Failure> {
     let Some(after) = fetch_scoped_spec(client, &revision_info.revision, scope).await? else {
-        // The agents accepted a spec that this CLI cannot parse, so the CLI must be a different version.
+        // The CLI cannot parse a spec that the agents accepted, so their versions differ. Use the default watch time.
         let mut changes = BackendChanges {
             watch_time: DEFAULT_WATCH_TIME,
             ..BackendChanges::default()
@@ -329,8 +331,8 @@ async fn fetch_scoped_spec(
     if *scope == WriteScope::Spec || loaded.spec.teams.is_empty() {
         return Ok(Some(loaded.spec));
     }
-    // Fetch all of the team's parts, because a part may use backends from the team's other parts.
-    // An empty team name selects the parts of all teams.
+    // For a single part, fetch all parts of its team, because the part may use backends from the other parts. For the
+    // whole spec, pass an empty team name, which selects the parts of all teams.
     let team = scope.part().map_or("", PartId::team);
     let stored_parts = part::fetch_with_text(client, revision, team).await?;
     let parts = stored_parts
@@ -430,7 +432,7 @@ impl ApplyProgress {
             // A witness node only votes. It runs no HAProxy, so it applies nothing.
             .filter(|node| node.liveness() == node_status::Liveness::Live && !node.witness)
         {
-            // `tries` is the protobuf name for the digest of the candidate spec that a canary runs.
+            // `tries` holds the digest of the candidate that the node runs. It is empty unless the node is a canary.
             if !node.tries.is_empty() {
                 progress.canaries.push(node.id.clone());
                 continue;

@@ -26,7 +26,7 @@ use crate::response::{
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// Shorter TTLs are raised to this value. This minimum does not apply to the poll interval.
+/// Shorter TTLs are raised to this value. A shorter poll interval in the settings is still honoured.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
@@ -55,7 +55,7 @@ impl DnsSource {
         Self { query, settings }
     }
 
-    /// Resolves the query once. If `name_servers` is `None`, initializes it, so that later polls can reuse it.
+    /// Resolves the query once. `name_servers` is created on first use, and kept for later polls.
     async fn poll(
         &self,
         name_servers: &mut Option<NameServers>,
@@ -198,8 +198,8 @@ async fn resolve_target(
     })
 }
 
-/// Adds a server for each address of an SRV target. If the target has only one address, the server's ID omits that
-/// address. The server then keeps its ID when the address changes.
+/// Adds a server for each address of an SRV target. The server's ID is `<target>:<port>`, which stays the same when the
+/// address changes. If the target has several addresses, `:<address>` is appended to make the IDs unique.
 fn add_target(response: &mut SourceResponse, srv_target: &SrvTarget, ips: &BTreeSet<IpAddr>) {
     let target = srv_target.target.to_utf8();
     let id = format!("{}:{}", target.trim_end_matches('.'), srv_target.port);

@@ -37,7 +37,7 @@ const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 
 const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 
-/// How far in the past a new event stream starts, so that no event is lost between two streams.
+/// A new event stream replays the events of this preceding period, so that no event is lost during a reconnect.
 const EVENT_OVERLAP: Duration = Duration::from_secs(2);
 
 /// The events that can add, change or remove a server (Docker Engine API, `GET /events`).
@@ -55,8 +55,9 @@ const EVENTS: [&str; 9] = [
 
 /// A source that reports one engine's running containers with the label `hafleet.backend`.
 ///
-/// Paused containers are reported as skipped, and stopped containers are omitted. A container whose health check is
-/// starting or failing is [out of service](crate::Readiness::OutOfService). A container has one address per network.
+/// Paused containers are listed in `SourceResponse::skipped`, and stopped containers are omitted. A container whose
+/// health check is starting or failing is [out of service](crate::Readiness::OutOfService). A container has one address
+/// per Docker network.
 #[derive(Debug)]
 pub struct DockerSource {
     engine: DockerEngine,
@@ -70,7 +71,8 @@ impl DockerSource {
 
     /// Connects to the engine and sends each listing to `sender`, until a request fails.
     ///
-    /// Returns `Ok` if the event stream ends. That need not be an outage, and the next connection will detect one.
+    /// Returns `Ok` if the event stream ends, because the engine may still be running. If the engine is down, the next
+    /// connection attempt reports the error.
     async fn run_session(
         &self,
         sender: &ResponseSender,

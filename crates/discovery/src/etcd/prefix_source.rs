@@ -3,8 +3,8 @@
 //! etcd stores the keys of its v3 API and of its legacy v2 API separately. The source uses the v2 keys until a v3 key
 //! appears under the prefix.
 //!
-//! Here, a *cluster*, *member* or *revision* is etcd's, not the fleet's. To *publish* is to parse the keys and send
-//! the result as the source's response.
+//! In this file, *cluster*, *member* and *revision* refer to etcd, not to the fleet. *Publishing* the keys means
+//! parsing them and sending the result as the source's response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,8 +21,8 @@ use super::{read, version2};
 use crate::response::{SourceError, SourceResponse};
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// The minimum time between two parses of the keys. The first change is sent immediately, and changes that follow
-/// within this time are batched.
+/// The minimum time between two parses of the keys. A change after a quiet period is published immediately. Further
+/// changes within this time are published together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Converts a prefix and the keys under it to a response.
@@ -35,7 +35,8 @@ pub(super) struct PrefixSource {
     parser: KeyParser,
     /// Whether a v3 key has ever appeared. From then on, v2 keys are ignored.
     has_seen_v3_keys: AtomicBool,
-    /// Whether a v2 key has ever appeared. From then on, a disabled v2 API is an error instead of an empty response.
+    /// Whether a v2 key has ever appeared. Until then, a disabled v2 API just means that there are no v2 keys.
+    /// Afterwards, it is an error.
     has_seen_v2_keys: AtomicBool,
 }
 
@@ -43,9 +44,10 @@ pub(super) struct PrefixSource {
 enum Event {
     /// The watch stream returned a message, closed or failed.
     WatchMessage(Result<Option<WatchResponse>, etcd_client::Error>),
-    /// The batched changes may now be parsed and sent.
+    /// The batched changes may now be published.
     BatchDue,
-    /// The *idle check* returned etcd's key count and revision. This periodic check detects a broken watch.
+    /// The *idle check* returned etcd's key count and revision. The check runs when nothing has been sent for about one
+    /// poll interval, and detects a watch that has silently stopped working.
     IdleCheck(Result<(usize, i64), SourceError>),
 }
 
@@ -273,8 +275,8 @@ impl PrefixSource {
             .map_err(|error| member.error(&error))
     }
 
-    /// Waits until about one poll interval after `sent_at`. Then returns `(key_count, revision)` from a quorum read.
-    /// A broken watch may just stay silent. The caller detects that by comparing this result with its own keys.
+    /// Waits until about one poll interval after `sent_at`, and then returns `(key_count, revision)` from a quorum
+    /// read. If this result does not match the caller's copy of the keys, the watch has missed changes.
     async fn run_idle_check(
         &self,
         member: &Member,
@@ -342,7 +344,7 @@ fn apply_events(keys: &mut Keys, prefix: &str, response: &WatchResponse) -> bool
     let mut is_changed = false;
     let pairs = response.events().iter().filter_map(etcd_client::Event::kv);
     for pair in pairs.filter(|pair| pair.key().starts_with(prefix.as_bytes())) {
-        // The client's accessor for the event type panics on unknown types, so detect deletions by the version instead.
+        // Detect a deletion by the key's version, because `etcd_client` panics when asked for an unknown event type.
         // A deleted key has version 0, and an existing key has at least version 1 (etcd, `mvccpb.KeyValue`).
         let value = (pair.version() > 0).then(|| pair.value());
         keys.apply(pair.key(), value, pair.mod_revision());
@@ -351,7 +353,8 @@ fn apply_events(keys: &mut Keys, prefix: &str, response: &WatchResponse) -> bool
     is_changed
 }
 
-/// Handles a watch that the member canceled. Compaction only requires a reread; any other reason is an error.
+/// Handles a watch that the member canceled. Returns `Ok` if the cause was a compaction, and the caller must then
+/// reread the keys. Any other cause is an error.
 fn handle_cancellation(member: &Member, response: &WatchResponse) -> Result<(), SourceError> {
     if response.compact_revision() > 0 {
         return Ok(());
@@ -371,8 +374,8 @@ fn watch_closed_error(member: &Member) -> SourceError {
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 
-/// The failover state. A *round* tries each member once, without delay. Only when all members have failed does the
-/// source report an error and back off.
+/// The state of the failover between etcd members. In each *round*, the source tries every member once, without delay.
+/// If all members fail, the source reports an error and backs off before the next round.
 #[derive(Debug, Clone)]
 struct Failover {
     member_count: u32,

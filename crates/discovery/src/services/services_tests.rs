@@ -1,3 +1,5 @@
+//! Tests of parsing etcd keys into HTTP and TCP services.
+
 use hafleet_model::endpoints::{Service, ServiceKind};
 use hafleet_model::secrets::{CertificateName, Confidential};
 use proptest::prelude::*;
@@ -6,8 +8,10 @@ use super::*;
 
 const PREFIX: &str = "/haproxy-prod/";
 
-/// A store with two certificates. `etcd-stored.pem` belongs to the service named `stored`. A PEM bundle counts as valid
-/// if it contains the word `good`.
+/// A certificate store that contains `www.pem` and `etcd-stored.pem`. A certificate from etcd is stored as
+/// `etcd-<service>.pem`, so the second one belongs to a service named `stored`.
+///
+/// The store accepts any PEM bundle that contains the word `good`.
 #[derive(Debug)]
 struct FakeStore;
 
@@ -143,7 +147,7 @@ fn service_with_only_invalid_upstreams_does_not_fall_back_to_dns() {
 }
 
 #[test]
-fn service_with_invalid_certificate_needs_a_stored_fallback() {
+fn service_with_invalid_certificate_is_kept_only_if_an_earlier_one_is_stored() {
     let pem = |text: &str| format!("-----BEGIN CERTIFICATE-----\n{text}\n");
     let (good, bad) = (pem("good"), pem("bad"));
     let service = |name: &str, cert: &str| {
@@ -154,10 +158,11 @@ fn service_with_invalid_certificate_needs_a_stored_fallback() {
         ]
         .map(|(key, value)| (format!("{PREFIX}services/{name}/{key}"), value))
     };
-    // - `a:b` has a valid PEM, which is stored as `etcd-a@b.pem`.
+    // There are four services:
+    // - `a:b` has a valid PEM. Its certificate is named `etcd-a@b.pem`, with `@` in place of `:`.
     // - `broken` has an invalid PEM.
     // - `stored` also has an invalid PEM, but its previous certificate is in the store.
-    // - `other` names an unknown certificate.
+    // - `other` refers to a certificate that is not in the store.
     let keys = ["a:b", "broken", "stored", "other"]
         .into_iter()
         .zip([good.as_str(), &bad, &bad, "unknown.pem"])

@@ -1,9 +1,12 @@
 //! The [`Publisher`], which reconciles all zones of a spec in rounds.
 //!
-//! A round reads each zone if necessary, decides what to change (see `decide`), and writes the changes in
-//! compare-and-swap batches (see `fence`). The caller runs a round whenever the state of a node changes, and at the
+//! A round reads each zone if necessary, decides what to change (module `decide`), and writes the changes in
+//! compare-and-swap batches (module `fence`). The caller runs a round whenever the state of a node changes, and at the
 //! latest after [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the
-//! outcome of an interrupted write. A zone is *resolved* once the lookup of its ID has succeeded.
+//! outcome of an interrupted write.
+//!
+//! The publisher first looks up each of the spec's zones at the DNS provider, to get the zone's ID. A zone is
+//! *resolved* once that lookup has succeeded.
 
 mod checks;
 mod clients;
@@ -51,7 +54,8 @@ pub struct PublicationInput {
     pub tls_ports: BTreeSet<u16>,
 }
 
-/// A zone as the spec refers to it. Different references, such as a name and an ID, can resolve to the same zone.
+/// The spec's reference to a zone. Two different references can resolve to the same zone, for example if one uses the
+/// zone's name and the other its ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpecZone {
     pub(super) provider: DnsProvider,
@@ -88,14 +92,14 @@ struct ZoneEntry {
 }
 
 impl Publisher {
-    /// Creates a publisher. `budget` limits the rate of API requests, and must be shared with the providers that
-    /// `zones` opens. Each round sets the budget's rate from the spec.
+    /// Creates a publisher. `zones` looks up each zone and returns an API client for it. `budget` limits the rate of
+    /// API requests, and those clients must use the same budget. Each round sets the budget's rate from the spec.
     pub fn new(zones: Arc<dyn ZoneLookup>, budget: Budget) -> Self {
         Self::seeded(zones, budget, rand::random())
     }
 
-    /// Creates a deterministic publisher for simulations. Each publisher needs a different `seed`, because a publisher
-    /// recognises its own writes by a random nonce.
+    /// Creates a deterministic publisher for simulations. Each publisher needs a different `seed`, because the seed
+    /// determines the nonces by which a publisher recognises its own writes.
     pub fn seeded(zones: Arc<dyn ZoneLookup>, budget: Budget, seed: u64) -> Self {
         Self {
             zone_lookup: zones,
@@ -112,8 +116,9 @@ impl Publisher {
         let all_zones_resolved = self.are_all_zones_resolved();
         let no_names = Vec::new();
         let mut rival_lease = None;
-        // The leader that last wrote a name holds a lease on that name. A leader without a quorum must wait until its
-        // rivals' leases have expired in all zones, before it takes over any name (invariant I21).
+        // The leader that last wrote a DNS name holds a lease on that name. Without a quorum, this leader may take over
+        // a name only after the leases of all other leaders (*rivals*) have expired, in every zone (invariant I21).
+        // Find the rival lease that lasts longest.
         if !input.claimant.has_quorum {
             let leases = self.reconcilers.iter_mut().map(|(zone_id, reconciler)| {
                 reconciler.refresh_longest_rival_lease(
@@ -133,7 +138,7 @@ impl Publisher {
         self.report(input, &names_by_zone)
     }
 
-    /// Looks up the spec's new zones and drops unused ones. Returns the spec's names, grouped by zone ID.
+    /// Looks up the spec's new zones and drops unused zones. Returns the spec's DNS names, grouped by zone ID.
     async fn sync_zones_with_spec(
         &mut self,
         input: &PublicationInput,
@@ -200,7 +205,8 @@ impl Publisher {
             return;
         };
         let now = Instant::now();
-        // A deleted zone may have been recreated with a new ID, so repeat the lookup before each retry.
+        // A deleted zone may have been recreated with a new ID. Repeat the lookup whenever the zone's reconciler is due
+        // to retry.
         let reconciler = entry
             .zone_id
             .as_ref()
@@ -232,8 +238,8 @@ impl Publisher {
                     .or_insert_with(new_reconciler);
                 let is_new_client = reconciler.clients.register(spec_zone, provider);
                 if is_new_client {
-                    // A zone has one API client per set of credentials. The new credentials may have permissions that
-                    // the others lack, so retry immediately.
+                    // The reconciler has one API client per set of credentials. The new client may have permissions
+                    // that the existing clients lack, so cancel the reconciler's backoff.
                     reconciler.retry.reset();
                 }
             }

@@ -1,5 +1,5 @@
-//! A dry run routes test requests through an isolated HAProxy. This module tracks each *difference*, which is a line
-//! that may behave differently in production, and determines the requests that the difference affects.
+//! A dry run routes test requests through an isolated HAProxy. Some configuration lines may behave differently there
+//! than in production. This module records each such line as a *difference*, and determines which requests it affects.
 //!
 //! To detect whether a request reaches such a line, the dry run inserts a *probe* rule before the line. Evaluating the
 //! probe's condition adds the difference's ID to the request's log entry. The condition is always false, so the probe
@@ -57,13 +57,14 @@ impl DryRunDifference {
     }
 }
 
-/// The route that a test request took through the configuration. It determines which differences affect the request.
+/// The path that a test request took through the configuration. The path determines which differences affect the
+/// request.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RequestPath<'a> {
     /// The index of the dry run's socket on which the request arrived.
     pub socket: usize,
     pub port: u16,
-    /// Whether the request specifies its destination address (`to`).
+    /// Whether the test specifies the request's destination address, in its `to` field.
     pub has_destination: bool,
     pub frontend: &'a str,
     pub backend: Option<&'a str>,
@@ -144,7 +145,7 @@ impl Differences {
             .collect()
     }
 
-    /// Returns whether a bind that the dry run omits may listen on `port`.
+    /// Returns whether `port` may belong to a `bind` line that the dry run does not support, and therefore omits.
     pub(super) fn has_unsupported_bind(&self, port: u16) -> bool {
         self.0.iter().any(|entry| {
             entry.kind == DryRunDifference::UnsupportedBind
@@ -154,8 +155,10 @@ impl Differences {
 }
 
 /// The sample fetches and converters whose values a dry run cannot reproduce (Configuration Manual, section 7.3). A
-/// trailing `*` matches any suffix. `sc_*` fetches are not listed: they work only after a `track-sc` rule, and
-/// `classify_action` already reports that rule.
+/// trailing `*` matches any suffix.
+///
+/// The `sc_*` fetches need no entry. They work only after a `track-sc` rule, and that rule already counts as a
+/// difference (see `classify_action`).
 const UNREPRODUCIBLE_SAMPLES: [(DryRunDifference, &[&str]); 7] = [
     (DryRunDifference::Percentage, &["rand", "uuid", "unique-id"]),
     (
@@ -275,7 +278,8 @@ impl<'t> InputClassifier<'t> {
         }
     }
 
-    /// Returns whether `action` only logs, or sets a header that no rule reads. Such an action cannot affect the route.
+    /// Returns whether `action` cannot affect routing. That is true if it only logs, or changes a header that no rule
+    /// reads.
     pub(super) fn is_inert(&self, action: &[&str]) -> bool {
         match action {
             ["capture", ..] => true,
@@ -289,7 +293,8 @@ impl<'t> InputClassifier<'t> {
 
     /// Classifies a sample expression: a fetch, followed by comma-separated converters.
     fn classify_expression(&self, expression: &str) -> Option<DryRunDifference> {
-        // For a traffic split, hafleet renders a rule that sets the variable `hafleet_drawn` to a number from 0 to 99.
+        // hafleet implements a traffic split with the variable `hafleet_drawn`, which holds a per-request number from 0
+        // to 99.
         if expression.contains("hafleet_drawn") {
             return Some(DryRunDifference::Percentage);
         }

@@ -32,8 +32,8 @@ pub use certificates::RunningCrtList;
 pub(crate) use incremental::plan_incrementally;
 pub use step::{MapRef, ServerRef, Step};
 
-/// The oldest version in which servers are added and removed at runtime. `add server` is experimental in 2.4 and 2.5,
-/// so it is not used there.
+/// The oldest HAProxy version for which the planner adds and removes servers at runtime. Versions 2.4 and 2.5 have
+/// `add server` too, but only as an experimental command.
 pub const DYNAMIC_SERVERS: Version = Version::new(2, 6, 0);
 
 /// The maximum number of servers that one plan adds or removes at runtime. The Runtime API handles only a few thousand
@@ -49,7 +49,7 @@ pub struct RuntimeState {
     pub servers: ServersState,
     /// The backend names, if the process supports dynamic backends.
     pub backends: Option<BTreeSet<String>>,
-    /// The generated maps, such as those for routes, by name.
+    /// The maps that hafleet generates, such as the route maps, by name.
     pub maps: BTreeMap<String, RunningMap>,
     pub frontends: Vec<RunningFrontend>,
     /// The `maxconn` of each server that has one. This is empty if the limits were not queried.
@@ -67,7 +67,8 @@ pub struct RuntimeState {
 }
 
 impl RuntimeState {
-    /// Creates an empty state, without querying HAProxy. This suffices if `applied` shows that a reload is required.
+    /// Creates an empty state, without querying HAProxy. The planner needs no more than this if a comparison with
+    /// `applied` already shows that a reload is required.
     pub(crate) fn unqueried(version: Version, applied: Option<Arc<AppliedConfig>>) -> Self {
         Self {
             version,
@@ -117,7 +118,7 @@ pub struct RunningFrontend {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RunningMap {
-    /// The ID used in commands, which is stable for the lifetime of the process.
+    /// The ID by which Runtime API commands refer to the map. It is stable for the lifetime of the process.
     pub id: u32,
     /// The entries, in HAProxy's order.
     pub entries: Vec<MapEntry>,
@@ -126,7 +127,7 @@ pub struct RunningMap {
 /// The actions needed to apply a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// How the configuration is applied. The methods are ordered from least to most disruptive.
+    /// How the configuration is applied.
     pub change: ApplyMethod,
     /// The runtime steps. This is empty unless `change` is [`ApplyMethod::Runtime`].
     pub steps: Vec<Step>,
@@ -179,7 +180,8 @@ struct PlanBuilder {
 }
 
 impl PlanBuilder {
-    /// Adds the steps that create a server in the state `admin`. HAProxy creates every server in maintenance mode.
+    /// Adds the steps that create a server with the administrative state `admin`. HAProxy creates every server in
+    /// maintenance mode, so any other state needs a second step.
     fn add_server(
         &mut self,
         target: ServerRef,
@@ -209,7 +211,7 @@ impl PlanBuilder {
     /// Orders the steps so that all new servers and backends exist before traffic is routed to them, and removals come
     /// last. Returns a reload reason if a step cannot be expressed as a Runtime API command.
     fn sorted_and_validated(mut self) -> Result<Self, String> {
-        // The sort is stable, so steps of the same phase keep their order.
+        // The sort is stable, so steps with the same key keep their order.
         self.steps.sort_by_key(|step| match step {
             Step::RemoveServer(_) => 4,
             Step::RemoveBackend(_) | Step::RemoveCertificate { .. } => 3,
@@ -253,7 +255,8 @@ impl PlanBuilder {
                 "HAProxy is already in the desired state".to_owned(),
             ),
             (steps, _) => {
-                // An unchanged configuration can have steps without drift, because of an override such as a drain.
+                // Steps for an unchanged configuration do not always mean drift. An override, such as a drain, also
+                // causes steps.
                 let is_drift = is_unchanged && !self.drift.is_empty();
                 (ApplyMethod::Runtime, summarize(steps, is_drift))
             }
@@ -276,8 +279,9 @@ pub fn plan(running: Option<&RuntimeState>, desired: &RenderedConfig) -> Plan {
         return Plan::without_steps(ApplyMethod::Reload, "the running configuration is unknown");
     };
     let is_unchanged = desired.digest() == applied.digest;
-    // `reload_reason` compares signatures of the settings that only a reload can change. Skip it for an unchanged
-    // configuration: an older agent may have computed its signature differently, which would cause a needless reload.
+    // `reload_reason` checks whether any setting has changed that needs a reload. It compares a stored signature of
+    // those settings with a new one. An older agent may have computed the stored signature differently, so skip the
+    // check if the configuration is unchanged. Otherwise an agent upgrade could cause a needless reload.
     if !is_unchanged
         && let Some(reason) = backends::reload_reason(applied, desired, running.version)
     {

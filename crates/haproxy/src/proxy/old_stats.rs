@@ -3,6 +3,9 @@
 //! A soft-stopped process accepts no new connections on its runtime socket. It still responds on an existing Runtime
 //! API connection (a *session*), and does not exit while the session is open. The agent therefore opens a session
 //! before the soft stop, and closes it once the process's last client has disconnected.
+//!
+//! The *active process* is the one that accepts new clients. *Raw statistics* are the unparsed output of `show stat`
+//! and `show info`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,10 +20,11 @@ use super::traffic::{NodeTraffic, TrafficAccumulator};
 use crate::process::ProcessId;
 use crate::runtime::{Command, RuntimeError, RuntimeSocket, Session};
 
-/// The timeout for a query. It is short because a reload waits until the session is open.
+/// The timeout for a query. It is short, because opening a session involves a query and delays the reload.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The sessions with old processes. None are opened until a caller requests statistics.
+/// The sessions with old processes. Collection is disabled, and no session is opened, until a caller first requests
+/// statistics.
 #[derive(Debug, Default)]
 pub(super) struct OldStats {
     is_enabled: AtomicBool,
@@ -32,13 +36,13 @@ pub(super) struct OldStats {
 #[derive(Debug, Default)]
 struct SessionState {
     sessions: Vec<(ProcessId, Session)>,
-    /// The final statistics of processes that have exited since the last query.
+    /// The final raw statistics of the processes that have exited since the last call to `OldStats::raw_stats`.
     final_stats: Vec<RawStats>,
     accumulator: TrafficAccumulator,
 }
 
 impl OldStats {
-    /// Enables collection, and also keeps each process's final `show stat` and `show info` output.
+    /// Enables collection, including each process's final raw statistics.
     pub(super) fn enable_raw_stats(&self) {
         self.collects_raw_stats.store(true, Ordering::Relaxed);
         self.is_enabled.store(true, Ordering::Relaxed);
@@ -70,7 +74,7 @@ impl OldStats {
     pub(super) async fn release_drained(&self) {
         let collects_raw_stats = self.collects_raw_stats.load(Ordering::Relaxed);
         let mut state = self.state.lock().await;
-        // Only sessions that are pushed back stay open. A failed query closes the session.
+        // The loop takes all sessions, and returns to the list only those that must stay open. The others are dropped.
         for (process, mut session) in std::mem::take(&mut state.sessions) {
             let Ok(info) = session.query(&Command::from_static("show info")).await else {
                 continue;
@@ -93,16 +97,18 @@ impl OldStats {
         }
     }
 
-    /// Enables collection and locks `query_lock`. The caller holds this lock while it queries the active process. As a
-    /// result, concurrent callers record their samples in chronological order.
+    /// Enables collection and locks `query_lock`. The caller must hold the lock while it queries the active process and
+    /// calls [`Self::total_traffic`]. This makes concurrent callers record their samples in chronological order.
     pub(super) async fn lock_for_query(&self) -> MutexGuard<'_, ()> {
         self.is_enabled.store(true, Ordering::Relaxed);
         self.query_lock.lock().await
     }
 
-    /// Sums the counters of the active process and all old processes. `active_sample` is the caller's query result for
-    /// the active process. `active_process_now` returns the process that is active now. If a reload has replaced the
-    /// sampled process, this method returns `None` and the caller must retry.
+    /// Sums the counters of the active process and all old processes.
+    ///
+    /// The caller queries the active process itself, and passes the result as `active_sample`. A reload may have
+    /// replaced that process since the query, which this method detects by calling `active_process_now`. It then
+    /// returns `None`, and the caller must retry.
     ///
     /// This method holds the `state` lock, which a reload needs to open its session. A concurrent reload therefore
     /// cannot cause a process to be missed or counted twice.
@@ -145,7 +151,8 @@ impl OldStats {
         }))
     }
 
-    /// Returns the statistics of all old processes, including the final statistics of those that have exited.
+    /// Returns the raw statistics of all old processes. A process that has exited is included only once, with its final
+    /// statistics.
     pub(super) async fn raw_stats(&self) -> Vec<RawStats> {
         let mut state = self.state.lock().await;
         let mut results = std::mem::take(&mut state.final_stats);

@@ -21,8 +21,8 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Builds a spec with one backend per service, and routes `NAME.com` to that backend. Each service consists of the
-/// backend's name, its extra YAML fields, and the address of its only server.
+/// Builds a spec with one backend per entry of `services`. An entry is `(name, extra YAML fields, server address)`.
+/// Each backend has a single server, called `one`, and receives the requests for the host `<name>.com`.
 fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     let routes = services.iter();
     let routes = routes.map(|(name, ..)| format!("{{host: {name}.com, backend: {name}}}"));
@@ -209,7 +209,8 @@ fn clients_do_not_stick_to_backup_server_with_prefer_own_zone() {
         assert_eq!(is_runtime_change, supports_runtime_backends(&proxy));
         assert_eq!(served_by(web(), "new.com", "/").await, "a");
 
-        // Builds a spec with the regular server at `weight`, and the backup `sorry`. Weight 0 simulates an outage.
+        // Builds a spec in which the regular server has `weight`, and a second server, `sorry`, is its backup. Weight 0
+        // simulates an outage of the regular server.
         let with_backup = |weight: u16| {
             let port = sorry.port();
             let servers = format!(
@@ -233,8 +234,9 @@ fn clients_do_not_stick_to_backup_server_with_prefer_own_zone() {
 fn sole_server_of_a_backend_skips_slow_start() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        // Slow start reduces a server's `maxconn`, so a backend's only server must skip it. The test detects slow start
-        // with 20 concurrent requests: this server is slow, and queued requests time out after 100 ms.
+        // Slow start reduces a server's `maxconn`, so a backend's only server must skip slow start. The test sends 20
+        // concurrent requests that take 500 ms each. With a reduced `maxconn`, some requests would be queued, and would
+        // fail at the queue timeout of 100 ms.
         let server = spawn_slow_app("a", Duration::from_millis(500)).await;
         let settings = "health_check: {type: tcp, slow_start: 5m}, timeouts: {queue: 100ms}";
         let all = [("app", settings, server), ("new", settings, server)];
@@ -246,8 +248,8 @@ fn sole_server_of_a_backend_skips_slow_start() {
             );
             serde_json::json!({"version": 1, "haproxy_cfg": config}).to_string()
         };
-        // Spec 1 adds a backend. Specs 2 and 3 use a verbatim `haproxy_cfg`, and replace its only server `one` with
-        // `two`. Specs 4 and 5 make the same replacement in a structured spec.
+        // The loop applies five specs. The first adds a backend. The next two are verbatim `haproxy_cfg` texts, in
+        // which the only server changes from `one` to `two`. The last two make the same change in a structured spec.
         let renamed = spec(&all).replace("name: one", "name: two");
         for text in [
             spec(&all),
@@ -279,7 +281,7 @@ fn sole_server_of_a_backend_skips_slow_start() {
 }
 
 #[test]
-fn route_moves_to_a_new_backend_after_its_first_checks() {
+fn route_moves_to_a_new_backend_only_after_its_servers_are_health_checked() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         if !supports_runtime_backends(&proxy) {

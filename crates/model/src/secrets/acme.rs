@@ -36,7 +36,7 @@ pub struct AcmeRegistration {
     pub former_key: Option<Confidential>,
 }
 
-/// The external account binding (EAB) credentials that a CA gave to its customer.
+/// External account binding (EAB) credentials, which link an ACME account to an existing customer account at the CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccountBinding {
     pub key_id: String,
@@ -49,9 +49,11 @@ pub struct AccountBinding {
 pub struct IssuanceRecord {
     /// The CA's directory URL.
     pub directory: String,
-    /// The hexadecimal SHA-256 fingerprint. If the stored certificate has another fingerprint, a user has replaced it.
+    /// The hexadecimal SHA-256 fingerprint of the issued certificate. If the certificate in the secrets document has a
+    /// different fingerprint, a user has replaced the issued certificate.
     pub sha256: String,
-    /// Whether the key may be compromised. The certificate is then replaced immediately and revoked.
+    /// Whether the certificate's private key may be compromised. If so, the fleet replaces the certificate immediately
+    /// and revokes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_exposed: bool,
     #[serde(
@@ -60,10 +62,10 @@ pub struct IssuanceRecord {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub is_renewal_requested: bool,
-    /// The request that the fleet sent. The issued certificate may differ from it. `None` in records from before 0.4.0.
+    /// What the fleet requested, which may differ from what the CA issued. `None` in records from before 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<CertificateRequest>,
-    /// When the fleet received the certificate. Its `notBefore` does not show this time, because CAs backdate it.
+    /// When the fleet received the certificate. The certificate's `notBefore` is earlier, because CAs backdate it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued_at: Option<Timestamp>,
     /// Whether the certificate replaced its predecessor early, at the CA's suggestion.
@@ -79,7 +81,7 @@ pub struct PendingRevocation {
     pub directory: String,
     /// The leaf certificate, as PEM.
     pub certificate: String,
-    /// The expiry time, in Unix seconds.
+    /// The certificate's expiry time, in Unix seconds.
     pub until: i64,
 }
 
@@ -118,7 +120,8 @@ impl AcmeAccount {
     /// The reserved name under which the account is stored among the certificates in the secrets document.
     pub const NAME: &str = "@acme";
 
-    /// Switches to the key of `new`. Each registration keeps the old key in `former_key`, for the rollover with its CA.
+    /// Switches to the key of `new`. Each registered account keeps the old key in `former_key`, because the CA knows
+    /// only that key until the rollover completes.
     pub fn rotate_key(&mut self, new: Self) {
         let registrations = self.registrations.values_mut();
         for registration in registrations.filter(|registration| registration.account.is_some()) {
@@ -157,8 +160,10 @@ impl AcmeAccount {
         })
     }
 
-    /// Returns the stored form. The key is deliberately not PEM-encoded, because older agents treat this entry as a TLS
-    /// certificate. They would write a PEM key to a file that HAProxy can read.
+    /// Returns the text to store in the secrets document.
+    ///
+    /// The key is deliberately not PEM-encoded. Older agents mistake this entry for a TLS certificate, and would write
+    /// any PEM key in it to a file that HAProxy can read.
     pub(super) fn encode(&self) -> Confidential {
         let registrations = self.registrations.iter().map(|(directory, registration)| {
             let binding = registration.binding.as_ref();

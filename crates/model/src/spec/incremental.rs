@@ -4,8 +4,8 @@
 //! of those servers. Otherwise, `with_reused_backends` reuses the backends whose text is unchanged, and parses the
 //! rest. If neither fast path applies, the whole text is parsed.
 //!
-//! Both fast paths require block-style YAML lists, in which each *item* starts on a new line with `- `. They also track
-//! the spec's *value count*, its number of YAML nodes, to enforce `MAX_SPEC_VALUES`.
+//! Both fast paths require block-style YAML lists, in which each *item* starts on a new line with `- `. To enforce
+//! `MAX_SPEC_VALUES`, they also track the spec's *value count*, which is its number of YAML nodes.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -31,8 +31,10 @@ pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec,
     }
 }
 
-/// Returns the lines that define the servers with the indices `servers` in one backend. Comments above the first of
-/// these servers are excluded. Returns `None` unless the `backends` and `servers` lists are both in block style.
+/// Returns the range of lines that define some servers of one backend. `servers` holds their indices in the backend's
+/// server list. Comments above the first selected server are excluded.
+///
+/// Returns `None` unless the `backends` and `servers` lists are both in block style.
 pub fn server_line_range(
     text: &str,
     backend_index: usize,
@@ -49,7 +51,7 @@ pub fn server_line_range(
         line.trim() == "servers:" && indent_of(line) == key_indent
     })?;
     let first = find_item(&lines, key_line + 1..backend_range.end, servers.start)?;
-    // This search starts at the first selected server, so it counts items from there.
+    // The second search starts at the first selected server, so the index is relative to that server.
     let last = find_item(
         &lines,
         first.start..backend_range.end,
@@ -58,8 +60,8 @@ pub fn server_line_range(
     Some(first.start..last.end)
 }
 
-/// Returns the lines that define the items with the indices `items`. `list` is the key of a top-level list in block
-/// style. Comments above the first of these items are excluded.
+/// Returns the range of lines that define some items of a top-level list in block style. `list` is the list's key, and
+/// `items` holds the indices of the items. Comments above the first selected item are excluded.
 pub fn item_line_range(text: &str, list: &str, items: Range<usize>) -> Option<Range<usize>> {
     find_items(&text.lines().collect::<Vec<_>>(), list, items)
 }
@@ -108,7 +110,8 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     let new: Vec<_> = text.lines().collect();
     let changed = ChangedItems::between(&old, &new)?;
 
-    // Parse the old lines too, as a check. They must yield the servers that the previous spec has at that position.
+    // As a check, also parse the lines that were replaced. They must yield the same servers that the previous spec has
+    // at the computed position.
     let server_list = ServerList::containing(&old, changed.start, changed.indent)?;
     let (old_servers, _) = parse_servers(old.get(changed.start..changed.old_end)?, changed.indent)?;
     let (new_servers, added_values) =
@@ -124,18 +127,18 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     }
     backend_servers.splice(old_range, new_servers);
 
-    // Leave errors to the full parse, because it reports line numbers. Removing the last server is such an error,
-    // because a `servers:` key without items parses as null.
+    // If the result is invalid, fall back to the full parse, whose errors have line numbers. An empty list is invalid
+    // too, because a `servers:` key without items parses as null.
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
-    // The removed values are not subtracted, so this is an upper bound.
+    // The values of the replaced lines are not subtracted, so `value_count` is an upper bound.
     let value_count = previous.value_count + added_values;
     (value_count <= MAX_SPEC_VALUES).then_some((spec, value_count))
 }
 
-/// The lines in which two texts differ, extended to whole list items: `start..old_end` in the old text, and
-/// `start..new_end` in the new text.
+/// The range of lines in which two texts differ, extended to whole list items. The range is `start..old_end` in the old
+/// text, and `start..new_end` in the new text.
 struct ChangedItems {
     start: usize,
     old_end: usize,
@@ -168,7 +171,8 @@ impl ChangedItems {
             indent = indent_of(old.get(start)?);
         }
         if start == old_end {
-            // A pure insertion has no old lines. Include the preceding item, so that the caller can locate the change.
+            // A pure insertion covers no old lines. Include the preceding item, because the caller locates the change
+            // by the position of an old item.
             let starts_sibling = |line_index: &usize| {
                 old.get(*line_index)
                     .is_some_and(|line| starts_item(line) && indent_of(line) == indent)
@@ -235,7 +239,7 @@ enum ReducedItem<'b> {
 /// appear in the parsed list. This proves that no edit, such as an unclosed quote, has turned the replaced lines into
 /// part of another value.
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
-    // Reject YAML anchors (`&`), because an alias would make a backend's meaning depend on other lines.
+    // Texts with YAML anchors (`&`) need the full parse. An alias can change a backend whose own lines are unchanged.
     let is_supported =
         |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
     if text.len() > MAX_SPEC_BYTES || !is_supported(text) || !is_supported(&previous.text) {
@@ -270,7 +274,8 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     reduced_text.push_str(new.after);
 
     let value = parse_yaml(&reduced_text, MAX_SPEC_VALUES).ok()?;
-    // The sum overestimates the count, and would grow with every load. Cap it: YAML has at most two values per byte.
+    // The sum counts everything but the unchanged backends twice, so it would grow with every incremental load. Cap it
+    // at two values per byte, which no YAML text exceeds.
     let value_count = (previous.value_count + count_values(&value)).min(2 * text.len());
     let mut spec: Spec = serde_json::from_value(value).ok()?;
     let parsed = std::mem::take(&mut spec.backends);
@@ -342,7 +347,7 @@ struct ServerList {
 }
 
 impl ServerList {
-    /// Locates a server's list. The server starts at line `line_index`, and its dash is at `indent`.
+    /// Locates the list that contains a server. The server starts at line `line_index`, and its dash is at `indent`.
     fn containing(lines: &[&str], line_index: usize, indent: usize) -> Option<Self> {
         // Search upwards for the `servers:` key, the first line of its backend, and the `backends:` key.
         let (servers_before, key_line) = items_before(lines, 0..line_index, indent)?;
@@ -376,8 +381,8 @@ impl ServerList {
     }
 }
 
-/// Scans `range` backwards to the key of the enclosing list, whose dashes are at `indent`. Returns the number of items
-/// passed, and the line index of the key.
+/// Scans `range` backwards through a list whose dashes are at `indent`, and stops at the list's key. Returns the number
+/// of items that the scan found, and the line index of the key.
 fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(usize, usize)> {
     let mut items = 0;
     for line_index in range.rev() {

@@ -1,5 +1,9 @@
-//! Tests of the built-in checks. A *part* is one node's data for a check. `standing()` returns the check's status. A
-//! *tally* counts a backend's servers by state. These tests write tallies as (state, count) pairs.
+//! Tests of the built-in checks, such as `hafleet check up`.
+//!
+//! - A *part* is the data that one node contributes to a check. It is unrelated to a team's part of the spec.
+//! - A *tally* counts a backend's servers by state. These tests write tallies as `(state, count)` pairs, separately for
+//!   active servers and backup servers.
+//! - `answer()` evaluates a check, and `standing()` returns the result's status: OK, WARNING, CRITICAL or UNKNOWN.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,6 +19,7 @@ use crate::v1::{
     SecurityCheck,
 };
 
+/// The number of unresponsive nodes that a check tolerates.
 const ALLOW_NO_MISSING: u32 = 0;
 
 fn counts_by_state(counts: &[(S, u32)]) -> HashMap<String, u32> {
@@ -92,7 +97,7 @@ fn rolling_restart_counts_only_servers_confirmed_up() {
             Critical,
         ),
         (&[(S::Unchecked, 10)], &[], 2, "80%", Unknown),
-        // Servers without health checks (`Unchecked`) do not matter if enough other servers are up.
+        // An `Unchecked` server has no health check. It does not affect the result if enough other servers are up.
         (&[(S::Up, 10), (S::Unchecked, 1)], &[], 1, "80%", Ok),
         // Backups do not count, because they receive traffic only when no active server does.
         (&[(S::Up, 2)], &[(S::Up, 10)], 2, "50%", Critical),
@@ -221,7 +226,7 @@ fn missing_node_makes_result_unknown_unless_critical() {
 }
 
 #[test]
-fn absent_backend_is_critical_on_one_node_but_unknown_on_all() {
+fn backend_absent_from_one_node_is_critical_but_absent_from_all_is_unknown() {
     let all_up = || vec![tally(&[(S::Up, 10)], &[])];
     let absent_on_one = check_rolling_restart(
         vec![part("lb1", all_up()), part("lb2", vec![])],
@@ -363,8 +368,8 @@ fn certificates_check_warns_before_expiry() {
         run_unscaled(&[Some("2025-12-31T00:00:00Z")]).standing(),
         CheckStatus::Critical
     );
-    // With `by_life`, the thresholds shrink to 1/4 (WARNING) and 1/12 (CRITICAL) of a short lifetime. For a lifetime of
-    // ten days, they are 2.5 days and 20 hours.
+    // With `scale_by_lifetime`, a short-lived certificate gets lower thresholds: 1/4 of its lifetime for WARNING, and
+    // 1/12 for CRITICAL. For a lifetime of ten days, they are 2.5 days and 20 hours.
     for (not_after, standing) in [
         ("2026-01-04T00:00:00Z", CheckStatus::Ok),
         ("2026-01-03T00:00:00Z", CheckStatus::Warning),

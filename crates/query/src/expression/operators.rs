@@ -1,4 +1,5 @@
-//! CEL's standard operators and functions. Each charges the query's [`Budget`], which limits its work and memory.
+//! CEL's standard operators and functions. They charge their work and memory to the query's [`Budget`], and fail when
+//! the budget is exhausted.
 
 use std::sync::{Arc, LazyLock};
 
@@ -139,7 +140,8 @@ fn predicate(
     Ok(result)
 }
 
-/// Returns how many bytes `left + right` copies. `left` is copied only if it is shared, and otherwise grows in place.
+/// Returns how many bytes `left + right` copies. `right` is always copied. `left` is copied only if its `Arc` has other
+/// references, because otherwise it is extended in place.
 fn concat_bytes(left: &Value, right: &Value) -> usize {
     let copied_len = |ref_count: usize, length: usize| if ref_count == 1 { 0 } else { length };
     match (left, right) {
@@ -177,7 +179,7 @@ pub(super) fn compare(
     order.ok_or_else(|| EvalError::failed(TYPE_MISMATCH))
 }
 
-/// Compares two values recursively. Charges the budget for each occurrence of a value, even if they share one `Arc`.
+/// Compares two values recursively. Every comparison costs one step, even if the same shared value is visited again.
 fn equal(left: &Value, right: &Value, budget: &mut Budget) -> Result<bool, EvalError> {
     budget.charge_steps(1)?;
     match (left, right) {

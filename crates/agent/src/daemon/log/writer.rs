@@ -74,7 +74,7 @@ fn write_lines(mut output: impl Write, receiver: &Receiver<Message>, dropped: &A
             dropped.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        // Logging from this thread is safe, because the warning is queued like any other line.
+        // Report any newly dropped lines. This thread may log too, because logging only queues a line and never blocks.
         let count = dropped.load(Ordering::Relaxed);
         if count > reported_drops {
             reported_drops = count;
@@ -144,7 +144,7 @@ mod tests {
         }
     }
 
-    /// Waits until the queued lines are written, by dropping a new guard.
+    /// Waits until the queued lines are written.
     fn wait_until_written(writer: &LogWriter) {
         drop(FlushGuard(writer.queue.clone()));
     }
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_drops_and_counts_lines() {
+    fn lines_are_dropped_and_counted_while_the_disk_is_full() {
         let output = MockOutput::default();
         let (mut writer, flush) = spawn(output.clone());
         write_entry(&mut writer, "one\n");

@@ -41,7 +41,7 @@ pub(super) fn detect_process_mode(
                 return ProcessMode::Systemd { unit: unit.clone() };
             }
         }
-        // Use the init script only if HAProxy has no master process. A master process is reloaded by signal instead.
+        // Without systemd, use the init script. The exception is HAProxy with a master process, which gets a signal.
         Supervisor::Unit(_) | Supervisor::Unknown
             if !instance.has_master && Path::new(INIT_SCRIPT).exists() && !systemd::is_booted() =>
         {
@@ -50,7 +50,7 @@ pub(super) fn detect_process_mode(
         }
         _ => {}
     }
-    // No service manager can reload HAProxy, so it must be reloaded by signal. That requires a master process.
+    // The remaining option is to reload HAProxy with a signal, which requires a master process.
     if !instance.has_master {
         blockers.push(
             "HAProxy has no master process and no reload command, and a restart would drop all \
@@ -63,7 +63,8 @@ pub(super) fn detect_process_mode(
 
 /// Returns whether a reload starts the new process as root, even if the current process has dropped its privileges.
 pub(super) fn starts_as_root(instance: &HaproxyInstance, process_mode: &ProcessMode) -> bool {
-    // If there is a master process, it starts the new worker as its own user. Otherwise the service manager does.
+    // A master process starts the new worker itself, so a reload cannot regain privileges. Without a master process,
+    // the service manager starts the new process and determines its user.
     !instance.has_master
         && match process_mode {
             ProcessMode::Systemd { unit } => {
@@ -201,8 +202,8 @@ pub(super) fn check_directives(
     }
 }
 
-/// Returns a note if the configuration `text` does not enforce the blocklist. The note shows the rule to add for each
-/// proxy mode in use.
+/// Returns a message for the user if the configuration `text` does not enforce the blocklist. The message shows the
+/// rule to add for each mode (`http` or `tcp`) that the configuration uses.
 pub(super) fn missing_block_rule_note(text: &str) -> Option<String> {
     let lines: Vec<_> = text.lines().map(split).collect();
     if lines
@@ -233,7 +234,7 @@ pub(super) fn check_other_writers(
     remarks: &mut Vec<String>,
 ) {
     for file in files {
-        if let Some(manager) = detect_manager(&read_lossy(file)) {
+        if let Some(manager) = detect_config_manager(&read_lossy(file)) {
             remarks.push(format!(
                 "{manager} manages {}, according to its header. Remove the file from {manager} \
                  first, or {manager} and hafleet will keep overwriting each other and reloading \
@@ -279,7 +280,7 @@ fn running_process_names() -> Vec<String> {
 }
 
 /// Detects a configuration manager from a header comment such as `# This file is managed by Puppet`.
-fn detect_manager(text: &str) -> Option<&'static str> {
+fn detect_config_manager(text: &str) -> Option<&'static str> {
     let header = text.lines().map(str::trim);
     let header = header.take_while(|line| line.is_empty() || line.starts_with('#'));
     let header = header.collect::<Vec<_>>().join(" ").to_ascii_lowercase();
@@ -316,7 +317,7 @@ mod tests {
             ("global\n# managed by Puppet\n", None),
         ] {
             assert_eq!(
-                detect_manager(&format!("{header}global\n")),
+                detect_config_manager(&format!("{header}global\n")),
                 manager,
                 "{header}"
             );

@@ -40,8 +40,8 @@ struct UndoReport {
     lost: Vec<String>,
 }
 
-/// Shows what the undo would discard, asks for confirmation, and reverts the adoption. If HAProxy fails to reload its
-/// original configuration, the adopted configuration and the agent are put back.
+/// Shows what the undo would discard, asks for confirmation, and reverts the adoption. If HAProxy fails to load its
+/// original configuration, the undo is cancelled: the agent's configuration is written back, and the agent restarts.
 pub(super) async fn run(
     args: &AdoptArgs,
     config: &Config,
@@ -83,7 +83,7 @@ pub(super) async fn run(
         .is_some_and(|haproxy| !haproxy.has_runtime_socket(&original_config));
 
     if printer.is_human_readable() {
-        print::line(&format_plan(&record, &lost_lines))?;
+        print::line(&format_undo_plan(&record, &lost_lines))?;
         if original_lacks_socket && !out_of_service.is_empty() {
             print::line(&format!(
                 "Drained or in maintenance: {}. The original configuration has no runtime socket to \
@@ -113,7 +113,7 @@ pub(super) async fn run(
         match reload(&haproxy, &config.haproxy.process()).await {
             Ok(reloaded) => ports_clause = format_ports(&reloaded),
             Err(failure) => {
-                // HAProxy still runs the adopted configuration, so put that configuration and the agent back.
+                // HAProxy still runs the configuration that the agent wrote. Write that back, and restart the agent.
                 reinstate_adoption(&record, managed_file, &current_config)?;
                 return Err(failure);
             }
@@ -147,8 +147,8 @@ fn reinstate_adoption(
     managed_file: &Path,
     config_text: &str,
 ) -> Result<(), Failure> {
-    // `join_files` merges several original files into the managed file again, but does nothing for a single file.
-    // The second call covers that case. `agent_config::write` works for any file, and keeps its permissions.
+    // `join_files` recreates the managed file only if there were several original files, so write the file explicitly
+    // too. Despite its module name, `agent_config::write` can write any file, and it keeps the file's permissions.
     record.join_files(config_text)?;
     agent_config::write(managed_file, config_text)?;
     if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
@@ -185,8 +185,8 @@ fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
     let diff = TextDiff::from_lines(adopted, body);
     let changes = diff.iter_all_changes();
     let inserted = changes.filter(|change| change.tag() == ChangeTag::Insert);
-    // Ignore a line that has only moved or changed its whitespace. Also ignore the directories in file paths, because
-    // they change when `adopt --merge` copies files into the spec.
+    // Ignore a line that has only moved or changed its whitespace. Also compare file paths without their directories,
+    // because `adopt --merge` moves the referenced files to another directory.
     let collapse_whitespace = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     let normalize = |line: &str| collapse_whitespace(&strip_directories(line));
     let adopted_lines: BTreeSet<_> = adopted.lines().map(normalize).collect();
@@ -195,7 +195,7 @@ fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-fn format_plan(record: &AdoptionRecord, lost: &[String]) -> String {
+fn format_undo_plan(record: &AdoptionRecord, lost: &[String]) -> String {
     let names: Vec<_> = record
         .files
         .iter()
@@ -340,12 +340,12 @@ mod tests {
         );
         assert!(added_since_adoption(adopted, adopted).is_empty());
         // ACL `a` is not listed, because only its directory changed. ACL `b` is listed, because its file name changed.
-        let local_paths = "acl a src -f /x/a.lst\nacl b path,map(/x/b.map) -m found\n";
-        let fleet_paths =
+        let adopted_acls = "acl a src -f /x/a.lst\nacl b path,map(/x/b.map) -m found\n";
+        let current_acls =
             "acl a src -f \"${M}/files/a.lst\"\nacl b path,map(\"'${M}/files/c.map'\") -m found\n";
         assert_eq!(
-            added_since_adoption(local_paths, fleet_paths),
-            [fleet_paths.lines().last().unwrap()]
+            added_since_adoption(adopted_acls, current_acls),
+            [current_acls.lines().last().unwrap()]
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Reads a standalone HAProxy's statistics over HTTP, from its stats socket or from a file.
+//! Reads the statistics of an HAProxy that no agent manages. They come from its statistics page, its stats socket or a
+//! file.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -27,8 +28,8 @@ const MAX_BYTES: u64 = 64 * 1024 * 1024;
 pub(crate) struct HttpsTrust(Result<ExternalTrust, String>);
 
 impl HttpsTrust {
-    /// Loads the CA in `file`, or the system trust store. A load error is reported only when an HTTPS page is fetched,
-    /// so sources that do not use HTTPS keep working.
+    /// Loads the CA in `file`, or the system trust store if `file` is `None`. A load error is reported only when an
+    /// HTTPS page is fetched, so that the error does not affect plain HTTP, sockets or files.
     pub(crate) fn new(file: Option<&Path>) -> Self {
         Self(ExternalTrust::load(file).map_err(|error| error.to_string()))
     }

@@ -70,8 +70,8 @@ impl fmt::Display for BatchSize {
     }
 }
 
-/// The settings of a roll, saved so that it can resume. A field that is `None` gets a default that depends on the
-/// number of active servers.
+/// The settings of a roll. They are saved, so that an interrupted roll can be resumed. A field that is `None` gets a
+/// default that depends on the number of active servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
     at_a_time: Option<BatchSize>,
@@ -123,7 +123,7 @@ impl Plan {
                 "no command specified; put it after --, as in `hafleet backend roll app -- ssh {server} deploy.sh`",
             ));
         }
-        // Call `min_up` only to reject an out-of-range percentage early. The argument does not affect that check.
+        // Reject an out-of-range `min_up_millionths` now. The server count of 1 is arbitrary, and the result is unused.
         plan.min_up(1)?;
         Ok(plan)
     }
@@ -135,8 +135,8 @@ impl Plan {
         self.at_a_time.unwrap_or(default).resolve(active)
     }
 
-    /// Returns the fraction of `active` servers that must stay up. The default is 80%. With two to four servers, the
-    /// default is all servers but one, because removing even one server leaves less than 80%.
+    /// Returns the fraction of `active` servers that must stay up. The default is 80%. For two to four servers, 80%
+    /// would forbid taking any server out of service, so the default is all servers but one.
     pub(super) fn min_up(&self, active: u32) -> Result<Percentage, Failure> {
         let default_percent = match active {
             2..5 => (active - 1) * 100 / active,

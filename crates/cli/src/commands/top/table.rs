@@ -16,6 +16,7 @@ pub(super) enum View {
     Servers,
 }
 
+/// The node, backend or server that a row describes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Node(String),
@@ -36,7 +37,7 @@ impl fmt::Display for Subject {
 pub(super) struct Column {
     pub(super) title: &'static str,
     pub(super) width: u16,
-    /// On a narrow terminal, the columns with the highest rank are hidden first. Rank 0 is never hidden.
+    /// The order in which columns are hidden on a narrow terminal, largest number first. Rank 0 is never hidden.
     pub(super) rank: u8,
 }
 
@@ -161,7 +162,7 @@ impl Row {
             .any(|cell| cell.text().to_lowercase().contains(filter))
     }
 
-    /// Compares two rows by the column at index `column`, and then by name.
+    /// Compares two rows by the column at index `column`. The name of the subject breaks ties.
     pub(super) fn compare(&self, other: &Self, column: usize) -> Ordering {
         let order = match (self.cells.get(column), other.cells.get(column)) {
             (Some(Cell::Number { sort_key: a, .. }), Some(Cell::Number { sort_key: b, .. })) => {
@@ -202,7 +203,7 @@ fn text_cell(text: impl Into<String>) -> Cell {
     Cell::Text(sanitize_line(&text.into()))
 }
 
-/// Returns a cell for an integer. The sort key is capped at `u32::MAX`, because `u64` has no lossless `f64` conversion.
+/// Returns a cell for an integer. The sort key is capped at `u32::MAX`, so that it converts to `f64` without loss.
 fn count_cell(count: u64) -> Cell {
     let value = u32::try_from(count).unwrap_or(u32::MAX);
     Cell::Number {
@@ -317,6 +318,7 @@ fn server_row(server: &Server) -> Row {
     }
 }
 
+/// Selects the colour of a backend or server. `states` maps each HAProxy status to the number of nodes that report it.
 fn state_tone(states: &BTreeMap<String, u64>) -> Tone {
     if states.keys().any(|state| state.starts_with("DOWN")) {
         Tone::Bad

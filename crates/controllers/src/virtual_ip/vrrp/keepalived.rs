@@ -3,8 +3,9 @@
 //! The configuration does not depend on any node's health, so a failover needs no reload. Instead, keepalived reads
 //! priority adjustments from files and adds them to the base priority (keepalived.conf(5), `track_file`):
 //!
-//! - `serves` has the adjustment for HAProxy's health.
-//! - `place-*` has the adjustment for the node's *rank*, which is its position in a VIP's failover order.
+//! - The file `serves` has the adjustment for HAProxy's health.
+//! - Each VIP has a `place-*` file with the adjustment for the node's *rank*. The rank is the node's position in that
+//!   VIP's failover order.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub(super) struct VrrpInstance {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Unicast {
     pub(super) source: IpAddr,
-    /// Never empty, because keepalived does not support that.
+    /// The addresses that receive the advertisements. keepalived requires at least one.
     pub(super) peers: Vec<IpAddr>,
 }
 
@@ -45,8 +46,10 @@ pub(super) struct VirtualRouter {
     pub(super) interface: String,
 }
 
-/// Parses the virtual routers from the output of [`render_configuration`]. `hafleet agent vrrp` may run beside an agent
-/// of any version. It therefore reads the routers from `keepalived.conf`, which every version writes.
+/// Parses the virtual routers from the output of [`render_configuration`].
+///
+/// `hafleet agent vrrp`, the process that supervises keepalived, needs to know the routers. It may run beside an agent
+/// of any version, so it gets them from `keepalived.conf`, which every agent version writes.
 pub(super) fn virtual_routers_in(configuration: &str) -> Vec<VirtualRouter> {
     let instances = configuration.split("\nvrrp_instance ").skip(1);
     let routers = instances.filter_map(|instance| {
@@ -81,7 +84,7 @@ pub(super) fn rank_adjustment(rank: Option<usize>, is_drained: bool) -> &'static
     }
 }
 
-/// Renders `keepalived.conf` for `vips`. Fails if keepalived's syntax cannot express the directory's path.
+/// Renders `keepalived.conf` for `vips`. Fails if the path of `files` has characters that keepalived cannot parse.
 pub(super) fn render_configuration(
     files: &VrrpFiles,
     vips: &[VrrpInstance],
@@ -96,8 +99,9 @@ pub(super) fn render_configuration(
         let file = file.display();
         format!("track_file {name} {{\n    file \"{file}\"\n    weight 1\n}}\n")
     };
-    // With `vrrp_higher_prio_send_advert`, the loser of a split-brain sends one last advertisement. The winner responds
-    // with a gratuitous ARP, without which neighbours would keep sending traffic to the loser.
+    // After a split-brain, two nodes hold the VIP and one must give it up. `vrrp_higher_prio_send_advert` makes that
+    // node send one last advertisement, which prompts the remaining holder to send a gratuitous ARP. Without the ARP,
+    // neighbours would keep sending traffic to the node that gave up the VIP.
     let mut text = format!(
         "# Written by hafleet.\nglobal_defs {{\n    vrrp_garp_master_refresh 60\n    vrrp_higher_prio_send_advert true\n}}\n{}",
         track_file_block("serves", &files.health_file())
@@ -169,8 +173,8 @@ mod tests {
         assert!(base + drained + number(HEALTHY_ADJUSTMENT) > base + adjustments[0]);
     }
 
-    /// keepalived ignores advertisements with another VRRP version or ID. If either differed from what released agents
-    /// configure, two nodes would hold the VIP during an upgrade.
+    /// The VRRP version and the VRID must match those of released agents. keepalived ignores advertisements that differ
+    /// in either value, so an old and a new node would both hold the VIP during an upgrade.
     #[test]
     fn advertisements_stay_compatible_with_released_agents() {
         let default = FloatingIp::DEFAULT_ADVERT_INTERVAL.duration();

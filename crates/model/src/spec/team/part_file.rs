@@ -58,8 +58,8 @@ impl LoadedPart {
     }
 }
 
-/// Returns whether `text` is a part file, which means that it has a top-level `part` key. If the top-level keys start
-/// in the first column, this works even for a file with syntax errors.
+/// Returns whether `text` is a part file, that is, whether it has a top-level `part` key. Ordinary block-style YAML is
+/// only scanned line by line, so such a part file is recognised even if it has syntax errors.
 pub fn is_part(text: &str) -> bool {
     // Skip blank lines, comments, YAML directives (`%YAML`) and document markers.
     let is_content = |line: &&str| {
@@ -68,7 +68,7 @@ pub fn is_part(text: &str) -> bool {
     };
     let lines = text.trim_start_matches('\u{feff}').lines();
     let mut lines = lines.filter(is_content).peekable();
-    // Parse the text if it is JSON, flow-style YAML or indented YAML, because top-level keys then do not start a line.
+    // In JSON, flow-style YAML and indented YAML, top-level keys do not start a line. These formats must be parsed.
     let needs_parsing = lines
         .peek()
         .is_some_and(|line| line.starts_with(['{', ' ', '-']));
@@ -108,15 +108,15 @@ impl DocumentSchema for Part {
     fn validate(&self) -> Vec<Diagnostic> {
         let mut errors = host_errors(self);
         errors.extend(backend_errors(self));
-        // Add the errors from the rules for all specs, except for fields that already have a part-specific error.
+        // Also run the validation that applies to every spec. Skip its errors for fields that already have an error.
         let reported: BTreeSet<_> = errors.iter().map(|error| error.path.clone()).collect();
         let general = spec_errors(self).filter(|error| !reported.contains(&error.path));
         errors.extend(general);
         errors
     }
 
-    /// Suggests a field only if its name is very close to `name`. In a part, an unknown field is usually not a typo,
-    /// but a spec field that teams may not use.
+    /// Returns the valid field that the user probably meant by the unknown field `name`. This is stricter than for a
+    /// spec, because an unknown field in a part is usually not a typo, but a spec field that teams may not use.
     fn intended_field<'a>(path: &str, name: &str, valid: &[&'a str]) -> Option<&'a str> {
         let intended = unknown_field::intended_field(path, name, valid.iter().copied());
         intended.filter(|field| field.contains(name) || strsim::osa_distance(field, name) <= 2)
@@ -189,7 +189,7 @@ fn backend_errors(part: &Part) -> Vec<Diagnostic> {
     errors
 }
 
-/// Validates `part` with the general rules for specs, by wrapping it in a minimal spec.
+/// Runs the validation that applies to every spec on `part`, by wrapping the part in a minimal spec.
 ///
 /// `part` may refer to files, and to backends of other parts. The wrapper has placeholders for them, and the merge
 /// checks these references later. The merge also checks certificates, because they depend on the team's ACME CAs.

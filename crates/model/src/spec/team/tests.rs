@@ -1,4 +1,4 @@
-//! Tests of part files, grants and the merge.
+//! Tests of part files, team grants, and merging parts into the spec.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,36 +58,36 @@ fn invalid_parts_are_rejected_with_line_and_remedy() {
     let backend = |fields: &str| format!("backends: [{{name: shop.a, {fields}}}]");
     let route = |fields: &str| format!("routes: [{{{fields}}}]\nbackends: [{{name: shop.a}}]");
     let host = |host: &str| route(&format!("host: '{host}', backend: shop.a"));
-    // Uses `text` as the whole body.
-    let line = |text: &str| text.to_owned();
+    // Like the closures above, this returns a part body as a `String`.
+    let verbatim = |text: &str| text.to_owned();
     let admin_only = "which an admin applies";
-    let extend = "extend the grant";
+    let extend_grant = "extend the grant";
     // Each case is `(part body, text expected in the error)`.
     #[rustfmt::skip]
     let cases = [
-        (line("raw: 'listen x'"), admin_only),
-        (line("files: {a.map: x}"), admin_only),
+        (verbatim("raw: 'listen x'"), admin_only),
+        (verbatim("files: {a.map: x}"), admin_only),
         (backend("raw: ['http-request set-header Host x']"), admin_only),
-        (line("rate_limits: [{requests: 1, per: 1s}]"), admin_only),
-        (line("request_headers: {set: {a: b}}"), admin_only),
+        (verbatim("rate_limits: [{requests: 1, per: 1s}]"), admin_only),
+        (verbatim("request_headers: {set: {a: b}}"), admin_only),
         (route("backend: shop.a"), "\"host\" is missing"),
-        (line("redirects: [{location: 'https://a.example/'}]"), "set `host`"),
-        (line("access: [{deny: [0.0.0.0/0]}]"), "set `host`"),
-        (host("*.example.com"), extend),
-        (host("BLOG.example.com."), extend),
-        (host("myshop.example.com"), extend),
+        (verbatim("redirects: [{location: 'https://a.example/'}]"), "set `host`"),
+        (verbatim("access: [{deny: [0.0.0.0/0]}]"), "set `host`"),
+        (host("*.example.com"), extend_grant),
+        (host("BLOG.example.com."), extend_grant),
+        (host("myshop.example.com"), extend_grant),
         (host("blog.example.com:80.shop.example.com"), "without a port"),
-        (line("redirects: [{host: blog.example.com, scheme: https}]"), extend),
-        (line("access: [{host: blog.example.com, deny: [0.0.0.0/0]}]"), extend),
-        (line("tests: [{url: 'http://blog.example.com/', status: 503}]"), extend),
+        (verbatim("redirects: [{host: blog.example.com, scheme: https}]"), extend_grant),
+        (verbatim("access: [{host: blog.example.com, deny: [0.0.0.0/0]}]"), extend_grant),
+        (verbatim("tests: [{url: 'http://blog.example.com/', status: 503}]"), extend_grant),
         (route("host: shop.example.com, backend: site"), "starts with \"shop.\""),
         (route("host: shop.example.com, backend: shop.legacy"), "define it under `backends`"),
         (route("host: shop.example.com, path_prefix: 'a b', backend: shop.a"), "start it with /"),
-        (line("backends: [{name: blog.a}]"), "use \"shop."),
-        (line("backends: [{name: shop.legacy}]"), "choose another name"),
-        (body_with_server("10.21.0.1", 80), extend),
-        (body_with_server("::ffff:10.21.0.1", 80), extend),
-        (body_with_server("127.0.0.1", 8080), extend),
+        (verbatim("backends: [{name: blog.a}]"), "use \"shop."),
+        (verbatim("backends: [{name: shop.legacy}]"), "choose another name"),
+        (body_with_server("10.21.0.1", 80), extend_grant),
+        (body_with_server("::ffff:10.21.0.1", 80), extend_grant),
+        (body_with_server("127.0.0.1", 8080), extend_grant),
         (body_with_server("10.20.0.100", 8080), "exactly this address"),
         (body_with_server("169.254.169.254", 80), "link-local"),
         (body_with_server("fd00:ec2::254", 80), "metadata service"),
@@ -99,15 +99,15 @@ fn invalid_parts_are_rejected_with_line_and_remedy() {
         (backend("sources: [{dns: {name: a}}]"), "port"),
         (backend("servers: [{name: s, address: 10.20.0.1, port: 1, tls: {ca: a.pem}}]"), "admin to add it"),
         (backend("discovered: {tls: {ca: a.pem}}"), "admin to add it"),
-        (line("access: [{host: shop.example.com, allow_file: /etc/hosts}]"), "admin to add it"),
-        (line("access: [{host: shop.example.com, deny_file: /etc/hosts}]"), "admin to add it"),
-        (line("access: [{host: shop.example.com, deny_file: sites.map}]"), "a separate list"),
+        (verbatim("access: [{host: shop.example.com, allow_file: /etc/hosts}]"), "admin to add it"),
+        (verbatim("access: [{host: shop.example.com, deny_file: /etc/hosts}]"), "admin to add it"),
+        (verbatim("access: [{host: shop.example.com, deny_file: sites.map}]"), "a separate list"),
         (route("host: shop.example.com, backend: shop.a, path: /a"), "mean \"path_prefix\""),
         (backend("balance: 'hash env(HOME)'"), "use one of roundrobin"),
-        (line("certificates: [{names: [shop.example.com, blog.example.com]}]"), extend),
-        (line("certificates: [{names: [shop.example.com], issuers: []}]"), admin_only),
-        (line("certificates: [{names: [shop.example.com], name: default.pem}]"), "unknown field"),
-        (line("certificates: [{names: [Shop.example.com]}]"), "must be lowercase"),
+        (verbatim("certificates: [{names: [shop.example.com, blog.example.com]}]"), extend_grant),
+        (verbatim("certificates: [{names: [shop.example.com], issuers: []}]"), admin_only),
+        (verbatim("certificates: [{names: [shop.example.com], name: default.pem}]"), "unknown field"),
+        (verbatim("certificates: [{names: [Shop.example.com]}]"), "must be lowercase"),
     ];
     for (body, remedy) in cases {
         let Err(Diagnostics(errors)) = merge(SPEC, &[part("shop/cart", &body)]) else {
@@ -196,7 +196,8 @@ fn conflict_is_reported_in_both_parts() {
     }
 }
 
-/// Merges the parts `shop/a` and `shop/b`, which list the same certificate. Their routes are deliberately unsorted.
+/// Returns [`SPEC`] merged with the parts `shop/a` and `shop/b`. Both parts list the same certificate. Their routes are
+/// deliberately not in order of specificity.
 fn two_parts() -> LoadedSpec {
     let certificate = "certificates: [{names: [shop.example.com]}]";
     let a = format!(
@@ -227,7 +228,8 @@ fn team_routes_follow_admin_routes_and_are_sorted_by_specificity() {
         format!("{part}:{}", located.line.unwrap())
     });
     let origins: Vec<_> = origins.collect();
-    // The order is: the admin's route, path prefix, header, share, host only, and wildcard host.
+    // The admin's route comes first. The team's routes follow, ordered by what they match: a path prefix, a header, a
+    // share of the traffic, only the host, and a wildcard host.
     assert_eq!(origins, ["spec:5", "b:5", "b:6", "b:4", "a:5", "a:4"]);
     // The admin's route for /status shadows the team's route for /status/b.
     let warnings = Diagnostics(merged.part_warnings()).to_string();
@@ -249,7 +251,7 @@ fn merge_appends_certificates_but_not_routing_tests() {
 fn incremental_load_does_not_inherit_merged_parts() {
     let merged = two_parts();
     assert_eq!(merged.unmerged(), load(SPEC).unwrap().spec);
-    // `load_incremental` has two fast paths: one for a changed server, and one for a change outside the backends.
+    // Cover both fast paths of `load_incremental`: a changed server, and a change outside the backends.
     for text in [
         SPEC.replace("10.0.0.1", "10.0.0.2"),
         SPEC.replace("443", "444"),
@@ -278,7 +280,8 @@ fn server_at_a_node_address_needs_an_explicit_grant() {
             "servers:",
             "health_check: {type: tcp, port: 7441}, servers:",
         );
-        // 0.0.0.0/0 is not an explicit grant. Even an explicit grant excludes the ports of agents and frontends.
+        // A grant of 0.0.0.0/0 contains the node's address, but is too broad to count as explicit. Even with an
+        // explicit grant, a server may not use the port of an agent or a frontend.
         for (networks, body, expected) in [
             ("0.0.0.0/0", server, "address of a load balancer"),
             (
@@ -367,9 +370,11 @@ fn to_json(text: &str) -> Value {
     crate::spec::parse_yaml(text, 100).unwrap()
 }
 
-/// Fails when parts gain a field. Add the field to `reviewed` only if a team cannot use it to affect other teams'
-/// hosts, inject HAProxy syntax, read files or reach addresses outside the grant. An unsafe field must stay out of
-/// parts: give them a separate type without it.
+/// This test fails when a field is added to a type that parts use, so that the field gets a security review.
+///
+/// A field is safe if a team cannot use it to affect other teams' hosts, inject HAProxy syntax, read files or reach
+/// addresses outside its grant. Add a safe field to `reviewed`. If the field is unsafe, define a separate type for
+/// parts that omits the field, as `PartBackend` does for `Backend`.
 #[test]
 fn part_schema_has_only_reviewed_fields() {
     let reviewed = [
