@@ -4,9 +4,9 @@
 //!
 //! | Name | Meaning |
 //! |---|---|
-//! | `Answers` | The traffic failures of a node |
+//! | `Answers` | A node's report of failed client requests |
 //! | `unanswered` | The requests that got no response |
-//! | `began_with` | The revision with which failures started |
+//! | `began_with` | The spec revision that was applied shortly before the failures started |
 //! | `ending` | Expiring soon |
 //! | `Finding` | A diagnostic |
 //! | `origin` | The fleet ID |

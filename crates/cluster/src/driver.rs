@@ -35,8 +35,9 @@ use crate::view::{LinkState, Member, View};
 const COALESCE_WINDOW: Duration = Duration::from_millis(2);
 /// The amount that each member adds to [`COALESCE_WINDOW`], because a refresh costs more in a larger fleet.
 const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
-/// The minimum interval, per member, between a refresh and the next refresh that gossip triggers. For example, 50
-/// members give 100 ms. This batches the updates that all nodes send at the same time, such as after a write.
+/// A refresh that gossip triggers waits for a minimum interval after the previous refresh. The interval is this value
+/// times the number of members, for example 100 ms for 50 members. The wait batches updates that all nodes send at the
+/// same time, such as after a write.
 const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
 /// How long an unreachable node stays listed in [`Facts::gone`], so that every node has time to try reaching it.
@@ -83,7 +84,7 @@ pub(crate) struct Driver {
 impl Driver {
     /// Runs until the cluster is stopped. Fails if `frame_rules` finds a reason to exit. The agent must then restart.
     pub(crate) async fn run(mut self) -> Result<(), ClusterError> {
-        // Tick several times per gossip interval. After a long gap, the election would assume that this node had hung.
+        // Tick four times per gossip interval. The election treats a long gap between ticks as a hang of this node.
         let mut ticks = tokio::time::interval(self.gossip_interval / 4);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -129,8 +130,8 @@ impl Driver {
 
     /// Persists `newer_generation`, so that the next start picks a higher generation. Returns the error to exit with.
     ///
-    /// Peers ignore this agent once they know a newer generation of this node. That happens if another agent uses the
-    /// same node ID, or if the store was lost and the clock was set back.
+    /// Peers ignore this agent once they know a newer generation of this node. A newer generation can exist if another
+    /// agent uses the same node ID, or if the store was lost and the clock was set back.
     async fn handle_newer_generation(&self, newer_generation: u64) -> ClusterError {
         let store = Arc::clone(&self.store);
         let local_generation = self
@@ -167,13 +168,13 @@ impl Driver {
         }
     }
 
-    /// Returns whether a periodic refresh is due. In a large fleet that has a leader, refreshes are expensive and
-    /// therefore less frequent.
+    /// Returns whether this tick should refresh. Normally every tick does. Refreshes are expensive in a large fleet, so
+    /// such a fleet refreshes only on every third tick while it has a leader.
     fn is_refresh_due(&self) -> bool {
         let view = self.view.borrow();
         view.members.len() <= MAX_FULL_MESH_NODES
             || view.leadership.leader.is_none()
-            // There are four ticks per interval, so 5/8 of an interval is 2.5 ticks: every third tick refreshes.
+            // There are four ticks per interval, so 5/8 of an interval falls between the second and the third tick.
             || self.refreshed_at.elapsed() > self.gossip_interval * 5 / 8
     }
 
@@ -278,7 +279,8 @@ impl Driver {
 
         let local_id = self.local_id.clone();
         let reader = &mut self.gossip_reader;
-        // The membership is still locked, so derive the leader from gossip alone and ignore the state of the links.
+        // The blocked refresh still holds the lock on `membership`. Derive the leader from gossip alone, ignoring
+        // links.
         let no_unreachable_addresses = HashSet::new();
         let gossip_state = self
             .chitchat
@@ -334,7 +336,8 @@ impl Driver {
             .copied()
             .collect();
 
-        // Also link to peers that gossip with this node. `Links::retain` keeps their links open while they are in use.
+        // Also link to any other peer that has gossiped with this node. Such a peer is not in `desired`, but
+        // `Links::retain` keeps a link open while it is in use.
         for address in desired.iter().chain(&self.links.take_unlinked_peers()) {
             self.links.ensure(*address);
         }
@@ -386,8 +389,9 @@ impl Driver {
                 for (key, value) in &values {
                     local_state.set(key, value);
                 }
-                // Each `set` may raise the version of this node's gossip state. The validator treats a version that it
-                // does not know as forged. Pass it the new version while chitchat is locked, before a peer can echo it.
+                // Each `set` may raise the version of this node's gossip state, and peers echo that version back.
+                // Report the new version to `frame_rules` while chitchat is still locked. Otherwise `frame_rules` could
+                // see the echo first, and would treat it as forged.
                 rules.set_local_version(local_state.max_version());
             })
             .await;
@@ -413,7 +417,8 @@ impl Driver {
         }
     }
 
-    /// Gossips with connected peers that chitchat does not consider live. Chitchat has no other way to discover them.
+    /// Gossips with connected peers that chitchat does not consider live. Chitchat discovers a peer only by such an
+    /// exchange.
     async fn introduce_new_peers(&self) {
         let live = self.chitchat.with_chitchat(|chitchat| {
             let addresses = chitchat.live_nodes().map(|id| id.gossip_advertise_addr);

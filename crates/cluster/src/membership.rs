@@ -6,7 +6,8 @@
 //! new node counts the seeds that it has never reached as dead members.
 //!
 //! A *head* is the newest revision of a document. An *unfit* node is ineligible to lead. The overrides list the nodes
-//! that were *removed* from the fleet. Removed nodes do not count towards the quorum.
+//! that were *removed* from the fleet. Removed nodes do not count towards the quorum. A *stall* is a period in which
+//! this agent did not run, for example because its VM was paused.
 //!
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
@@ -57,7 +58,7 @@ const UNFIT_OTHER_FLEET: &str =
 pub struct MembershipInputs {
     pub gossip: GossipState,
     pub links: HashMap<SocketAddr, LinkStatus>,
-    /// The addresses that lead back to this node.
+    /// The addresses that belong to this node itself. A seed may be such an address.
     pub local_addresses: HashSet<SocketAddr>,
     pub seeds: ResolvedSeeds,
 }
@@ -104,6 +105,7 @@ pub struct Membership {
     /// The Unix time at which this node started.
     started_at_ms: i64,
     store_error: Option<TermStoreFailure>,
+    /// The reason why this node should let a peer lead instead, if any.
     deferral_reason: Option<&'static str>,
     pending_switch: Option<PendingFleetSwitch>,
     throttle: LogThrottle,
@@ -115,6 +117,7 @@ struct TermStoreFailure {
     message: String,
 }
 
+/// A decision to replace the local documents with those of another fleet, usually because that fleet has the majority.
 #[derive(Debug, Clone, Copy)]
 struct PendingFleetSwitch {
     /// The fleet to switch to. `None` is a fleet without an ID.
@@ -173,7 +176,7 @@ impl Membership {
     }
 
     /// Records that this node is running. A long gap between calls to this method or [`Membership::refresh`] counts as
-    /// a *stall*, after which this node's observations may be outdated.
+    /// a stall, after which this node's observations may be outdated.
     pub fn record_activity(&mut self) {
         self.leadership.record_activity(self.clock.now());
     }
@@ -270,7 +273,8 @@ impl Membership {
             SuccessionOutcome::LeaderReachable(leader)
                 if self.leadership.is_leader_loss_persistent(now) =>
             {
-                // If the leader had failed, the peers would have noticed by now. Only this node's link is broken.
+                // This node lost the leader some time ago, yet a peer still reaches it. Conclude that only this node's
+                // link is broken, and treat the leader as reachable for a while.
                 let trusted_until = now + self.confirmation_delay;
                 self.leader_evidence = LeaderEvidence::Reachable(leader, trusted_until);
                 None
@@ -280,7 +284,8 @@ impl Membership {
         self.leadership.on_succession_finished(now, elected)
     }
 
-    /// If this node is a leader that is handing over, returns the connected peer with the lowest ID that can lead.
+    /// Returns the peer that should lead next if this node is handing over its leadership. The successor is the
+    /// connected peer with the lowest ID that can lead.
     fn successor(&self, observations: &BTreeMap<NodeId, PeerObservation>) -> Option<NodeId> {
         let is_handing_over =
             self.local_report.is_handing_over() && self.leadership.claim().is_some();
@@ -353,7 +358,8 @@ impl Membership {
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
     }
 
-    /// Decides which fleet the local documents belong to, and adopts that fleet's ID or switches to its documents.
+    /// Reconciles this node's fleet ID with those of its peers. A node without an ID can *adopt* the peers' ID. A node
+    /// from a different fleet can *switch*: it replaces its documents with those of the peers' fleet.
     ///
     /// A switch waits until the decision has been stable for `confirmation_delay`, because gossip takes time to spread.
     fn reconcile_fleet_id(
@@ -415,10 +421,10 @@ impl Membership {
         unreached_seed_count: usize,
     ) -> FleetIdDecision {
         let removed = self.removed.nodes();
-        // Removed nodes do not count, with one exception: if the leader itself is listed as removed, live removed nodes
-        // count. This happens after a partition in which each side removed the other side's nodes. This node cannot
-        // undo those removals, because it is not the leader. It must count the other side's nodes to see that their
-        // fleet has the majority, and to switch to that fleet's documents.
+        // Removed nodes normally do not count. The exception follows a partition in which each side removed the other
+        // side's nodes. Once the partition heals, this node may follow a leader that the local overrides list as
+        // removed. Only a leader can undo removals, so this node instead counts the removed nodes that are live. It can
+        // then see that the other side's fleet has the majority, and switch to that fleet's documents.
         let leader = self
             .reachable_leader
             .as_ref()
@@ -457,8 +463,8 @@ impl Membership {
         inputs.decide()
     }
 
-    /// Removes implausibly high terms from `observations`, and returns whether this node's own term is implausible to
-    /// the majority.
+    /// Removes implausibly high terms from `observations`. Returns whether this node's own term is implausibly high
+    /// compared with the majority's term.
     ///
     /// Terms never decrease, so a forged or corrupt term must not spread (invariant I12).
     /// A term that most live nodes have reached is always accepted, so that a new node can join any fleet.
@@ -478,7 +484,7 @@ impl Membership {
             .map(|peer| terms::highest_reported(&peer.report))
             .collect();
         let has_established_peers = !terms.is_empty();
-        // A new node's own term counts only if it has no established peer.
+        // Include this node's own term, unless this node is new and can rely on the terms of established peers.
         if self.roster.is_established() || !has_established_peers {
             terms.push(local_term);
         }
@@ -525,8 +531,8 @@ impl Membership {
 
     /// Marks this node as established if a leader has admitted it, or if it can found a fleet.
     ///
-    /// Returns the missing seeds, which count against this node's quorum. The result is empty once this node has been
-    /// admitted, or once [`Membership::confirm_founding`] no longer requires the seeds.
+    /// Returns the status of the missing seeds, which count as dead members in this node's quorum. An admitted node
+    /// gets an empty status. For a node that has founded a fleet, see [`Membership::confirm_founding`].
     fn evaluate_seeds_and_establish(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -567,11 +573,11 @@ impl Membership {
         self.establish(seed_status)
     }
 
-    /// Returns the seed status of an established node. A node that has just founded a fleet has a quorum only while a
-    /// majority of its seeds is live. This guards against a partition during the founding: both sides may briefly count
-    /// the same seed as live, and each side may then found a fleet.
+    /// Returns the seed status of an established node. The status is empty unless the node has just founded a fleet.
     ///
-    /// The seeds stop affecting the quorum in either of these cases:
+    /// Until the founding is confirmed, the node has a quorum only while a majority of its seeds is live. This guards
+    /// against a partition during the founding: both sides may briefly count the same seed as live, and each side may
+    /// then found a fleet. The founding is confirmed in either of these cases:
     ///
     /// - `confirmation_delay` has passed, and a majority of the seeds is live.
     /// - This node stores a document that a user wrote. The endpoints do not count, because discovery writes them.

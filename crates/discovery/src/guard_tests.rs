@@ -1,5 +1,8 @@
-//! Tests of the removal guard, which defers suspicious removals of discovered servers (*items*). In these tests, up to
-//! 50% of the items may be removed per interval. A larger removal waits until three consecutive polls confirm it.
+//! Tests of the removal guard, which defers suspicious removals of discovered servers (*items*). A *response* is the
+//! set of items that a discovery source reports.
+//!
+//! In these tests, up to 50% of the items may be removed per polling interval. A larger removal waits until three
+//! consecutive polls confirm it, or until an operator approves it.
 
 use proptest::prelude::*;
 
@@ -215,7 +218,8 @@ fn removal_of_a_flapping_item_is_deferred() {
 }
 
 proptest! {
-    /// Every item in a response is served immediately. If the response is repeated, all other items are removed.
+    /// Every item in a response is added immediately. If the same response repeats, the items that it lacks are
+    /// removed.
     #[test]
     fn converges_to_a_stable_response(responses in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
         let mut fixture = Fixture::new("abcdef");

@@ -30,7 +30,7 @@ struct Bucket {
 /// Removes the nodes that exceed `capacity` from `selection` and returns them.
 ///
 /// The nodes in `previous` are already in DNS and have the highest priority. New nodes come next, and draining nodes
-/// come last. Draining nodes use capacity only with weighted routing. With any other routing, they have no records.
+/// come last. Only weighted routing publishes draining nodes (with weight 0), so they use no capacity otherwise.
 pub fn enforce_capacity(
     published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -72,8 +72,8 @@ pub fn enforce_capacity(
     excluded
 }
 
-/// Returns how much of each bucket a node uses. In a shared set, the node uses one unit per address. With its own sets,
-/// it uses one unit per address family.
+/// Returns how much the node `id` adds to each bucket. If nodes share a set, this counts the node's addresses. If each
+/// node has its own sets, this counts those sets: one per address family.
 fn required_capacity(
     published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -192,7 +192,7 @@ mod tests {
         let weighted = ", routing: weighted";
         let excluded = excluded_nodes(weighted, &[], &["n1", "n2", "n3", "n4"]);
         assert_eq!(excluded, ["n2", "n3", "n4"]);
-        // The primary n1 has its own set, and only four of the other five nodes fit in the secondary set.
+        // With failover routing, n1 is alone in the primary set. Only four of the other five fit in the secondary set.
         let failover = ", routing: {failover: {primary: [n1]}}, health_check: {port: 80}";
         assert_eq!(excluded_nodes(failover, &[], &[]), ["n6"]);
     }

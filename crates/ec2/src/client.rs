@@ -172,8 +172,8 @@ impl ClientCache {
         if let Some(client) = self.clients.get(&target) {
             return Arc::clone(client);
         }
-        // `home_region` is where credential providers call the AWS Security Token Service. Prefer the default region.
-        // A static key needs no credential provider, so skip the region detection in that case.
+        // Credential providers call the AWS Security Token Service in `home_region`. Use the default region if there is
+        // one, and otherwise the target's region. A static key needs no provider, so it skips the region detection.
         let home_region = match &settings.key {
             Some(_) => None,
             None => self.default_region(settings).await.ok(),

@@ -152,7 +152,8 @@ impl Files {
         self.dir.join("applied.json")
     }
 
-    /// Returns the path of the file that lists the firewalls in which a reload may have left rules.
+    /// Returns the path of the firewall marker. A reload can add temporary firewall rules that drop SYN packets. The
+    /// marker lists the firewalls that may still contain such rules.
     pub(crate) fn firewall_marker(&self) -> PathBuf {
         self.dir.join("drop-syn")
     }
@@ -219,7 +220,7 @@ impl Files {
         self.write_config_bytes(text.as_bytes())
     }
 
-    /// Writes the configuration file. A service's file keeps its permissions; any other file is private.
+    /// Writes the configuration file. A service's file keeps its permissions. Any other file is private to its owner.
     fn write_config_bytes(&self, content: &[u8]) -> Result<(), FileError> {
         let path = self.config();
         let result = match fs::metadata(&path) {
@@ -229,10 +230,10 @@ impl Files {
         result.map_err(FileError::io("writing", &path))
     }
 
-    /// Restores the backup made by [`Self::replace_config`]. If there is no backup, no configuration existed before,
-    /// so this removes the configuration file.
+    /// Restores the backup made by [`Self::replace_config`]. If there is no backup, removes the configuration file,
+    /// because that file did not exist before the replacement.
     pub(crate) fn restore_config(&self) -> Result<(), FileError> {
-        // Copy the exact bytes: the file may not be hafleet's, and may use any encoding.
+        // Copy the exact bytes. A user may have written the original file, in an encoding other than UTF-8.
         let previous = self.backup_path();
         match fs::read(&previous) {
             Ok(content) => self.write_config_bytes(&content),
@@ -303,8 +304,8 @@ impl UnsyncedFiles {
 }
 
 impl Drop for UnsyncedFiles {
-    /// Syncs the files even if applying the configuration failed. A retry would find the files up to date, and would
-    /// never sync them.
+    /// Syncs the files even if applying the configuration failed. This is the last chance: a retry skips files that
+    /// already have the right content, and so does not sync them.
     fn drop(&mut self) {
         let _ = self.sync();
     }

@@ -3,6 +3,7 @@
 //! A [`CheckResult`] is the result of one check. It contains:
 //!
 //! - [`CheckStatus`]: the status, such as OK or CRITICAL. Protobuf fields of this type are named `standing`.
+//! - [`Problem`]: a fault that the check found, with its cause and remedy.
 //! - [`Verdict`]: one node's result. Its field `words` is the message.
 //! - [`Missing`]: a node that did not respond.
 //! - [`Datum`]: one value of the performance data.
@@ -120,8 +121,8 @@ impl CheckResult {
         }
     }
 
-    /// Returns whether `verdict` needs its own line. If the result lists problems, only UNKNOWN verdicts are printed,
-    /// because the problems already explain the other verdicts.
+    /// Returns whether `verdict` gets its own line in the output. Normally every verdict does. If the result lists
+    /// problems, only UNKNOWN verdicts get a line, because the problems already explain the other verdicts.
     fn should_print(&self, verdict: &Verdict) -> bool {
         self.problems.is_empty() || !verdict.standing().is_known()
     }
@@ -173,7 +174,8 @@ fn format_problem(problem: &Problem) -> String {
     text
 }
 
-/// Replaces control characters and `|` with spaces. In plugin output, they end the line or start the performance data.
+/// Replaces control characters and `|` with spaces. In plugin output, a newline would end the line, and `|` would start
+/// the performance data.
 fn sanitize(text: &str) -> String {
     let is_safe = |c: char| c != '|' && !c.is_control();
     text.chars()

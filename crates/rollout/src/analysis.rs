@@ -2,10 +2,11 @@
 //!
 //! - A *proxy* is an HAProxy frontend or backend. A *peer* is a node that still runs the old spec.
 //! - The *baseline* summarises this node's traffic before the change.
-//! - A proxy is compared with its *references*: its counts in the baseline, and its counts on peers.
+//! - A *reference* is a set of counts with which a proxy is compared. It comes from the baseline or from a peer.
 //! - A *gainer* is a proxy that is new or has a new route. A *donor* is a proxy that was removed or lost a route.
 //! - Each polling interval yields *evidence* for each metric. The evidence is positive if the metric looks worse.
 //! - A *score* sums the evidence (see [`crate::metric`]). A score that is high enough to fail the change is an *alarm*.
+//! - A *test* is the statistical test that keeps the score of one metric at one proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,17 +26,19 @@ const REQUIRED_SUCCESSES: u64 = 100;
 const MIN_REFERENCE_REQUESTS: u64 = 10;
 /// A score of at least this value is *suspicious*, and prevents a pass.
 const SUSPICIOUS_SCORE: f64 = 3.0;
-/// The verdict waits until a suspicious score has stopped rising for this long, or until `deadline_seconds` has passed.
+/// A suspicious score postpones the verdict as long as it has risen within this many seconds.
+/// [`AnalysisRules::deadline_seconds`] limits the total delay.
 const SUSPICION_SECONDS: f64 = 20.0;
-/// A metric is ignored if at least this fraction of a reference's events failed, because it cannot get much worse.
+/// If at least this fraction of a reference's events already fail, the metric cannot get much worse, and is ignored.
 const ALWAYS_FAILING_FRACTION: f64 = 0.9;
-/// A backend that has lost all its traffic is named as the likely cause of other regressions once its
-/// [`Metric::Traffic`] score reaches this value.
+/// The minimum [`Metric::Traffic`] score at which a backend with no traffic is reported as the likely cause of another
+/// proxy's regression.
 const LIKELY_CAUSE_SCORE: f64 = 1.0;
-/// Frontend traffic is not scored for this long after a reload, because open connections stay with the old process.
+/// A frontend is not checked for lost traffic during the first seconds of the analysis. The change has just reloaded
+/// HAProxy, and open connections stay with the old process.
 const RELOAD_SECONDS: f64 = 3.0;
-/// Multiplies [`Metric::slack`], the extra tolerance for failures, at proxies that the change did not modify. There are
-/// many such proxies, and a single client could easily cause a false alarm at one of them.
+/// The factor by which unmodified proxies get a larger [`Metric::slack`] (a fixed extra tolerance for failures). There
+/// are many unmodified proxies, and a single client could easily cause a false alarm at one of them.
 const UNCHANGED_SLACK_FACTOR: f64 = 4.0;
 /// The tolerated response time is this multiple of the usual time, plus [`TOLERATED_EXTRA_SECONDS`].
 const TOLERATED_LATENCY_FACTOR: f64 = 3.0;
@@ -71,7 +74,8 @@ pub struct AnalysisRules {
     pub timeout: Duration,
     /// The tolerated multiples of the baseline's error and rejection rates.
     pub stop_at: StopAt,
-    /// The names of proxies that are not analysed. Listing a frontend also tolerates a loss of traffic at its backends.
+    /// The proxy names that the user passed to `--accept`. These proxies are not analysed. If a modified frontend is
+    /// listed, its backends are also exempt from the check for lost traffic.
     pub accepted: BTreeSet<String>,
 }
 
@@ -147,8 +151,8 @@ impl Analysis {
         let start = self.totals.seconds;
         let seconds = interval.seconds;
 
-        // Also score the `replaced` proxies. They were removed but may only have been renamed, so their traffic must
-        // reappear at another proxy.
+        // Also score the proxies in `scope.replaced`, which no longer exist and may have been renamed. Their scores
+        // show whether their traffic has reappeared at another proxy.
         for proxy in covered.chain(&scope.replaced) {
             if self.rules.accepted.contains(&*proxy.name) {
                 continue;
@@ -160,7 +164,8 @@ impl Analysis {
                 false => &BACKEND_METRICS,
             };
             for &metric in metrics {
-                // Negative infinity resets the score, and positive infinity raises it as fast as allowed.
+                // Evidence of negative infinity resets the score. Positive infinity raises the score at the maximum
+                // rate.
                 let evidence = match metric {
                     // After a reload, the counts cover only part of the interval, so rates would be wrong.
                     Metric::Traffic | Metric::Latency if interval.is_partial => 0.0,
@@ -212,7 +217,7 @@ impl Analysis {
         }
     }
 
-    /// Returns all counts that `proxy` may be compared with. Callers use the reference with the worst values.
+    /// Returns the references of `proxy`. Callers use the worst reference, which makes the comparison the most lenient.
     fn references(&self, proxy: &ProxyId, peers: &[&Interval]) -> Vec<Counts> {
         // A proxy has one reference for its long-term history, one for the recent period, and one per peer.
         let references_for = |proxy: &ProxyId| {
@@ -289,8 +294,8 @@ impl Analysis {
             if self.scope.gainers.contains(proxy) {
                 served
             } else if self.scope.is_global {
-                // A changed map or template can send traffic to any proxy. Count the requests that exceed twice the
-                // usual rate, allowing for Poisson noise (the square root).
+                // The change may send traffic to any proxy, for example through a map or template. Count only the
+                // requests above twice the usual rate. The square root adds a margin for Poisson noise.
                 let usual = self.baseline.get(proxy).rate;
                 (served - 2.0 * (usual + usual.sqrt()) * interval.seconds).max(0.0)
             } else {
@@ -327,11 +332,13 @@ impl Analysis {
     fn expected_requests(&self, proxy: &ProxyId, frontend_requests: u64, seconds: f64) -> f64 {
         let baseline = self.baseline.get(proxy);
         if !proxy.is_frontend {
-            // Use the lower of two estimates. The estimate from the backend's usual share of all requests is too high
-            // if other backends get a burst. The estimate from its usual rate is too high if all traffic drops.
+            // Use the lower of two estimates, because either can be too high. The first applies the backend's usual
+            // share to the node's requests, and is too high if other backends get a burst. The second is the backend's
+            // usual rate, and is too high if all traffic drops.
             return (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds);
         }
-        // A frontend can lose its clients only if its `bind` lines changed. `rebound` lists such frontends.
+        // Expect requests only at frontends whose `bind` lines changed (`rebound`). No other change can stop clients
+        // from connecting.
         if self.totals.seconds < RELOAD_SECONDS || !self.scope.rebound.contains(proxy) {
             return 0.0;
         }
@@ -340,9 +347,9 @@ impl Analysis {
 
     /// Returns the evidence that responses take longer than three times their usual time plus 250 ms.
     ///
-    /// HAProxy's own averages lag by hundreds of requests, and miss requests that never complete. This test therefore
-    /// uses the number of requests in progress, which reacts immediately. By Little's law, that number is the arrival
-    /// rate times the response time.
+    /// HAProxy's response time averages lag by hundreds of requests, and miss requests that never complete. This test
+    /// therefore uses the number of requests in progress, which reacts immediately. By Little's law, that number is the
+    /// arrival rate times the response time.
     fn latency_evidence(
         &self,
         proxy: &ProxyId,
@@ -392,8 +399,9 @@ impl Analysis {
                 true => self.scope.changed.len(),
                 false => covered_count.max(1),
             };
-            // A score reaches `ln(n)` by chance with a probability of about `1/n`. To limit false alarms to 1 in 1,000
-            // overall, `n` is 1,000 times the number of tests. Each proxy on each node has about 4 tests with data.
+            // A healthy proxy's score reaches `ln(n)` by chance with a probability of about `1/n`. The goal is at most
+            // one false alarm in 1,000 across all tests, so `n` is 1,000 times the number of tests. Each proxy on each
+            // node has about 4 tests with data, which gives the factor 4,000.
             let threshold = (4_000.0 * (proxy_count * node_count) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),
@@ -407,8 +415,8 @@ impl Analysis {
         suspects.collect()
     }
 
-    /// Returns whether any score has reached half of [`SUSPICIOUS_SCORE`]. While that holds, the node's traffic must
-    /// not become part of a baseline.
+    /// Returns whether the node's traffic looks too abnormal to become part of a baseline. This check is deliberately
+    /// cautious: half of [`SUSPICIOUS_SCORE`] is enough.
     pub(crate) fn is_suspicious(&self) -> bool {
         self.tests
             .values()
@@ -502,7 +510,7 @@ impl Analysis {
             .collect()
     }
 
-    /// Returns a proxy with over 1% errors that were tolerated only because it has no baseline.
+    /// Returns a proxy that has an error rate above 1%, but too little baseline traffic to show whether that is normal.
     fn proxy_with_unexplained_errors(&self) -> Option<&ProxyId> {
         let mut proxies = self.totals.proxies.iter();
         let unexplained = proxies.find(|(proxy, counts)| {

@@ -1,6 +1,6 @@
 //! Detects clock skew, and maintains the expiry clocks. The overrides and the blocklist each have an *expiry clock*,
-//! which decides when their entries expire (see `documents::writer_clock`). An expiry clock needs the leader's time to
-//! determine the age of a document that arrived late.
+//! which decides when their entries expire (see `documents::writer_clock`). This module passes the leader's current
+//! time to those clocks. A node that receives a document late needs that time to work out how old the document is.
 //!
 //! Agents never order events by wall clocks, but they still report skew. Skew affects certificate expiry and log
 //! correlation, and AWS and DNS servers reject requests whose timestamps are minutes off.
@@ -34,7 +34,7 @@ use crate::time::now_ms;
 /// clocks to disk. If the agent is killed, the saved clocks are therefore at most one interval behind.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
-/// A slower response is too inaccurate for comparing clocks.
+/// The timeout for querying the leader's time. The time in a slower response would be too inaccurate to use.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before querying the leader again if it did not respond. A newly elected leader may not respond yet.
@@ -187,8 +187,8 @@ async fn query_time(channel: Channel) -> Result<i64, String> {
         .map_err(|error| format!("invalid Date header: {error}"))
 }
 
-/// Sets the `Date` header. The HTTP server would add this header too, but it caches the value. After the clock is set
-/// back, the cached value stays stale for a while.
+/// Sets the `Date` header to the current time. The HTTP server's default `Date` header is unsuitable: the server caches
+/// the value, and does not refresh it for a while after the clock is set back.
 pub fn with_date_header<B>(mut response: http::Response<B>) -> http::Response<B> {
     let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&Timestamp::now());
     if let Some(date) = date.ok().and_then(|date| HeaderValue::from_str(&date).ok()) {
@@ -199,8 +199,8 @@ pub fn with_date_header<B>(mut response: http::Response<B>) -> http::Response<B>
 
 /// Returns the live nodes with significant clock skew, and how many seconds each is ahead (negative if behind).
 ///
-/// Each node gossips its offset from the leader's clock. A node's skew is its distance from the median offset. If the
-/// leader's own clock is the outlier, the leader is therefore reported instead of all other nodes.
+/// Each node gossips its offset from the leader's clock. The skew is measured against the median of those offsets, not
+/// against the leader. If only the leader's clock is wrong, the result therefore lists only the leader.
 pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     let Some(leader) = &view.leadership.leader else {
         return BTreeMap::new();

@@ -116,8 +116,9 @@ impl QueryHandler for StubAgent {
     }
 }
 
-/// Implements the `Admin` service. The methods in the first list reject every request. Under `overrides`, the row
-/// `method(Request): parse;` defines a method that calls `OverrideWrite::parse` before it rejects the request.
+/// Implements the `Admin` service from two lists of methods. The methods in the first list reject every request. The
+/// methods under `overrides` first parse the request, and then reject it. For example, the row
+/// `drain_node(DrainNodeRequest): drain;` parses the request with `OverrideWrite::drain`.
 macro_rules! stub_admin {
     (
         { $($call:ident($request:ident) -> $response:ident;)* }

@@ -48,20 +48,21 @@ pub struct FleetModel {
     pub shares_terms: bool,
 }
 
-/// A state transition. Each `usize` is the index of a node, a write or an election. A step that delivers a request also
-/// delivers the reply, unless `is_reply_delivered` is false.
+/// A state transition. A field named `election` or `write` is an index into the state's elections or writes. Other
+/// named `usize` fields are node indices. A step that delivers a request also delivers the reply, unless
+/// `is_reply_delivered` is false.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// This node claims the next term and becomes a leader.
+    /// The node with this index claims the next term and becomes a leader.
     Claim(usize),
     /// Neither `node` nor `peer` can reach a leader, so `node` requests a promise from `peer`.
     StartElection { node: usize, peer: usize },
-    /// The election's request for a promise arrives at the peer. The promise is the peer's vote.
+    /// The request from [`Step::StartElection`] arrives at the peer. The peer votes by making the promise.
     DeliverVoteRequest {
         election: usize,
         is_reply_delivered: bool,
     },
-    /// This leader starts a client's write.
+    /// The leader with this node index starts a client's write.
     BeginWrite(usize),
     /// A leader's request for heads arrives at `peer`.
     DeliverHeadsRequest {
@@ -69,7 +70,7 @@ pub enum Step {
         peer: usize,
         is_reply_delivered: bool,
     },
-    /// The leader of this write stops collecting heads.
+    /// The write with this index stops collecting heads.
     FinishHeads(usize),
     /// A pushed revision arrives at `peer`.
     DeliverPush {
@@ -77,11 +78,11 @@ pub enum Step {
         peer: usize,
         is_reply_delivered: bool,
     },
-    /// The leader of this write stops waiting for push replies, and acknowledges the write to the client.
+    /// The write with this index stops waiting for push replies, and is acknowledged to the client.
     Acknowledge(usize),
     /// `node` fetches a revision from `peer`.
     Repair { node: usize, peer: usize },
-    /// This leader restarts and keeps only the state on its disk.
+    /// The leader with this node index restarts, and keeps only the state on its disk.
     Crash(usize),
 }
 

@@ -59,7 +59,7 @@ fn adoption_reads_maintenance_from_master_socket_tcp_socket_or_stats_page() {
     };
     let stats_page = "listen stats\n\tbind 127.0.0.1:9000\n\tstats uri /\n\tstats auth ada:pw\n\tstats admin if TRUE\n";
     let tcp_socket = "\tstats socket ipv4@127.0.0.1:9999 level admin\n";
-    // Each command puts the server `site2` into maintenance. The stats page needs the backend's ID (CSV column 28).
+    // Two shell commands that put `site2` into maintenance. The stats page needs the backend's ID (CSV column 28).
     let maint_via_page = "id=$(curl -sfu ada:pw 'localhost:9000/;csv' | awk -F, '$1 == \"site\" && $2 == \"site2\" {print $28}') && \
                    curl -su ada:pw -o /dev/null -d \"s=site2&action=maint&b=%23$id\" localhost:9000/";
     let maint_via_tcp = "exec 3<>/dev/tcp/127.0.0.1/9999 && echo 'set server site/site2 state maint' >&3 && cat <&3";
@@ -126,7 +126,8 @@ fn adoption_reads_maintenance_from_master_socket_tcp_socket_or_stats_page() {
         .expect_code(0);
     assert_eq!(site2_state(&machine), "UP");
 
-    // The original haproxy.cfg has only a stats page, so `--undo` has no socket to restore maintenance with. It warns.
+    // `--undo` needs a socket to carry the maintenance state over. The original haproxy.cfg has only a stats page, so
+    // the command prints a warning instead.
     machine
         .hafleet(&["server", "maint", "site/site2", "--yes", "--wait"])
         .expect_code(0);
@@ -206,7 +207,7 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
         serving_process
     );
     merge_and_change_spec(&machine);
-    // Without systemd, `--undo` cannot stop the agent itself.
+    // Without systemd, `--undo` cannot stop the agent, so the user must stop it first.
     let rejected = machine.hafleet(&["adopt", "--undo", "--yes"]);
     rejected
         .expect_code(EXIT_REFUSED)
@@ -237,7 +238,7 @@ fn symlinked_config_survives_adoption_external_overwrite_and_undo() {
         return;
     };
     let sections = standard_config.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
-    // The header's second line is in Latin-1, to test a file that is not valid UTF-8.
+    // The second comment line is in Latin-1, to test a file that is not valid UTF-8.
     let head =
         b"# This file is managed by Puppet.\n# Gr\xf6\xdfe\nglobal\n\tdefault-path config\n\n";
     let original = [head.as_slice(), sections.as_bytes()].concat();

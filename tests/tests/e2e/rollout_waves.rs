@@ -11,8 +11,8 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::{EXIT_FAILED, EXIT_REFUSED};
 
-/// Adds a two-wave rollout policy to `spec`. `settle_seconds` is both the time for which each wave is observed
-/// (`settle`), and the longest wait for enough traffic (`patience`).
+/// Adds a two-wave rollout policy to `spec`. `settle_seconds` sets two fields: `settle`, the observation time of each
+/// wave, and `patience`, the longest wait for enough traffic.
 fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
     format!(
         "{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n"
@@ -63,8 +63,8 @@ fn change_reaches_one_node_before_the_others() {
     assert_eq!(count_serving(&fleet, "second"), 1);
     let active = rollout(&fleet).rollout.unwrap_or_default();
     assert_eq!((active.wave, active.waves.len()), (1, 2));
-    // Applying the candidate again does nothing. A different spec is rejected during the rollout. With `--wait`, the
-    // command instead waits for the rollout to finish.
+    // Applying the candidate (`second`) again does nothing. Applying `third` during the rollout is rejected. With
+    // `--wait`, the command first waits for the current rollout to finish, and then applies `third`.
     fleet.client().apply(&second, &[]).expect_code(0);
     let third = with_rollout_policy(&fleet.spec("third"), settle_seconds);
     let rejected = fleet.client().apply(&third, &[]).expect_code(EXIT_REFUSED);
@@ -79,7 +79,7 @@ fn change_reaches_one_node_before_the_others() {
     assert_eq!(outcome.failed(), 0, "{outcome}");
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
     assert!(history.stdout.contains("a change"), "{history}");
-    // `taken_back` is the last rollback.
+    // No change was rolled back. The API field `taken_back` holds the most recent rollback.
     assert_eq!(rollout(&fleet).taken_back, None);
 }
 
@@ -100,7 +100,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
     fleet.wait_served("first");
     let outcome = load.stop();
-    // At 100 requests per second, this is less than ten seconds of traffic.
+    // The rollback limits the damage. At 100 requests per second, 1,000 failures would be ten seconds of traffic.
     assert!(outcome.failed() < 1_000, "{outcome}");
     // A spec that was rolled back is accepted again only with `--again`.
     let repeated = fleet.client().apply(&bad, &[]).expect_code(EXIT_REFUSED);
@@ -169,15 +169,15 @@ fn new_leader_continues_the_rollout() {
 fn spec_rejected_in_the_second_wave_is_rolled_back() {
     let settle_seconds = 4;
     let fleet = start_fleet(settle_seconds);
-    // The spec refers to a file that is deleted once the canary has loaded it. HAProxy therefore rejects the spec on
-    // the nodes of the second wave.
+    // The spec refers to an error page, which the test deletes once the canary has loaded it. HAProxy therefore rejects
+    // the spec on the nodes of the second wave.
     let page = fleet.scratch().file("page.http", "HTTP/1.0 503 no\r\n\r\n");
     let marker_and_errorfile_line = format!("second\n      - errorfile 503 {}", page.display());
     let second = with_rollout_policy(&fleet.spec(&marker_and_errorfile_line), settle_seconds);
     fleet.client().apply(&second, &[]).expect_code(0);
     std::fs::remove_file(&page).expect("the error page is removed");
     wait_for("the rollout is rolled back", FLEET_TIMEOUT, || {
-        // `taken_back` is the last rollback, and `harmful` means that a regression caused it.
+        // `taken_back` holds the most recent rollback, and `harmful` means that a regression caused that rollback.
         let last_rollback = rollout(&fleet).taken_back;
         match last_rollback.filter(|last| last.harmful) {
             Some(_) => Ok(()),

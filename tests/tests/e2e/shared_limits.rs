@@ -41,7 +41,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         spec.replace("{ name: s", &server)
     };
     fleet.apply_and_wait(1, &spec(30));
-    // The limit of 30 is divided among the live nodes: 10 each for three, and 15 each for two.
+    // The connection limit of 30 is divided among the three live nodes.
     wait_per_node_limit(&fleet, &fleet.node_numbers(), 10);
 
     // The rate limit is 60 requests for the whole fleet. If it applied per node, the three nodes would serve 180.
@@ -53,7 +53,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         "{served:?}"
     );
 
-    // The limit is divided again when an agent stops, and when it returns.
+    // The connection limit is divided again when an agent stops, and when that agent returns.
     let stopped = fleet.wait_follower();
     let remaining = fleet.all_except(&[stopped]);
     let processes_before: Vec<_> = remaining
@@ -73,7 +73,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         "changing the per-node limit needs no reload"
     );
 
-    // A limit below the number of nodes causes a warning.
+    // A connection limit below the number of nodes causes a warning.
     let warned = fleet.client().apply(&spec(2), &[]).expect_code(0);
     assert!(
         warned
@@ -138,9 +138,10 @@ impl StalledServer {
 
 #[test]
 #[ignore = "needs root"]
-fn limit_with_split_false_applies_per_process_even_without_agents() {
+fn unsplit_connection_limit_applies_per_process_even_without_agents() {
     let fleet = Fleet::builder().nodes(2).start();
     let mut server = StalledServer::start(&fleet);
+    // With `split: false`, the limit is not divided: each HAProxy process allows all six connections.
     let maxconn = "{fleet: 6, split: false}";
     fleet.apply_and_wait(1, &server.spec("first", maxconn));
     wait_per_node_limit(&fleet, &[1, 2], 6);
@@ -171,7 +172,7 @@ fn connection_limit_is_redistributed_while_a_nodes_haproxy_is_down() {
 
 #[test]
 #[ignore = "needs root"]
-fn client_over_the_limit_gets_its_quota_with_count_rejected_false() {
+fn only_excess_requests_are_rejected_if_count_rejected_is_false() {
     let fleet = Fleet::builder().nodes(2).start();
     let limit = "default_backend: app\n    \
         rate_limits: [{requests: 40, per: 10s, scope: fleet, count_rejected: false}]";
@@ -179,8 +180,8 @@ fn client_over_the_limit_gets_its_quota_with_count_rejected_false() {
         1,
         &fleet.spec("first").replace("default_backend: app", limit),
     );
-    // The client sends 100 requests in each of two 10 s periods. If the limit of 40 applied per node, the two nodes
-    // would serve 80 requests per period.
+    // The client sends 100 requests in each of two 10 s periods. The fleet should serve about 40 in each period. The
+    // bounds are loose, but they exclude both a per-node limit (80 served) and a lockout (none in the second period).
     let served = [(); 2].map(|()| fleet.count_served(100));
     let is_near_limit = (40..=70).contains(&served[0]) && (20..=60).contains(&served[1]);
     assert!(is_near_limit, "served per period: {served:?}");

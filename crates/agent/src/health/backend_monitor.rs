@@ -1,4 +1,4 @@
-//! Polls the local HAProxy for *degraded* backends, in which some or all servers are down, and gossips them.
+//! Polls the local HAProxy for backends in which some or all servers are down, and gossips these *failures*.
 //!
 //! Each poll reads the frontend and backend rows of the statistics, and also passes them to the traffic analysis.
 //! Dumping all server rows delays client requests. The monitor therefore reads server rows only for *suspect*
@@ -27,8 +27,9 @@ const FAST_POLL_DURATION: Duration = Duration::from_secs(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// If more backends than this need their server rows, all servers are fetched in one query.
 const MAX_PER_BACKEND_QUERIES: usize = 8;
-/// If many backends are suspect, a poll fetches server rows only for those whose [`backend_fingerprint`] has changed.
-/// The fingerprint can miss that one server recovered while another failed, so every third poll covers all suspects.
+/// If more than [`MAX_PER_BACKEND_QUERIES`] backends are suspect, a poll normally reads only the backends whose
+/// [`backend_fingerprint`] has changed. The fingerprint can miss that one server recovered while another failed. Every
+/// third poll therefore reads all suspect backends.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 const NO_SERVERS_CAUSE: &str = "The backend has no servers";
@@ -54,16 +55,17 @@ pub(crate) struct BackendMonitor {
 struct BackendSnapshot {
     fingerprint: [String; 4],
     failure: Option<DegradedBackend>,
-    /// The backend's number of servers, if all of them were serving when their rows were last read.
+    /// The backend's number of servers. `None` unless all servers were serving when their rows were last read.
     full_capacity: Option<u64>,
 }
 
-/// The last failure of each backend. It preserves the failure's start time when a reload resets HAProxy's counters.
+/// The last failure of each backend. A reload resets HAProxy's counters, so the failure's start time is kept here.
 #[derive(Default)]
 struct FailureStarts(BTreeMap<String, DegradedBackend>);
 
 impl FailureStarts {
-    /// Records `failure`. If it is a continuation of the backend's previous failure, it inherits that start time.
+    /// Records `failure`. If `failure` continues the backend's previous failure, moves its start time back to that of
+    /// the previous failure.
     fn record_and_backdate(&mut self, failure: &mut DegradedBackend) {
         if let Some(previous) = self.0.get(&failure.backend) {
             let is_still_entirely_down = previous.is_down && failure.is_down;
@@ -136,7 +138,8 @@ impl BackendMonitor {
         let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
         self.backends
             .retain(|name, _| existing.contains(name.as_str()));
-        // A new HAProxy process shows unchecked servers as UP, so do not trust a recovery shortly after a change.
+        // Keep the failures' start times until fast polling ends. A new HAProxy process shows servers as UP until
+        // their first health check, so a recovery shortly after a change may not be real.
         if Instant::now() >= self.fast_poll_until {
             self.forget_recovered_failures();
         }
@@ -284,9 +287,12 @@ struct ServerStatus<'a> {
 
 /// Interprets the rows of a backend's servers.
 ///
-/// With `prefer_own_zone`, HAProxy's view of a backend differs from the spec. HAProxy treats the servers in other zones
-/// as backups. The spec's backup servers, the *last resorts*, have weight 0 and so appear to be draining.
-/// `last_resorts` lists their names, and is `None` for a backend without `prefer_own_zone`.
+/// With `prefer_own_zone`, HAProxy's view of a backend differs from the spec in two ways, which this function corrects:
+///
+/// - Servers in other zones appear as backups.
+/// - The spec's real backup servers, the *last resorts*, have weight 0 and so appear to be draining.
+///
+/// `last_resorts` lists the names of the last resorts. It is `None` for a backend without `prefer_own_zone`.
 fn server_statuses<'a>(
     servers: &[Row<'a>],
     last_resorts: Option<&[Arc<str>]>,
@@ -598,7 +604,8 @@ mod tests {
                 "{states:?}"
             );
         }
-        // Without `last_resorts`, as with a configuration template, servers in other zones count as ordinary backups.
+        // `last_resorts` can be unknown, for example if the spec has a `template`. Servers in other zones then count as
+        // ordinary backups.
         assert_eq!(counts(["DOWN", "UP", "UP"], None), Some((false, 3, 4)));
     }
 

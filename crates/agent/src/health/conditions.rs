@@ -179,7 +179,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     let mut problems = Vec::new();
     // Maps each unreachable peer, as `NODE at ADDRESS`, to the nodes that cannot reach it.
     let mut reporters_by_peer: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    // The string `NODE at ` for each node that has lost its address, to find that node's key in `reporters_by_peer`.
+    // Holds the prefix `NODE at ` for each node that has lost its address. It matches that node's key in the map above.
     let mut lost_address_prefixes = Vec::new();
     let mut nodes_without_block_rule = Vec::new();
     let mut has_reported_routing_test = false;
@@ -189,7 +189,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     for member in live {
         let id = &member.report.id;
         for (condition, detail) in &member.report.conditions {
-            // Some arms yield a tuple, which becomes a warning about this node. The other arms end with `continue`.
+            // An arm that yields a tuple produces a warning about `member`. The other arms end with `continue`.
             let (problem_id, symptom, cause, remedy) = match condition {
                 NodeCondition::DiskWriteFailure => (
                     "disk-fails",

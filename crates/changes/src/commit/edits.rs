@@ -1,7 +1,7 @@
 //! Applies edits, such as adding a server, to the newest spec, and commits the result.
 //!
-//! A lock serialises edits so that they do not conflict. If several calls from the same author are waiting for the
-//! lock, they are batched into one revision.
+//! A *call* is one request with one or more edits. A lock serialises the calls so that they do not conflict. If several
+//! calls from the same author are waiting for the lock, they are batched into one revision.
 //!
 //! A *feed update* is an edit by a job that replaces one file regularly, with `hafleet file put --feed`.
 
@@ -47,8 +47,10 @@ pub(super) fn feed_file(edits: &[v1::SpecEdit]) -> Option<&str> {
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the newest spec. If `expected` is given, only parts may have changed since that revision.
-    /// `origin` selects the checks that the edited spec must pass.
+    /// Applies `edits` to the newest spec. `origin` selects the checks that the edited spec must pass.
+    ///
+    /// If `expected` is given, the call fails if the spec has changed since that revision. Changes to teams' parts do
+    /// not count.
     pub(crate) async fn edit(
         &self,
         edits: &Arc<[v1::SpecEdit]>,
@@ -62,8 +64,9 @@ impl SpecWriter {
             return Err(Failure::invalid("feed", problem));
         }
 
-        // A batch is committed with default options, so a call with its own options cannot be batched. A feed update
-        // needs a separate revision, so that a rollback can keep the update while it undoes other edits.
+        // A batch is committed with default options. A call therefore cannot be batched if it has an expected revision
+        // or a comment, is forced, or skips the routing tests. A feed update also needs its own revision, so that a
+        // rollback can keep the update while it undoes other edits.
         let can_batch = expected.is_none()
             && !is_feed_update
             && intent.comment.is_empty()
@@ -96,7 +99,8 @@ impl SpecWriter {
         Ok(written)
     }
 
-    /// Dequeues the other pending calls of `author`, in arrival order. `edits` identifies the current call.
+    /// Dequeues the other pending calls of `author`, in arrival order. The current call is recognised by the address of
+    /// its `edits`.
     fn take_pending(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Vec<PendingEdit> {
         let mut pending = self.pending_edits.lock();
         // Remove the current call and any cancelled calls from the queue.
@@ -176,7 +180,7 @@ impl SpecWriter {
         }
     }
 
-    /// Returns a warning for each edit that sets a server's weight while an override of that weight takes precedence.
+    /// Warns about each edit that sets the weight of a server with a weight override. The override takes precedence.
     fn override_warnings(&self, edits: &[v1::SpecEdit]) -> Vec<Diagnostic> {
         let overrides = self.fleet.overrides.newest().value;
         let updates = edits.iter().filter(|edit| edit.action() == Action::Set);

@@ -174,11 +174,11 @@ impl SpecWriter {
         Some(PartsGuard { _lock: lock, base })
     }
 
-    /// Replaces the current spec with `spec`. If `expected` is set, it must be the current revision.
+    /// Replaces the current spec with `spec`. The write fails with a conflict in these cases:
     ///
-    /// If only `guard` is set, the write fails with a conflict if the parts have changed since `guard` was acquired.
-    /// The guard only blocks part changes on this node. A new leader may still receive its predecessor's last part
-    /// change during this write.
+    /// - `expected` is set, and is not the current revision.
+    /// - `expected` is `None`, and the parts have changed since `guard` was acquired. The guard cannot prevent every
+    ///   such change: a new leader may still receive the previous leader's last part change through replication.
     pub(crate) async fn replace(
         &self,
         spec: ValidatedSpec<'_>,
@@ -202,7 +202,7 @@ impl SpecWriter {
         let (_, base_parts_digest) = split_parts(base.body());
         let expected = match current_parts_digest == base_parts_digest {
             true => current.revision(),
-            // The outdated revision makes the commit fail with a conflict.
+            // The parts have changed. Expect the outdated revision, so that the commit fails with a conflict.
             false => base.revision(),
         };
         let expect = Expect::Revision(expected);

@@ -22,7 +22,7 @@ pub(crate) struct HaproxyReport {
     /// The node whose HAProxy validated the spec.
     pub(crate) node: NodeId,
     pub(crate) warnings: Vec<Diagnostic>,
-    /// Warnings about the routing rules that no test covers. Empty if the spec has no tests.
+    /// Warnings about the routing rules that none of the spec's routing tests covers. Empty if the spec has no tests.
     pub(crate) untested: Vec<Diagnostic>,
 }
 
@@ -66,7 +66,7 @@ impl Validator {
         mut stopwatch: Stopwatch,
     ) -> Result<ValidatedSpec<'a>, Failure> {
         stopwatch.start("read the spec");
-        // Pass no file contents, because this node already has every file that the spec refers to.
+        // The empty map means that no new files are supplied. This node already has every file that the spec refers to.
         let files = self.files.resolve(text, HashMap::new())?.attachments;
         let mut rendered = self.renderer.read(text, origin)?;
         let current_spec = self.fleet.specs.newest();
@@ -84,7 +84,7 @@ impl Validator {
                 let report = self
                     .check_all_versions(&rendered, text, origin, permit)
                     .await?;
-                // Skip this check for a spec from the fleet's history, so that a port in use cannot block a rollback.
+                // Check the ports, except for a spec from the fleet's history. A port in use must not block a rollback.
                 if origin != SpecOrigin::Stored {
                     self.check_port_conflicts(&rendered, text).await?;
                 }
@@ -161,8 +161,8 @@ impl Validator {
         })
     }
 
-    /// Returns a diagnostic for each port that `rendered` adds and that another process on this node is using. `newest`
-    /// is the fleet's current spec, whose ports are not checked.
+    /// Returns a diagnostic for each new port in `rendered` that another process on this node is using. A port is new
+    /// if `newest`, the fleet's current spec, does not bind it.
     pub(crate) fn local_port_conflicts(
         &self,
         rendered: &RenderedSpec,

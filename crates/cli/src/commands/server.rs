@@ -148,7 +148,8 @@ async fn report_and_wait(
     wait: &WaitArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    // `result` is an error if the write missed the quorum. Nodes apply such a write anyway, so wait before returning.
+    // `result` is an error if fewer nodes than a quorum stored the override. Those nodes still apply the override, so
+    // honour `--wait` first and return the error afterwards.
     let result = report_override_write(response, summary, write, printer);
     if let (Some(timeout), Some(revision)) = (wait.wait, &response.revision) {
         let revision = revision.revision.parse().map_err(anyhow::Error::from)?;

@@ -25,7 +25,7 @@ use super::targets::{KnownNode, KnownServers, OverrideTargets};
 /// How long to wait for a node to report its disabled servers.
 const GET_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lists the unexpired overrides. Sets the message `without_effect` if an override's node or server does not exist.
+/// Lists the unexpired overrides. The field `without_effect` reports an override whose node or server does not exist.
 pub async fn list(
     local: &LocalNode,
     _: Request<v1::ListOverridesRequest>,
@@ -165,8 +165,9 @@ impl ServerTarget<'_> {
         fleet.require_leader()
     }
 
-    /// Limits teams to half of `MAX_OVERRIDES`, so that operators can always add an override in an emergency. Returns
-    /// `true` if fewer than half are in use, or if the server already has an override.
+    /// Returns whether the quota allows a team member to override this server. Teams cannot add a server override once
+    /// half of `MAX_OVERRIDES` exist, but can still change an existing one. The other half is reserved for operators,
+    /// so that they can always act in an emergency.
     fn is_within_team_quota(&self, fleet: &Fleet) -> bool {
         let servers = &fleet.overrides.newest().value.servers;
         let is_target =
@@ -201,9 +202,9 @@ pub async fn dismiss(
 
 /// Applies `write` to the overrides document. Fails unless this node is the leader.
 ///
-/// `disabled_before_adoption` is normally `None`. It is set if `write` enables a server that was already disabled when
-/// the agent took over (*adopted*) a running HAProxy. Enabling a server normally clears its override. Such a server
-/// has no override to clear, so an explicit `ready` override is stored instead.
+/// Enabling a server normally clears its override. However, a server has no override to clear if it was already
+/// disabled when the agent took over (*adopted*) a running HAProxy. If `write` enables such a server, pass that server
+/// as `disabled_before_adoption`. An explicit `ready` override is then stored.
 pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,
@@ -297,8 +298,8 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
     }
 }
 
-/// Returns whether any live node found `server` already disabled when its agent adopted a running HAProxy. Nodes list
-/// such servers in `taken_out`.
+/// Returns whether, on any live node, `server` was already disabled when the agent took over (*adopted*) a running
+/// HAProxy. Each node lists such servers in `taken_out`.
 async fn was_disabled_before_adoption<A: Admin>(
     fleet: &Fleet,
     client: &InProcessClient<A>,

@@ -1,5 +1,5 @@
-//! Reconciles the DNS provider's health checks for a zone. Requests for health checks have a low rate limit, so they
-//! run in a background task, where they cannot delay urgent record changes.
+//! Reconciles the DNS provider's health checks for a zone. The provider's health check API has a low rate limit. The
+//! calls therefore run in a background task, where they cannot delay urgent record changes.
 //!
 //! A task either *syncs*, which creates and updates the desired checks, or *prunes*, which deletes unused checks.
 
@@ -18,12 +18,13 @@ use crate::checks::{CheckKey, CheckSyncResult, DesiredCheck};
 use crate::lease::Lease;
 use crate::provider::{Provider, ProviderError};
 
-/// The interval at which health checks are verified while the desired checks are unchanged.
+/// The interval between syncs while the desired checks are unchanged.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(3600);
 
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The maximum delay between retries, and thus the longest wait after an operator fixes a quota or an IAM policy.
+/// The maximum delay between retries. After an operator fixes a quota or an IAM policy, a retry follows within this
+/// time.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
 /// The interval at which a running task is polled for its result.
@@ -85,7 +86,7 @@ impl CheckReconciler {
         self.error.as_deref()
     }
 
-    /// Forces a resync. Call this if the provider rejects records, which may refer to a check that no longer exists.
+    /// Forces a resync. Call this if the provider rejects a record, because the record may refer to a deleted check.
     pub(super) fn invalidate(&mut self) {
         self.synced_at = None;
     }
@@ -128,7 +129,7 @@ impl CheckReconciler {
         self.last_synced = desired;
         self.ids = Some(result.ids);
         self.synced_at = Some(Instant::now());
-        // If the sync replaced a check, the old check still exists.
+        // Always prune after a sync. A sync can replace a check with a new one, but leaves the old check behind.
         self.needs_pruning = true;
         match &result.error {
             Some(error) => self.record_failure(error),
@@ -158,8 +159,9 @@ impl CheckReconciler {
         self.retry_at = Some(Instant::now() + self.backoff.next_delay());
     }
 
-    /// Schedules the pruning of checks that an earlier leader left behind. Pruning normally follows a sync, but no sync
-    /// runs if no checks are desired. A record that still refers to a check is then the only sign of leftover checks.
+    /// Schedules pruning if no checks are desired, but a DNS record still refers to a check that an earlier leader
+    /// created. This case needs its own trigger, because pruning normally follows a sync, and no sync runs while no
+    /// checks are desired.
     ///
     /// Call this before writing the records, because the write removes their references to the checks.
     pub(super) fn detect_inherited_checks(&mut self, decisions: &Decisions) {

@@ -1,6 +1,7 @@
 //! A leader's state for each DNS name: the observed ownership record, the leader's own writes, and the provider's
 //! rejections. The *ownership record* is a TXT record that identifies the name's last writer. *Record sets* are the
-//! name's other records. Every *write* updates the ownership record, but need not change the record sets.
+//! name's other records. Every *write* updates the ownership record. A *change* is a write that also modifies the
+//! record sets.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +20,7 @@ const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
 /// Controls which of a name's updates may be sent in the same provider request (*batch*) as those of other names. One
-/// invalid update fails the whole batch, so every name in a rejected batch moves to the next stricter level.
+/// invalid update fails the whole batch. Every name in a rejected batch therefore moves to the next stricter variant.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Isolation {
     #[default]
@@ -107,7 +108,8 @@ impl NameState {
             .iter()
             .find(|write| Some(&write.next) == ownership)
             .map(|write| write.next.clone());
-        // Writes are compare-and-swap. If a write expects a different ownership record, it can no longer succeed.
+        // Forget the writes that expect a different ownership record. Writes are compare-and-swap, so those writes can
+        // no longer succeed.
         self.unconfirmed_writes
             .retain(|write| write.expected.as_ref() == ownership);
         if let Some(next) = &applied {
@@ -125,7 +127,8 @@ impl NameState {
     /// Records a successful write.
     ///
     /// - `next` is the new ownership record, or `None` if the write deleted that record.
-    /// - `sets` are the resulting record sets. It is `None` if they are outdated and the write did not update them.
+    /// - `sets` holds the record sets after the write. It is `None` if the write updated only the ownership record,
+    ///   although the record sets differ from the desired ones.
     pub(super) fn record_write(
         &mut self,
         next: Option<Ownership>,
@@ -222,12 +225,12 @@ impl NameState {
             .map(|rejection| rejection.reason.as_str())
     }
 
-    /// Returns whether a recent rejection requires removals to be sent separately from other changes.
+    /// Returns whether a recent rejection requires removals to be sent separately from the name's other updates.
     pub(super) fn needs_separate_removals(&self, now: Instant) -> bool {
         self.isolation != Isolation::ShareAll || self.has_rejection(now)
     }
 
-    /// Returns whether a rejection is still in effect, which it is until its `retry_at`.
+    /// Returns whether any rejected record sets are still waiting for their `retry_at`.
     pub(super) fn has_rejection(&self, now: Instant) -> bool {
         self.rejections
             .iter()

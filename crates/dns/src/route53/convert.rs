@@ -9,8 +9,9 @@ use aws_sdk_route53::types::{
 use crate::provider::Change;
 use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy, normalize_name};
 
-/// Converts a record set from the API. hafleet only creates aliases that point into the same zone and evaluate their
-/// target's health. Any other alias gets [`RoutingPolicy::Other`], so that hafleet never modifies it.
+/// Converts a record set from the API. An alias is supported only if it points into `zone` and has
+/// `EvaluateTargetHealth` set, like the aliases that hafleet creates. Any other alias gets [`RoutingPolicy::Other`], so
+/// that hafleet never modifies it.
 pub(super) fn from_api_set(set: &ResourceRecordSet, zone: &str) -> RecordSet {
     let record_type = RecordType::from_mnemonic(set.r#type().as_str());
     let (data, is_supported) = match set.alias_target() {

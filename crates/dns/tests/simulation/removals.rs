@@ -1,7 +1,11 @@
 //! A dead node is removed from DNS even if other changes fail, and no name is ever left without nodes (invariant I8).
 //!
-//! A *round* is one pass of the publisher. `held_back` returns the reasons why a round deferred changes. A *foreign*
-//! record set belongs to another program. `publication_input("a", 1)` has three healthy nodes and leader `a` in term 1.
+//! A *round* is one pass of the publisher, and a *foreign* record set belongs to another program. These helpers are
+//! used:
+//!
+//! - `held_back` returns the reasons why a round deferred changes.
+//! - `publication_input("a", 1)` describes three healthy nodes, and the leader `a` in term 1.
+//! - `take_calls` returns the calls to the DNS provider: `records` is a read, and `change` is a write.
 
 use std::time::Duration;
 
@@ -20,7 +24,7 @@ fn large_fleet() -> PublicationInput {
     input
 }
 
-/// Marks the node `n{last_octet}` as failed, and keeps its address. (`with_dead_node` also changes the address.)
+/// Marks the node `n{last_octet}` as failed. Unlike `with_dead_node`, this does not change the node's address.
 fn with_failed_node(mut input: PublicationInput, last_octet: u8) -> PublicationInput {
     input
         .nodes
@@ -125,7 +129,7 @@ async fn removal_is_sent_separately_after_a_rejection() {
         .addresses
         .insert(NodeAddress::Public, rejected_address);
     assert_node_removed(&mut harness, invalid_input.clone(), 7, MaxCalls(4)).await;
-    // 100 addresses were published. The address of n7 and the old address of n1 were removed, and none was added.
+    // Of the 100 published addresses, two were removed: that of n7 and the old address of n1. No address was added.
     assert_eq!(harness.zone.values("each.test").len(), 98);
 
     // When n8 fails too, its removal is sent first. The other changes follow in a separate batch.
@@ -145,7 +149,8 @@ async fn removal_is_sent_separately_after_a_rejection() {
             .iter()
             .any(|reason| reason.contains("rejected the change"))
     );
-    // The rejected change is not retried in every round. Six of the writes below only renew the leader's lease.
+    // The rejected change is not retried in every round. Expect six writes that renew the leader's lease on the name,
+    // and at most one retry.
     harness.run_for(&two_failed, Duration::from_secs(250)).await;
     let calls = harness.client.take_calls();
     let changes = calls.iter().filter(|call| **call == "change").count();
@@ -255,7 +260,8 @@ async fn repeated_external_edits_are_reported() {
     harness.round(&input).await;
     let edited_set =
         || RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
-    // In each iteration, the publisher reverts the previous iteration's edit. The third revert triggers the warning.
+    // Each iteration ends with an external edit, which the publisher reverts in the next iteration. The third revert
+    // triggers the warning.
     for external_edits in 0..4 {
         let round = harness.run_for(&input, Duration::from_secs(60)).await;
         let messages = held_back(&round);

@@ -31,7 +31,7 @@ struct LogRecord {
     backend: String,
     /// Unix time in seconds.
     at: i64,
-    /// The milliseconds of `at`, as three digits.
+    /// The milliseconds to add to `at`, as three digits.
     ms: String,
     client: String,
     server: String,

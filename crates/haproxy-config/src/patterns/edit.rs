@@ -101,7 +101,7 @@ impl<'t> DiffRegions<'t> {
             new.as_bytes().chunks(COMPARISON_CHUNK_BYTES),
             |left, right| left.iter().zip(right).take_while(|(a, b)| a == b).count(),
         );
-        // Shrink the prefix, and later the suffix, to whole lines, so that no entry or UTF-8 character is split.
+        // Shrink the prefix to whole lines, so that no entry or UTF-8 character is split.
         let prefix_bytes = old.as_bytes().get(..prefix_len).unwrap_or_default();
         let last_newline = prefix_bytes.iter().rposition(|byte| *byte == b'\n');
         let (prefix, old_rest) = old.split_at(last_newline.map_or(0, |newline| newline + 1));
@@ -119,6 +119,7 @@ impl<'t> DiffRegions<'t> {
             .as_bytes()
             .get(old_rest.len() - suffix_len..)
             .unwrap_or_default();
+        // Shrink the suffix to whole lines too.
         let first_newline = suffix_bytes.iter().position(|byte| *byte == b'\n');
         let whole_lines_len = first_newline.map_or(0, |newline| suffix_len - newline - 1);
         let (old_middle, suffix) = old_rest.split_at(old_rest.len() - whole_lines_len);
@@ -136,8 +137,8 @@ impl<'t> DiffRegions<'t> {
 /// Texts are compared in chunks of this size, which is faster than comparing single bytes.
 const COMPARISON_CHUNK_BYTES: usize = 4096;
 
-/// Returns the number of equal bytes at the start of two chunk sequences. `count_in_chunk` is called on the first two
-/// chunks that differ, and counts their equal bytes.
+/// Returns how many bytes of two chunk sequences match before the first difference. `count_in_chunk` counts the
+/// matching bytes within the first pair of chunks that differ.
 fn common_len<'t>(
     left: impl Iterator<Item = &'t [u8]>,
     right: impl Iterator<Item = &'t [u8]>,
@@ -163,8 +164,8 @@ struct EntryDiff<'t> {
 impl<'t> EntryDiff<'t> {
     /// Diffs `old_entries` against `new_entries`. `is_at_end` means that no other entries follow them in the file.
     ///
-    /// Returns `None` if a key is duplicated. Also returns `None` if order matters and the Runtime API cannot produce
-    /// the new order. That API can add entries only at the end.
+    /// Returns `None` if the file must be replaced instead. That is the case if a key is duplicated, or if order
+    /// matters and the Runtime API cannot produce the new order. The Runtime API can add entries only at the end.
     fn compute(
         old_entries: &[Entry<'t>],
         new_entries: &[Entry<'t>],

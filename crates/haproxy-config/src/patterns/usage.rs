@@ -58,9 +58,9 @@ impl PatternUsage {
         }
     }
 
-    /// Infers the usage from the name of a converter, such as `map_dom_int` (Configuration Manual, section 7.3.1).
-    /// If `name` does not start with `map`, it is treated as an action such as `set-map`. Such an action changes the
-    /// entries at runtime and imposes no types.
+    /// Infers the usage from the `name` before the opening parenthesis. A name that starts with `map` is a converter,
+    /// such as `map_dom_int` (Configuration Manual, section 7.3.1). Any other name is treated as an action, such as
+    /// `set-map`. An action changes the entries at runtime and imposes no types.
     fn for_converter(name: &str) -> Self {
         let Some(type_names) = name.strip_prefix("map") else {
             return Self {

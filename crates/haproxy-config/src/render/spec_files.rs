@@ -204,8 +204,8 @@ impl FileRegistry {
         let Some(registered) = self.purposes.get_mut(name) else {
             return false;
         };
-        // A file with two different purposes cannot change at runtime. It is static data if both purposes are data,
-        // and code otherwise.
+        // Two different purposes combine into one that needs a reload: `StaticData` if both purposes are plain data,
+        // and `Code` otherwise.
         *registered = Some(match (*registered, purpose) {
             (None, purpose) => purpose,
             (Some(FilePurpose::Patterns(first)), FilePurpose::Patterns(second)) => {
@@ -306,7 +306,8 @@ impl FileRegistry {
 fn quoted_path_after(before: &str, name: &str) -> String {
     let path = spec_file_path(name);
     let outer_quote = open_quote(before);
-    // HAProxy parses a converter's argument a second time, and splits it at commas. Inner quotes protect the path.
+    // HAProxy parses a converter's arguments a second time, and splits them at commas. A second, inner pair of quotes
+    // protects the path during that pass.
     let needs_inner_quotes =
         starts_converter_argument(before) && !ends_with_inner_quote(before, outer_quote);
     let path = match needs_inner_quotes {
@@ -330,8 +331,9 @@ fn starts_converter_argument(before: &str) -> bool {
     call.ends_with('(') && !call.ends_with("-map(") && !call.ends_with("-acl(")
 }
 
-/// Returns whether `before` ends with an inner quote: a quote character that is escaped or differs from `outer_quote`.
-/// HAProxy keeps such a quote when it parses the line, so the quote takes effect when it parses the argument.
+/// Returns whether `before` ends with an *inner quote*: a quote character that is escaped or differs from
+/// `outer_quote`. HAProxy first parses the line, and removes only the outer quotes. An inner quote takes effect later,
+/// when HAProxy parses the converter's argument.
 fn ends_with_inner_quote(before: &str, outer_quote: Option<char>) -> bool {
     let is_escaped = before.ends_with("\\\"") || before.ends_with("\\'");
     let is_inner_quote = |last_char| "\"'".contains(last_char) && outer_quote != Some(last_char);

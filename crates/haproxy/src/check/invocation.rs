@@ -57,7 +57,8 @@ pub(crate) struct CheckInvocation<'a> {
     pub(crate) config: &'a Path,
     /// The directory with the configuration's auxiliary files, such as maps.
     pub(crate) aux_dir: &'a Path,
-    /// The additional files and variables that HAProxy may read for a user who is not an admin. `None` for an admin.
+    /// The restrictions for a user who is not an admin: HAProxy may read only the files and variables in the grant, and
+    /// [`SYSTEM_PATHS`]. `None` if the user is an admin.
     pub(crate) grant: Option<Grant>,
 }
 
@@ -91,8 +92,8 @@ impl CheckOutput {
 }
 
 impl CheckInvocation<'_> {
-    /// Runs the check. With `must_resolve`, HAProxy treats an unresolvable server hostname as it does at a real start:
-    /// as an error, unless `init-addr` has a fallback. Without `must_resolve`, HAProxy runs with `-dr` and only warns.
+    /// Runs the check. If `must_resolve` is set, an unresolvable server hostname is an error unless `init-addr` has a
+    /// fallback, just as at a real start. Otherwise HAProxy runs with `-dr`, and only warns about such a hostname.
     pub(super) async fn run(&self, must_resolve: bool) -> Result<CheckOutput, ToolError> {
         let request = CheckRequest {
             must_resolve,
@@ -146,7 +147,7 @@ impl CheckInvocation<'_> {
         stdout: Stdio,
     ) -> Result<Child, ToolError> {
         let run_error = |source| self.run_error(source);
-        // The sandbox process reads its request from stdin. Without a sandbox, HAProxy runs directly and gets no input.
+        // If the sandbox is disabled, run HAProxy directly. Otherwise send the request to the sandbox process on stdin.
         let (mut command, payload) = match request {
             SandboxRequest::Check(check) if self.checker.sandbox.is_disabled() => {
                 (check.haproxy_command(), Vec::new())
@@ -220,7 +221,7 @@ impl CheckInvocation<'_> {
         let agent_paths = canonicalize(checker.hidden);
         let certificates = canonicalize(checker.certificates);
         let Some(grant) = &self.grant else {
-            // The user is an admin. Show the certificate and temporary directories, which may be inside hidden paths.
+            // The user is an admin. Keep the certificate and temporary directories readable, even inside a hidden path.
             let mut shown = certificates;
             shown.push(checker.dir.to_owned());
             return ReadAccess::Below {
@@ -230,8 +231,8 @@ impl CheckInvocation<'_> {
             };
         };
         let mut shown = vec![self.config.to_owned(), self.aux_dir.to_owned()];
-        // A granted file is readable even in a hidden certificate directory, where CA files may be stored. The agent's
-        // own files stay hidden even if the grant lists them.
+        // Certificate directories are hidden from this user. Granted files go into `shown`, because a CA file may be
+        // stored in such a directory. The agent's own files stay hidden even if the grant lists them.
         let is_agent_file = |file: &Path| agent_paths.iter().any(|path| file.starts_with(path));
         let granted = grant
             .files
@@ -283,7 +284,7 @@ pub(crate) async fn read_truncated(mut stderr: impl AsyncRead + Unpin) -> io::Re
 /// The keyword that sets the base of relative paths (Configuration Manual, section 3.1).
 const DEFAULT_PATH: &str = "default-path";
 
-/// The environment in which a service manager starts HAProxy.
+/// The environment in which a service manager, such as systemd, starts HAProxy. The check imitates this environment.
 #[derive(Debug, Default)]
 pub(crate) struct StartContext {
     /// The environment variables that the configuration may refer to.

@@ -1,7 +1,8 @@
 //! Converts HAProxy's messages (`[ALERT] (pid) : config : [file:12] : text`) into diagnostics that name a spec field.
 //!
-//! A configuration file is a fixed-length *prelude* followed by the *body*, which is rendered from the spec. A body
-//! line's *origin* is the spec path that produced it. The spec field `haproxy_cfg` holds a verbatim configuration.
+//! A configuration file starts with the *prelude*, a fixed number of lines that the agent generates. The *body*
+//! follows, and is rendered from the spec. The *origin* of a body line is the path of the spec field that produced the
+//! line, such as `haproxy_cfg`, the field that holds a verbatim configuration.
 
 use std::path::Path;
 
@@ -18,7 +19,8 @@ pub(crate) enum Severity {
     Alert,
 }
 
-/// Parses HAProxy's messages about `file`, whose body is `rendered`. A message without an origin gets an empty path.
+/// Parses HAProxy's messages about the configuration `file`, whose body is `rendered`. If a message cannot be traced to
+/// a spec field, its diagnostic has an empty spec path.
 pub(crate) fn parse_diagnostics(
     stderr: &str,
     file: &Path,
@@ -111,8 +113,8 @@ fn without_pid(rest: &str) -> &str {
     }
 }
 
-/// Converts the HAProxy message `text` into a diagnostic. The spec path is the origin of the line that the message
-/// cites in `file`. If the message cites no line, the path is that of the section that it names.
+/// Converts the HAProxy message `text` into a diagnostic. If the message cites a line of `file`, the diagnostic points
+/// to the origin of that line. Otherwise it points to the frontend or backend that the message names.
 fn to_diagnostic(
     text: &str,
     file: &str,
@@ -142,7 +144,8 @@ fn to_diagnostic(
     if let Some(hint) = source_line.and_then(|source_line| paste_artifact_hint(source_line)) {
         message = format!("{hint} ({message})");
     }
-    // Do not suggest an upload for verbatim text, which refers to certificates by path instead of by name.
+    // If a certificate is missing, suggest uploading it. An upload does not help verbatim text, because such text
+    // refers to certificates by file path instead of by name.
     let is_verbatim = origin == "haproxy_cfg" || origin.contains("raw");
     if message.contains("unable to stat SSL certificate") && !is_verbatim {
         let cause = message.trim_end().trim_end_matches('.');
@@ -154,6 +157,7 @@ fn to_diagnostic(
     Diagnostic::new(origin, message)
 }
 
+/// Adds the line number to `message` if `origin` is a multi-line text field: `haproxy_cfg`, `raw` or `template`.
 fn with_line_location(
     message: String,
     origin: &str,
@@ -222,8 +226,8 @@ fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagn
     last.map(|(_, diagnostic)| diagnostic)
 }
 
-/// Replaces each `file:LINE` in `message` with a spec path, or with a line number in `haproxy_cfg`. HAProxy prints
-/// such references, for example, to point at an earlier section of the same name.
+/// Replaces each `file:LINE` in `message` with the origin of that line. If the origin is `haproxy_cfg`, uses the line
+/// number in that field instead. HAProxy prints such references, for example, when two sections have the same name.
 fn translate_line_references(message: &str, file: &str, rendered: &RenderedConfig) -> String {
     let marker = format!("{file}:");
     let mut parts = message.split(&marker);

@@ -1,8 +1,9 @@
 //! A summary of the applied configuration. It holds the facts that the Runtime API does not report.
 //!
-//! - A *spec* server is defined by the spec's fields. A *raw* server is defined in user-written HAProxy syntax.
+//! - A *spec server* is defined by the spec's fields. A *raw server* is defined in user-written HAProxy syntax.
 //! - A server's *form* is the set of its options that cannot be changed at runtime.
 //! - A *leaving* server or backend is no longer in the configuration, but HAProxy keeps it until its connections close.
+//!   If the configuration adds it again in the meantime, the planner can *reuse* it instead of creating a new one.
 //!
 //! Serialized field names are part of the stored format.
 
@@ -51,10 +52,10 @@ pub struct AppliedConfig {
     /// Removed backends whose deletion may still be pending.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) leaving_backends: BTreeSet<String>,
-    /// The template of each leaving backend. If the backend is added again with the same template, it is reused.
+    /// The template of each leaving backend. A leaving backend can be reused only with the same template.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) leaving_templates: BTreeMap<String, Arc<str>>,
-    /// The form of each leaving server, by `BACKEND/SERVER`. A server that is re-added with the same form is reused.
+    /// The form of each leaving server, by `BACKEND/SERVER`. A leaving server can be reused only with the same form.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     leaving_forms: BTreeMap<String, Arc<str>>,
     /// The `drain_timeout` of each backend that sets one, including `leaving_backends`.
@@ -87,7 +88,7 @@ pub struct AppliedConfig {
         skip_serializing_if = "BTreeSet::is_empty"
     )]
     pub(crate) leaving_raw_servers: BTreeSet<String>,
-    /// The user-managed files that the process has loaded. This is empty if an older agent wrote the state.
+    /// The files that the process has loaded and that hafleet does not manage. Empty if an older agent wrote the state.
     #[serde(default, skip_serializing_if = "ExternalFiles::is_empty")]
     pub(crate) files: ExternalFiles,
 }
@@ -129,8 +130,8 @@ impl AppliedConfig {
         Self { files, ..self }
     }
 
-    /// Returns `false` only if `backend` certainly has no server `name`. The summary does not list every server of a
-    /// backend that is written in HAProxy syntax, so the result for such a backend is always `true`.
+    /// Returns whether `backend` may have a server `name`. The result is exact for a backend that the spec's fields
+    /// define. For any other backend the result is `true`, because this summary does not list all raw servers.
     pub(crate) fn may_have_server(&self, backend: &str, name: &str) -> bool {
         let forms = self.servers.0.get(backend);
         forms.is_none_or(|forms| forms.values().flatten().any(|server| **server == *name))
@@ -163,8 +164,8 @@ impl AppliedConfig {
             .collect()
     }
 
-    /// Returns whether a raw server's `server` line is the same in `desired`. Only lines that can be changed at runtime
-    /// are compared, so any other server counts as unchanged.
+    /// Returns whether the `server` line of a raw server is the same in this summary and in `desired`. Only the servers
+    /// in `raw_backends` are compared. Any other server counts as unchanged.
     pub(crate) fn has_same_line(
         &self,
         desired: &RenderedConfig,
@@ -179,8 +180,8 @@ impl AppliedConfig {
         line_in(&self.raw_backends) == line_in(desired.text_backends())
     }
 
-    /// Returns whether HAProxy has already accepted the options of every raw server in `desired`. Options count as
-    /// accepted if an applied server of the same backend has them.
+    /// Returns whether every raw server in `desired` has the same options as some applied server of its backend. If so,
+    /// HAProxy is known to accept those options.
     pub(crate) fn has_accepted_options_of(&self, desired: &RenderedConfig) -> bool {
         desired.text_backends().iter().all(|(name, backend)| {
             let applied_servers = self.raw_backends.get(name).map(|applied| &applied.servers);
@@ -259,7 +260,7 @@ impl AppliedConfig {
     }
 
     /// Marks `servers` as reusable, because an interrupted apply may already have added them to HAProxy. The planner
-    /// reuses only leaving servers. Each server that is missing from this summary is therefore recorded as leaving.
+    /// reuses only leaving servers, so this records each of `servers` as leaving, unless it is already applied.
     pub(crate) fn allow_reuse<'s>(&mut self, servers: impl Iterator<Item = &'s RenderedServer>) {
         let mut forms_by_backend = BTreeMap::new();
         for server in servers {

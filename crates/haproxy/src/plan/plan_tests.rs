@@ -1,4 +1,5 @@
-//! Tests the planner against simulated runtime state.
+//! Tests the planner against simulated runtime state. *Drift* is a change to the running HAProxy that hafleet did not
+//! make, such as a manual Runtime API command.
 use hafleet_model::spec::load;
 
 use crate::fixture::node;
@@ -226,7 +227,8 @@ fn requested_drain_is_not_drift() {
     assert!(!result.reason.contains("drift"), "{}", result.reason);
 }
 
-/// Renders a backend with `SERVER_A`. `check` is empty, or a comma followed by a `health_check` field.
+/// Renders a backend with `SERVER_A`. `check` is appended to the backend's YAML, such as
+/// `, health_check: {type: http}`.
 fn rendered_with_check(check: &str) -> RenderedConfig {
     let text = format!("version: 1\nbackends:\n- {{name: app, servers: [{SERVER_A}]{check}}}\n");
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
@@ -284,7 +286,8 @@ fn health_check_is_toggled_at_runtime_only_if_haproxy_has_loaded_it() {
     let never_checked = running_with_check(&unchecked, &unchecked, NO_CHECK);
     assert!(outcome(&never_checked, &checked).contains(not_loaded));
 
-    // The backend's check is loaded, but this server has none, because it was added while checks were disabled.
+    // The process has loaded the backend's check. This server was added while the check was disabled, so it has no
+    // check.
     let added_unchecked = running_with_check(&checked, &unchecked, NO_CHECK);
     assert!(outcome(&added_unchecked, &checked).contains(not_loaded));
 }
@@ -405,8 +408,9 @@ fn rendered_with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
     .unwrap()
 }
 
-/// Returns the state of a process that serves a certificate with the fingerprint `sha1`. `None` means that the
-/// fingerprint was not queried, and `Some(None)` that HAProxy has not loaded the certificate.
+/// Returns the state of a process that was started with `previous`. `sha1` is the fingerprint that HAProxy reports for
+/// the certificate. `None` means that HAProxy was not queried. `Some(None)` means that it has not loaded the
+/// certificate.
 fn running_with_certificate(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeState {
     let served = sha1.map(|sha1| ("/data/www".to_owned(), sha1.map(str::to_owned)));
     RuntimeState {
@@ -449,7 +453,7 @@ fn loaded_certificate_is_replaced_at_runtime() {
         assert_eq!(result.steps[0].to_string(), "replace certificate www");
     }
 
-    // A certificate that HAProxy has not loaded cannot be replaced.
+    // A certificate that HAProxy has not loaded cannot be replaced at runtime.
     let unloaded = plan(
         Some(&running_with_certificate(&previous, Some(None))),
         &previous,
@@ -457,8 +461,8 @@ fn loaded_certificate_is_replaced_at_runtime() {
     assert_eq!(unloaded.change, ApplyMethod::Reload, "{unloaded:?}");
 }
 
-/// Renders a spec with two *raw* servers, which are defined in `haproxy_cfg` text: `a`, and the disabled server `b`.
-/// Then applies the admin states in `overrides`.
+/// Renders a spec with two *raw* servers, `a` and `b`, and then applies the admin states in `overrides`. A raw server
+/// is defined in `haproxy_cfg` text. The line of `b` has the keyword `disabled`.
 fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     let text = "version: 1\nhaproxy_cfg: |\n  backend app\n    server a 192.0.2.1:80\n    server b 192.0.2.2:80 disabled\n";
     let mut rendered =

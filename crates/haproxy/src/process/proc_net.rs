@@ -50,7 +50,8 @@ pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> 
     Ok(sockets)
 }
 
-/// Like [`listening`], but if `process` cannot be inspected, returns all local listeners that match `expected`.
+/// Returns the listening TCP sockets of `process`. If the process cannot be inspected, returns the listeners of any
+/// local process whose addresses match `expected`.
 pub(crate) fn listening_or_expected(
     process: ProcessId,
     expected: impl Fn(SocketAddr) -> bool,
@@ -147,8 +148,8 @@ impl ForeignListener {
     }
 }
 
-/// Returns the listening TCP sockets that belong to no `managed` process. If a managed process cannot be inspected, the
-/// list is empty, because that process's sockets would be mistaken for foreign ones.
+/// Returns the listening TCP sockets that belong to no `managed` process. Returns an empty list if a managed process
+/// cannot be inspected, because its sockets then cannot be distinguished from foreign ones.
 pub(crate) fn foreign_listeners(managed: &[ProcessId]) -> Vec<ForeignListener> {
     let inodes_per_process: Option<Vec<_>> = managed
         .iter()

@@ -195,8 +195,9 @@ impl Proxy {
         }))
     }
 
-    /// Returns the last configuration with its prelude and certificate paths updated, in case directories have moved
-    /// since it was written. Also updates the crt-lists on disk. Returns `None` if the file has no valid prelude.
+    /// Returns the last configuration with current paths in its prelude and for its certificates. Directories may have
+    /// moved since the file was written. Also updates the crt-lists on disk. Returns `None` if the file has no valid
+    /// prelude.
     fn update_moved_paths(&self, last: &LastConfig, generation: u64) -> Option<String> {
         let files = self.inspector.files();
         let (prelude, body) = Prelude::split_file(&last.text)?;
@@ -253,7 +254,7 @@ impl Proxy {
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        // Every attempt failed, so restore the original file.
+        // Every attempt failed, so write the original text back to the file.
         let files = self.inspector.files();
         if files.read_config()?.as_ref() != Some(&last.text) {
             files.overwrite_config(&last.text)?;
@@ -262,7 +263,7 @@ impl Proxy {
         Err(first_error.unwrap_or_else(|| foreign_config_error().into()))
     }
 
-    /// Starts a process with `text`, retrying without the parts that HAProxy's errors point to.
+    /// Starts a process with `text`. After a failure, omits the binds that HAProxy's errors mention and retries.
     async fn start_best_effort(
         &self,
         last: &LastConfig,
@@ -271,12 +272,13 @@ impl Proxy {
         let files = self.inspector.files();
         let (config, pid_file) = (files.config(), files.pid_file(last.generation));
         let mut unavailable = UnavailableBinds::default();
-        // Check for port conflicts first, because two HAProxy processes of the same user would silently share a port.
+        // Detect port conflicts before the start. HAProxy would report no error if another HAProxy of the same OS user
+        // holds the port, and the two processes would share it.
         self.inspector.add_port_conflicts(&mut unavailable, text);
         let mut allows_unresolved_servers = false;
         let mut stderr = String::new();
         for _ in 0..MAX_START_ATTEMPTS {
-            // The file lacks the unavailable binds only while HAProxy starts. The complete text is written back below.
+            // Temporarily remove the unavailable binds from the file. Once HAProxy runs, `text` is written back.
             let startup_text = unavailable.remove_from(text);
             self.write_startup_text(last, &startup_text)?;
             let started = try_start(StartOptions {
@@ -324,7 +326,7 @@ impl Proxy {
         match files.read_config()? {
             // Avoid an unnecessary write, because the disk may be full.
             Some(on_disk) if on_disk == startup_text => Ok(()),
-            // `replace_config` backs up the file, whereas `overwrite_config` does not.
+            // The file still has the original text, so use `replace_config`, which makes a backup.
             Some(on_disk) if on_disk == last.text => files.replace_config(startup_text),
             // The file has the text of an earlier attempt, which must not become the backup.
             _ => files.overwrite_config(startup_text),
@@ -449,8 +451,9 @@ impl Proxy {
         current
     }
 
-    /// Reapplies the servers' admin states (drain, maintenance) through the Runtime API. The file alone cannot restore
-    /// them: HAProxy has no keyword for a drain, and hafleet cannot add `disabled` to a `server` line that has quotes.
+    /// Reapplies the servers' admin states (drain, maintenance) through the Runtime API. The configuration file cannot
+    /// express all of them. HAProxy has no keyword for a drain. The keyword for maintenance is `disabled`, but hafleet
+    /// cannot add it to a `server` line that contains quotes.
     async fn reapply_admin_states(&self, current: &ActiveProcess) {
         let steps = current
             .applied

@@ -166,7 +166,8 @@ fn next_apply_cleans_up_after_cancelled_apply() {
         })
         .await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
-        // The test has its own PID namespace, so any other HAProxy would have leaked from a cancelled apply.
+        // No cancelled apply may leak a process. The test has its own PID namespace, so `/proc` lists only its
+        // processes.
         let daemons = std::fs::read_dir("/proc")
             .unwrap()
             .flatten()
@@ -333,7 +334,8 @@ fn replaced_binary_is_used_only_if_it_works() {
         assert!(matches!(error, ApplyError::Binary(_)), "{error}");
         assert_unchanged(&mut proxy, &config, &before, first.pid).await;
 
-        // This script runs HAProxy, and kills it as soon as it has bound its ports. `$5` is the PID file.
+        // This script passes version queries and checks through. For a real start, it kills HAProxy as soon as HAProxy
+        // has bound its ports. `$5` is the PID file.
         let crashing = "case \"$*\" in *-v*|*-c*) exec haproxy \"$@\";; esac\nhaproxy \"$@\" && kill -9 $(cat \"$5\")";
         install_script(crashing);
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();

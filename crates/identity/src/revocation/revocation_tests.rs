@@ -80,7 +80,8 @@ fn holder_revocation_covers_only_certificates_from_before_the_cutoff() {
     };
     assert!(!is_revoked(&issue_details(&shop, &reissued, now)));
 
-    // A CA that lacks the CRL might renew the revoked certificate. The renewal inherits `held_since`, so it is revoked.
+    // A CA that lacks the CRL might renew the revoked certificate. The new certificate inherits `held_since`, and is
+    // therefore revoked too.
     let old = issue_details(&shop, &request, now - MINUTE);
     let renewed = IssueRequest {
         held_since: Some(old.held_since),
@@ -133,8 +134,8 @@ fn per_node_ca_is_revoked_by_node_id() {
     local.add_crl(crl.as_bytes()).unwrap();
     let revocations = local.revocations();
 
-    // A new intermediate CA for lb3 is normally backdated to before the cutoff, and is therefore revoked. It is valid
-    // if the root CA knows the cutoff.
+    // A new intermediate CA for lb3 is normally backdated to before the cutoff, and is therefore revoked. If the root
+    // CA knows the cutoff, it backdates only as far as the cutoff, and the new intermediate CA is valid.
     assert!(revocations.is_revoked(&issue_ca(&lb3_id, None)));
     assert!(!revocations.is_revoked(&issue_ca(&lb3_id, revocations.revoked_before(&holder))));
 
@@ -157,7 +158,8 @@ fn crls_accumulate_in_any_order() {
         shop.verify_crl(crl.as_bytes()).unwrap()
     };
 
-    // Two admins revoke independently, which gives two CRLs with number 1. The third CRL extends only the first.
+    // Two admins revoke independently, so `first` and `second` both have the CRL number 1. `third` extends only
+    // `first`.
     let (first, second) = (
         sign(&[], &revoke_serial(0)),
         sign(&[], &revoke_holder(lb3_holder())),
@@ -174,7 +176,8 @@ fn crls_accumulate_in_any_order() {
     );
     let revocations = local.revocations();
 
-    // `second` and `third` both stay installed, because each has an entry that the other lacks. `third` has number 2.
+    // `second` and `third` both stay installed, because each has an entry that the other lacks. The highest CRL number
+    // is 2, that of `third`.
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
     assert!(revocations.revoked_before(&lb3_holder()).is_some());
@@ -225,7 +228,8 @@ fn standard_verifier_ignores_private_extensions() {
     };
     let leaf = |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
 
-    // webpki honours the serial number, but ignores the revoked holders and a renewal's `held_since` extension.
+    // webpki honours a revocation by serial number. It ignores a revocation by holder, and the `held_since` extension
+    // of a renewed certificate.
     assert!(
         verify(&leaf(&revoked_by_serial))
             .unwrap_err()
@@ -294,8 +298,8 @@ fn certificate_oid_arcs_fit_in_31_bits() {
     }
 }
 
-/// hafleet 0.3.0 reads `held_since` only from the extension with the legacy OID. Without that extension, it could
-/// accept the renewed certificate of a revoked user.
+/// hafleet 0.3.0 reads `held_since` only from the extension with the legacy OID. If a renewal lacked that extension,
+/// version 0.3.0 could accept the renewed certificate of a revoked user.
 #[test]
 fn renewed_user_certificate_keeps_the_legacy_oid() {
     let legacy_oid_der = vec![

@@ -163,7 +163,7 @@ impl ReloadCounter {
             .node_numbers()
             .into_iter()
             .flat_map(|number| fleet.node(number).haproxy_processes())
-            // HAProxy processes without `-D` only validate a configuration or run routing tests.
+            // Count only daemons (`-D`). Other HAProxy processes validate a configuration or run routing tests.
             .filter(|process| process.arguments().iter().any(|argument| argument == "-D"));
         let pids: BTreeSet<_> = processes.map(|process| process.pid).collect();
         self.reloads += pids.difference(&self.known_pids).count();

@@ -25,7 +25,7 @@ use crate::rollout_store::RolloutEnding;
 const GRACE_PERIOD: Duration = Duration::from_secs(35);
 
 pub(super) struct LastWave {
-    /// The digest of the candidate as submitted ([`Rollout::submitted`]), which identifies the rollout.
+    /// The digest of the candidate as submitted ([`Rollout::submitted_digest`]), which identifies the rollout.
     candidate_digest: Digest,
     /// The result of the canary wave that led to the promotion. It is kept here until it is written to the overrides.
     promotion_conclusion: Option<Conclusion>,
@@ -38,9 +38,9 @@ pub(super) struct LastWave {
 impl LastWave {
     /// Starts monitoring two groups of live nodes:
     ///
-    /// - The nodes that run the fleet's spec. A node that has already failed to apply another revision is left out,
-    ///   because that failure predates this rollout.
-    /// - The canaries. They need their own check, because they report the candidate as a `local_config`.
+    /// - The nodes that run the fleet's spec instead of a node-local configuration (`local_config`). A node that has
+    ///   already failed to apply another revision is left out, because that failure predates this rollout.
+    /// - The canaries. They are not in the first group, because they report the candidate as a `local_config`.
     pub(super) fn new(
         view: &View,
         rollout: &Rollout,
@@ -106,8 +106,8 @@ impl LastWave {
     /// Returns how the rollout ends, or `None` if monitoring continues. Any failure ends the rollout immediately.
     ///
     /// Without a failure, the rollout completes when the analyses have concluded and the minimum analysis time
-    /// (`settle`) has passed. That minimum does not apply to a rollout that had no canary. Analyses that are still
-    /// pending after `settle` plus [`GRACE_PERIOD`] count as inconclusive.
+    /// (`settle`) has passed. A rollout that had no canary does not wait for `settle`. Analyses that are still pending
+    /// after `settle` plus [`GRACE_PERIOD`] count as inconclusive.
     async fn evaluate(
         &mut self,
         rollouts: &Rollouts,

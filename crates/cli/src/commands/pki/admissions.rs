@@ -76,7 +76,8 @@ struct UnknownUser {
 }
 
 impl RevocationReport {
-    /// Cancels the join tokens of `users`, who have just been revoked, and lists the users and nodes that they admitted.
+    /// Builds the report after `users` have been revoked. Cancels their join tokens, and lists the holders they
+    /// admitted.
     pub(super) async fn cancel_tokens_and_collect(client: &mut Client, users: &[UserName]) -> Self {
         let mut report = Self::default();
         if users.is_empty() {
@@ -103,7 +104,7 @@ impl RevocationReport {
         report
     }
 
-    /// Cancels the unused join tokens of `users`. Current agents cancel these tokens automatically when they receive
+    /// Cancels the unused join tokens of `users`. Newer agents cancel these tokens automatically when they receive
     /// the certificate revocation list, but older agents need an explicit call.
     async fn cancel_tokens(
         &mut self,
@@ -285,7 +286,8 @@ mod tests {
             ..Admission::default()
         };
         let (valid, revoked) = (false, true);
-        // The revoked users `bob` and `backup` admitted each other. `backup` admitted `lb9`, and `lb9` admitted `root`.
+        // The revoked users `bob` and `backup` admitted each other. `backup` also admitted the node `lb9`, which
+        // admitted the user `root`.
         let admissions = [
             admission("person/carol", "person/ada", valid),
             admission("person/backup", "person/bob", revoked),

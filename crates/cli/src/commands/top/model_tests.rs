@@ -159,7 +159,7 @@ fn draining_last_available_server_shows_warning() {
 #[test]
 fn selection_survives_reordering_and_removal() {
     let mut model = loaded_model();
-    // The selection stops at the last row, app/s2. That server stays selected when the order is reversed.
+    // Moving down stops at the last row, app/s2. That server stays selected when the order is reversed.
     press(&mut model, "↓↓↓");
     assert_eq!(model.selected_index(&model.rows()), Some(1));
     press(&mut model, "o");
@@ -260,7 +260,7 @@ fn control_keys_are_not_treated_as_letters() {
         model.handle_key(KeyEvent::new(KeyCode::Char(letter), KeyModifiers::CONTROL));
         assert_eq!(model.filter, "app");
     }
-    // Ctrl+J acts as Enter, so it has ended filter mode. Ctrl+D must not act as `d`, which would start a drain.
+    // Ctrl+J acts as Enter, so the filter prompt has closed. Ctrl+D must not act as `d`, which would start a drain.
     assert_eq!(model.mode, Mode::Browse);
     model.handle_key(KeyEvent::new(KeyCode::Char('d'), KeyModifiers::CONTROL));
     assert_eq!(model.mode, Mode::Browse);

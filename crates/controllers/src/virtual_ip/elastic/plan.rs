@@ -2,9 +2,10 @@
 //! instance. That private address is the *target*, and the node on that instance is the Elastic IP's *holder*. A
 //! parameter named `address` is always an Elastic IP.
 //!
-//! An Elastic IP is *working* while clients may be reaching it. A working Elastic IP moves only to a target that passes
-//! all checks. If an Elastic IP is not working, a move cannot make things worse, so it may *fall back* to a target that
-//! fails some checks. The spec's [`TargetRules`] always apply.
+//! An Elastic IP is *working* while clients may be getting responses through it. A working Elastic IP moves only to a
+//! *usable* target, which passes all checks in `Planner::usable_targets`. If an Elastic IP is not working, a move
+//! cannot make things worse, so the Elastic IP may *fall back* to a target that fails some checks. Every move obeys the
+//! spec's restrictions on targets ([`TargetRules`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,7 +50,8 @@ impl Node {
         }
     }
 
-    /// Returns the node's eligibility to keep its Elastic IPs. A node whose health is uncertain keeps them.
+    /// Returns the node's eligibility to keep its current Elastic IPs. For this purpose, a node whose health is
+    /// uncertain counts as in service.
     fn eligibility(&self) -> Eligibility {
         match self.status {
             PublicationState::InService | PublicationState::Uncertain(_) => Eligibility::InService,
@@ -59,7 +61,8 @@ impl Node {
         }
     }
 
-    /// Returns whether the node is certainly in service, so that it can receive Elastic IPs.
+    /// Returns whether the node may receive additional Elastic IPs. Unlike [`Self::eligibility`], this requires the
+    /// node to be in service with certainty.
     pub(super) fn is_in_service(&self) -> bool {
         self.status == PublicationState::InService
     }
@@ -128,7 +131,8 @@ impl Ec2Snapshot {
         }
     }
 
-    /// Returns the regions or network border groups of `address` and `target`, if they are known to differ.
+    /// Returns the locations of `address` and `target`, in that order, if they are known to differ. A location is a
+    /// region or a network border group.
     pub(super) fn location_mismatch<'s>(
         &'s self,
         address: &'s ElasticIp,
@@ -173,13 +177,13 @@ pub(super) type Nodes = BTreeMap<NodeId, Node>;
 /// The quality of a fallback target, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FallbackRank {
-    /// The node is in service, but an earlier association failed.
+    /// The node is in service, but an earlier attempt to move the Elastic IP there failed.
     Retry,
     /// The node is in service, but its operating system or HAProxy is not configured for the private address.
     Unconfigured,
     /// The node's HAProxy is not serving.
     Failing,
-    /// The node is drained, unreachable or of uncertain health. An Elastic IP without a holder has this rank too.
+    /// The node is drained, unreachable or of uncertain health. Having no holder at all is ranked equally low.
     Unavailable,
 }
 
@@ -190,8 +194,8 @@ pub(super) struct Planner<'a> {
     pub(super) nodes: &'a Nodes,
     pub(super) history: &'a TargetHistory,
     pub(super) rules: &'a TargetRules,
-    /// Whether HAProxy must listen on a target for the target to be usable. The check is disabled if HAProxy listens on
-    /// no target of any node, because NAT rules may then be forwarding the traffic.
+    /// Whether a target is usable only if HAProxy listens on it. This is normally true. It is false if HAProxy listens
+    /// on none of the fleet's targets, because NAT rules may then be forwarding the traffic to HAProxy.
     pub(super) checks_listeners: bool,
 }
 
@@ -236,8 +240,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the free targets of `node` that are allowed for `address`. A target comes first if few Elastic IPs may
-    /// use it. That order keeps the more widely allowed targets available for other Elastic IPs.
+    /// Returns the free targets of `node` that the spec allows for `address`. Targets that are allowed for the fewest
+    /// Elastic IPs come first. This order leaves the less restricted targets free for other Elastic IPs.
     pub(super) fn free_targets(
         &self,
         address: &ElasticIp,
@@ -292,8 +296,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the free targets of `node` that pass all checks for `address`.
     fn usable_targets(&self, address: &ElasticIp, node: &'a Node) -> Vec<&'a PrivateAddress> {
-        // Skip a target if `address` has recently failed to move to its network interface. If the move is optional,
-        // also skip the target if any other Elastic IP has recently failed to move there.
+        // Skip a target if a move of `address` to the target's network interface failed recently. A move is optional
+        // unless `address` is stranded. For an optional move, the recent failures of other Elastic IPs count too.
         let is_optional = !self.is_stranded(address);
         let is_backing_off = |target| {
             let addresses = self.snapshot.addresses.values();
@@ -382,7 +386,8 @@ impl<'a> Planner<'a> {
     /// the target that failed longest ago comes first, so that retries rotate among the targets.
     fn fallback_targets(&self, address: &ElasticIp) -> Vec<(&'a NodeId, &'a PrivateAddress)> {
         let current_rank = match self.holder(address).map(|(_, node)| node.eligibility()) {
-            // Only an Elastic IP that is not working falls back. A holder in service must therefore be unconfigured.
+            // This function is called only if `address` is not working. If the holder is in service, the cause must be
+            // that the holder is not configured for the current target.
             Some(Eligibility::InService) => FallbackRank::Unconfigured,
             Some(Eligibility::Failing) => FallbackRank::Failing,
             _ => FallbackRank::Unavailable,
@@ -392,7 +397,8 @@ impl<'a> Planner<'a> {
             for target in self.free_targets(address, node) {
                 let rank = self.fallback_rank(node, target);
                 let is_denied = self.history.denial(address, target).is_some();
-                // A move first disassociates `address`. If IAM then denies the association, no node would hold it.
+                // Skip a target for which IAM denies the association. A move first disassociates `address`, so the
+                // denial would leave `address` without a holder.
                 let would_lose_association = is_denied && address.association.is_some();
                 if rank < current_rank
                     && !would_lose_association

@@ -53,7 +53,7 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
         let mut others = same_port
             .chain(&port_ranges)
             .filter(|(raw_frontend_index, _)| {
-                // Skip raw binds in the frontend that declares the port, because both lead to the same frontend.
+                // Skip raw binds in the frontend that declares the port. Connections reach that frontend either way.
                 raw_frontend_index.is_none() || *raw_frontend_index != declared.frontend
             });
         let (raw_frontend_index, bind) =
@@ -170,7 +170,7 @@ mod tests {
             conflict_paths(&balancer.replace("{port: 80", "{port: 81"), None),
             NO_CONFLICTS
         );
-        // A conflict is not reported if the stored spec already has it.
+        // A conflict is not reported if the fleet's current spec (`stored`) already has the same conflict.
         let stored = load(&frontend).unwrap().spec;
         assert_eq!(conflict_paths(&frontend, Some(&stored)), NO_CONFLICTS);
     }

@@ -97,6 +97,7 @@ fn email_rule_needs_a_verified_email() {
 
 #[test]
 fn denial_reports_when_a_user_has_too_many_groups_for_the_token() {
+    // If the groups do not fit into the token, the provider omits them and lists `groups` in `_claim_names`.
     let claims = json!({"sub": "1", "_claim_names": {"groups": "src1"}});
     let denial = evaluate(USER_PROVIDER, "{claims: {groups: shop}}", claims).unwrap_err();
     assert!(denial.contains("too many groups"), "{denial}");
@@ -187,7 +188,8 @@ fn overly_broad_rules_are_rejected() {
         assert!(error.to_string().contains(expected), "{claims}: {error}");
     }
 
-    // These issuers serve many customers, so a valid rule must identify one. `spec()` panics if a rule is invalid.
+    // Many customers share each of these issuers. The following rules are valid because each identifies one customer.
+    // `spec()` panics if a rule is invalid.
     spec(GITHUB, "{claims: {repository_owner_id: 7}}");
     spec(gitlab, "{claims: {project_id: '7'}}");
     spec(google, "{claims: {hd: example.com}}");
@@ -233,7 +235,7 @@ fn invalid_fields_are_reported_with_their_path() {
 }
 
 #[test]
-fn write_access_from_any_branch_causes_a_warning() {
+fn ci_rule_with_write_access_warns_unless_limited_to_a_ref_or_environment() {
     for (rule, warning_count) in [
         ("{claims: {repository_id: 1}}", 0),
         ("{claims: {repository_id: 1}, role: operator}", 1),

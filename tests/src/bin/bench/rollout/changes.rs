@@ -21,7 +21,7 @@ pub(super) enum Impact {
 /// A function that returns a changed copy of a spec's text.
 pub(super) type Edit = fn(&str) -> String;
 
-/// Changes that must be rolled back, each as its description, its impact and the edit.
+/// Changes that must be rolled back, as (description, impact, edit).
 pub(super) const BAD: [(&str, Impact, Edit); 18] = [
     ("a route to an empty backend", Impact::Total, |spec| {
         spec.replace("backend: s2}", "backend: nowhere}") + "  - name: nowhere\n"
