@@ -1,8 +1,8 @@
 //! A day's worth of spec changes to a fleet with 60 services, as deployments, autoscalers and operators make them.
 //!
-//! The seed is fixed, so that versions can be compared on the same sequence. About 57% of the changes replace, add or
-//! remove a server, and 7% add or remove a service. The rest change a weight (15%), a route (12%), a limit (8%) or a
-//! timeout (1%).
+//! The random seed is fixed, so that hafleet versions can be compared on the same sequence of changes. About 57% of the
+//! changes replace, add or remove a server, and 7% add or remove a service. The rest change a weight (15%), a route
+//! (12%), a limit (8%) or a timeout (1%).
 
 use std::fmt::Write as _;
 
@@ -24,7 +24,7 @@ const BACKEND_PROFILES: [&str; 5] = [
     "balance: random",
 ];
 
-/// A spec that evolves over the day. Each iteration applies one change and yields its description.
+/// A spec that evolves over the day. Each call of `next` applies one change and returns the change's description.
 #[derive(Debug)]
 pub struct DailyChanges {
     rng: StdRng,
@@ -163,8 +163,8 @@ impl DailyChanges {
                 "weight changed"
             }
             72..84 => {
-                // Remove the route `/v<N>` for which `N % 3 == random % 3`. If there is no such route, add
-                // `/v<random>`. A service therefore has at most three of these routes.
+                // A service has three slots for `/v<N>` routes, and a route occupies slot `N % 3`. Toggle the slot
+                // `random % 3`: remove its route, or add `/v<random>` if the slot is empty.
                 match service
                     .path_versions
                     .iter()

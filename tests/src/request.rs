@@ -100,7 +100,7 @@ async fn get_once(address: SocketAddr, path: &str) -> Result<HttpResponse, Reque
     parse_response(&bytes)
 }
 
-/// Parses a response. Returns [`RequestError::Truncated`] while `bytes` is incomplete.
+/// Parses a response. Returns [`RequestError::Truncated`] if `bytes` holds only the start of a response.
 pub(crate) fn parse_response(bytes: &[u8]) -> Result<HttpResponse, RequestError> {
     let text = String::from_utf8_lossy(bytes);
     let (head, body) = text.split_once("\r\n\r\n").ok_or(RequestError::Truncated)?;

@@ -1,4 +1,5 @@
-//! Tests of the gate with every principal and method, for direct and forwarded calls, and with invalid certificates.
+//! Tests of `Gate` with every RPC method and every kind of *principal* (a node, or a user with a role). They cover
+//! direct calls, calls that a node forwards for a user, and invalid certificates.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
@@ -125,7 +126,9 @@ impl Fixture {
     }
 
     /// Calls `path` through the gate. `caller` is the TLS peer, or `None` for a peer without a client certificate.
-    /// A forwarded call passes the user's certificate as `on_behalf_of`. That user's address is always 192.0.2.1:5.
+    ///
+    /// To simulate a forwarded call, pass the user's certificate as `on_behalf_of`. The forwarding headers then give
+    /// 192.0.2.1:5 as that user's address.
     async fn call(
         &self,
         path: &str,
@@ -186,7 +189,8 @@ async fn gate_enforces_access_table_for_all_callers() {
                 let direct = fixture.call(&path, Some(caller), None).await;
                 assert_eq!(direct, expected, "{principal} {path}");
                 if let Principal::User { role, .. } = principal {
-                    // A forwarded call has the same result as a direct call, unless the method requires forwarding.
+                    // A forwarded call normally has the same result as a direct call. The exception is a
+                    // `NodeOnBehalfOf` method, which accepts only forwarded calls.
                     let expected = match rule {
                         access::AccessRule::NodeOnBehalfOf(min_role) if role >= min_role => {
                             Code::Ok
@@ -240,7 +244,7 @@ async fn forwarded_call_records_both_user_and_node() {
 #[tokio::test]
 async fn legacy_forwarding_is_denied_with_upgrade_hint() {
     let fixture = Fixture::new();
-    // Older agents forward a call with the user's name in `ON_BEHALF_OF`, instead of the user's certificate.
+    // When an older agent forwards a call, it sends the user's name in `ON_BEHALF_OF` and no user certificate.
     let call = async |path: &str| {
         let mut request = Request::builder()
             .uri(path)

@@ -66,9 +66,10 @@ impl Failure {
 /// The errors that hyper and tonic report if a connection breaks after the request was sent. Details may follow them.
 const CONNECTION_ERRORS: [&str; 3] = ["http2 error", "h2 protocol error", "transport error"];
 
-/// Maps a gRPC request field to the prefix of error messages about it. The prefix names the field's command-line flag,
-/// because users do not know the field. It is empty for a positional argument, and for a flag whose name differs
-/// between commands.
+/// Maps a gRPC request field to the prefix of error messages about that field.
+///
+/// Users know command-line flags rather than request fields, so the prefix names the corresponding flag. The prefix is
+/// empty if there is no single flag to name: the field is a positional argument, or its flag differs between commands.
 const FIELD_PREFIXES: [(&str, &str); 10] = [
     ("account_key_pem", "--account-key: "),
     ("certificate_pem", ""),
@@ -89,7 +90,7 @@ impl Failure {
         let (_, prefix) = FIELD_PREFIXES
             .iter()
             .find(|(field, _)| *field == diagnostic.path)?;
-        // A spec can have a field of the same name. Only errors in a spec have a line number.
+        // The error could instead be about a spec field of the same name. Only errors in a spec have a line number.
         let is_request_field = diagnostic.line.is_none();
         is_request_field.then(|| Self::invalid(format_args!("{prefix}{}", diagnostic.message)))
     }

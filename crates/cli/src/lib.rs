@@ -69,8 +69,8 @@ const FEATURES: Features = Features {
 /// Runs the command line and returns its exit status.
 ///
 /// The binary re-executes itself in two cases:
-/// - A sandboxed child processes untrusted input without the parent's privileges and secrets. In that child, this
-///   function returns before it initialises anything.
+/// - To handle untrusted input without its privileges and secrets, the binary starts a sandboxed child. In that child,
+///   this function only serves the sandbox request, and initialises nothing else.
 /// - `hafleet agent` limits how much unused memory the allocator keeps. The allocator reads that limit from an
 ///   environment variable at startup, so the agent sets the variable and calls `exec` ([`hafleet_kit::memory`]).
 pub fn main() -> ExitCode {
@@ -107,7 +107,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Prints a clap error and returns its exit status. A usage error normally has status 2, but Nagios reads 2 as
-/// CRITICAL. The monitoring commands therefore exit with the Nagios status UNKNOWN instead.
+/// CRITICAL. For the monitoring commands, a usage error therefore has the Nagios status UNKNOWN instead.
 fn report_usage_error(mut error: clap::Error) -> ExitCode {
     help::suggest_nested_commands(&mut error);
     let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
@@ -156,7 +156,8 @@ async fn run_with_exit_code(cli: Cli, printer: Printer) -> Result<ExitCode, Fail
 async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
     let target = &cli.target;
     match cli.command {
-        // Never reached: `main` runs the agent, parsing resolves aliases, and `run_with_exit_code` runs the rest.
+        // These commands never get here. `main` runs the agent, and `help::parse` replaces aliases.
+        // `run_with_exit_code` runs `check`, `query` and `plan`.
         Command::Agent(AgentArgs { command: None, .. })
         | Command::Alias(_)
         | Command::Check(_)

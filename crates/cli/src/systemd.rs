@@ -16,6 +16,7 @@ pub(crate) const AGENT_UNIT: &str = "hafleet.service";
 const VRRP_PATH_UNIT: &str = "hafleet-vrrp.path";
 /// The service that performs VIP failover. By default, it runs as the agent's user.
 const VRRP_SERVICE: &str = "hafleet-vrrp.service";
+/// The drop-in file that makes [`VRRP_SERVICE`] run as root.
 const VRRP_ROOT_DROP_IN: &str = "root.conf";
 /// The file name and content of each VRRP unit.
 const VRRP_UNITS: [(&str, &str); 2] = [
@@ -122,8 +123,8 @@ pub(crate) fn install_agent() -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// Configures the VRRP service to run as root, for use with an agent that runs as root. The service keeps
-/// `CAP_DAC_OVERRIDE`, because HAProxy's socket may belong to another user.
+/// Configures the VRRP service to run as root, for use with an agent that runs as root. Also grants the service
+/// `CAP_DAC_OVERRIDE`, because the service must open HAProxy's socket, which may belong to another user.
 pub(crate) fn run_vrrp_as_root() -> Result<(), Failure> {
     let text = "[Service]\nUser=root\nGroup=root\nCapabilityBoundingSet=CAP_DAC_OVERRIDE\n";
     write_drop_in(VRRP_SERVICE, VRRP_ROOT_DROP_IN, text).map(drop)
@@ -186,7 +187,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Enables and starts the agent, then waits for it to join the fleet.
 ///
-/// A timeout is reported with the agent's status but is not an error, because the agent keeps retrying.
+/// A timeout is not an error, because the agent keeps retrying. On a timeout, this function prints the agent's status.
 pub(crate) async fn start_agent() -> Result<(), Failure> {
     systemctl(&["enable", "--now", AGENT_UNIT])?;
     if unit_exists(VRRP_PATH_UNIT) {

@@ -17,17 +17,18 @@ pub struct History {
 /// The relation of an incoming revision to a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Classification {
+    /// The revision is already in the history.
     Known,
     /// The revision predates the retained history, and may once have been part of it.
     Older,
     /// The revision is on a losing fork, so it is a conflict. It is older than the head, but not in the history.
     Lost,
-    /// A local revision has the same number but a different digest. The local revision wins: either its digest is
-    /// greater, or the history continues after it (invariant I3).
+    /// A local revision has the same revision number but a different digest. The local revision wins, because it has
+    /// the greater digest or because it has successors in the history (invariant I3).
     Divergent,
-    /// The revision is newer, but its ancestry is too short to find the common ancestor.
+    /// The revision is newer than the head, but the ancestry sent with it is too short to find a common ancestor.
     NeedsAncestry,
-    /// The revision is newer, and becomes the head.
+    /// The revision is newer than the head, and becomes the new head.
     Adopt(Adoption),
 }
 
@@ -148,7 +149,8 @@ impl History {
                 return Classification::Adopt(Adoption { between, lost });
             }
         }
-        // No common ancestor was found. A longer ancestry may contain one, unless `ancestry` goes back to sequence 1.
+        // No common ancestor was found. If `ancestry` stops before sequence 1, a longer ancestry may contain a common
+        // ancestor. Otherwise, the two histories share no revision.
         let oldest = ancestry.last().copied().unwrap_or(incoming);
         if oldest.revision.sequence > 1 {
             return Classification::NeedsAncestry;
@@ -200,8 +202,8 @@ impl History {
         (self.revision_ids.get(position) == Some(&revision_id)).then_some(position)
     }
 
-    /// Returns whether the revision is newer than the oldest retained revision, or the history was never trimmed. In
-    /// both cases, trimming cannot explain why the revision is missing, so the history must have forked.
+    /// Returns whether trimming cannot have removed the revision. That holds if the history was never trimmed, or if
+    /// the revision is newer than the oldest retained revision. If such a revision is missing, the history has forked.
     fn is_within_retained_range(&self, revision_id: RevisionId) -> bool {
         self.revision_ids.first().is_some_and(|first| {
             first.revision.sequence == 1 || revision_id.revision > first.revision

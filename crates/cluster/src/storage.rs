@@ -11,11 +11,11 @@ use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::store::{Conflict, HistoryRecord, KnownMember, Store, StoreChange, StoreError};
 
-/// Runs `work` on the blocking thread pool. Returns `None` if the runtime is shutting down or `work` panics. A panic
-/// still stops the agent, whose panic hook observes every thread.
+/// Runs `work` on the blocking thread pool. Returns `None` if the runtime is shutting down or `work` panics. A panic is
+/// not ignored: the agent's panic hook stops the agent.
 ///
-/// The number of concurrent calls is bounded. There is at most one write and one repair per document, one term change,
-/// and one call per peer request. HTTP/2 limits the number of concurrent peer requests.
+/// The callers bound the number of concurrent calls. At most, they run one write and one repair per document, one term
+/// change, and one call for each request from a peer. HTTP/2 limits the number of concurrent requests from peers.
 pub(crate) async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -31,8 +31,9 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns a name for error messages, such as the file's path.
     fn name(&self) -> String;
 
-    /// Records `node` as the owner, and returns the generation of this run: `max(now_ms, previous generation + 1)`.
-    /// Fails if the storage belongs to another node.
+    /// Starts a new run of the agent, and returns its generation: `max(now_ms, previous generation + 1)`.
+    ///
+    /// Also records that the storage belongs to `node`. Fails if the storage belongs to another node.
     fn begin_generation(&self, node: &NodeId, now_ms: i64) -> Result<u64, StoreError>;
 
     /// Ensures that the next run's generation exceeds `generation`.
@@ -50,7 +51,7 @@ pub trait Storage: Debug + Send + Sync + 'static {
 
     /// Promises to accept writes in `term` only from `leader`, and to reject writes from all earlier terms.
     ///
-    /// Returns `term` on success. The promise is rejected if this node has seen a later term, or has promised `term` to
+    /// Returns `term` on success. This node refuses to promise if it has seen a later term, or has promised `term` to
     /// another leader. The result is then a higher term, which `leader` must exceed in its next attempt.
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
@@ -123,7 +124,7 @@ impl Promises {
     ///
     /// - `None` if the promise is new. The caller must persist it.
     /// - `Some(term)` if the same promise was already made.
-    /// - `Some(higher_term)` if the request is rejected. `leader` must exceed that term in its next attempt.
+    /// - `Some(higher_term)` if this node refuses to promise. `leader` must exceed that term in its next attempt.
     pub fn check(&self, term: Term, leader: &NodeId) -> Option<Term> {
         if self.highest_term > term {
             return Some(self.highest_term);
@@ -132,8 +133,8 @@ impl Promises {
             Some((promised, promised_to)) if *promised == term && promised_to == leader => {
                 Some(term)
             }
-            // Reject the request, because the term is already promised to another leader. A rejection must return a
-            // term above `term`. `promised` may equal `term`, so return the term after `promised`.
+            // Refuse, because the term is already promised to another leader. Returning `promised` could look like
+            // success, because `promised` may equal `term`. Therefore return the term after `promised`.
             Some((promised, _)) if *promised >= term => Some(promised.next()),
             _ => None,
         }

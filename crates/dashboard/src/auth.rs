@@ -1,9 +1,12 @@
 //! Browser authentication and protection against cross-site requests.
 //!
 //! Any website can make a browser send requests here, and any local program can connect on loopback. A browser must
-//! therefore present a client certificate or use a login link. A login link starts a [`BrowserSession`], which has a
-//! secret path prefix and a cookie. Each request needs both, because a cookie alone could leak: browsers send it to
-//! every port on the host. All browsers of one user share that user's [`Session`].
+//! therefore present a client certificate or use a login link.
+//!
+//! A login link starts a [`BrowserSession`], which has a secret path prefix and a cookie. Each request needs both. The
+//! cookie alone is not enough, because browsers also send it to other ports on the same host.
+//!
+//! A [`Session`] belongs to a user rather than to a browser. All browser sessions of one user share it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -142,7 +145,8 @@ impl Authenticator {
         }
         drop(browsers);
         let secure = if self.is_tls { "; Secure" } else { "" };
-        // `SameSite=Lax` lets links from other sites work. `is_same_origin` guards the requests that change the fleet.
+        // With `SameSite=Lax`, links from other sites to the dashboard work. That is safe, because `is_same_origin`
+        // rejects cross-site requests that change the fleet.
         let cookie = format!(
             "{}={cookie_secret}; Path={SESSION_PREFIX}{path_secret}/; HttpOnly; SameSite=Lax{secure}",
             self.cookie_name()
@@ -175,7 +179,8 @@ impl Authenticator {
         }
     }
 
-    /// Authenticates `request`, strips the session prefix from its path, and adds the session to its extensions.
+    /// Authenticates `request`, and strips the secret prefix from its path. Adds the user's [`Session`] and the
+    /// [`BrowserSession`] to the request's extensions.
     ///
     /// # Errors
     /// Returns the response to send instead of a page: a rejection, a login redirect or the sign-out confirmation.
@@ -225,7 +230,7 @@ impl Authenticator {
             return Err(Box::new(response));
         }
 
-        // Pass the request on with the page's own path, so that the router does not see the session prefix.
+        // Rewrite the path to `/{page}`, so that the router does not see the secret prefix.
         let query = request.uri().query().unwrap_or_default();
         let page_uri = page.and_then(|page| format!("/{page}?{query}").parse().ok());
         if let Some(page_uri) = page_uri {

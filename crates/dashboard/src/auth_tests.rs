@@ -31,6 +31,7 @@ impl Connector for OfflineConnector {
     }
 }
 
+/// A session provider with one login link, which can be redeemed once.
 struct SingleLink {
     unredeemed_digest: Mutex<Option<Digest>>,
     session: Arc<Session>,
@@ -182,7 +183,7 @@ async fn requests_need_session_and_same_origin() {
             .status,
         403
     );
-    // The path secret and the cookie are both required.
+    // The secret path prefix and the cookie are both required.
     for (path, cookie) in [
         ("/fleet", &*cookie),
         ("/in/0123/fleet", &cookie),
@@ -199,7 +200,7 @@ async fn requests_need_session_and_same_origin() {
     let post_from = |origin| browser.post(&action_path, &cookie, origin);
     // The action does not exist, so 404 means that the request passed authentication.
     assert_eq!(post_from(browser.origin).await.status, 404);
-    // Changes from any other origin are rejected.
+    // POST requests from any other origin are rejected.
     for origin in ["http://127.0.0.1:81", "http://evil.example", "null"] {
         assert_eq!(post_from(origin).await.status, 403);
     }

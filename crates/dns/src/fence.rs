@@ -14,7 +14,7 @@ use crate::record::{RecordData, RecordSet, RecordType};
 
 const VALUE_PREFIX: &str = "heritage=hafleet";
 
-/// The TTL of ownership records, in seconds. The value is arbitrary, because no client resolves them.
+/// The TTL of ownership records, in seconds. The value is arbitrary, because no client resolves these records.
 const TTL: u32 = 60;
 
 const MAX_CHARS_IN_ERROR: usize = 200;
@@ -42,7 +42,7 @@ pub struct OwnershipError {
 impl Ownership {
     /// Returns the DNS name of the ownership record for the published name `name`.
     pub fn record_name(name: &str) -> String {
-        // `*` is valid only as the first label, so it cannot follow `_hafleet.`.
+        // Replace `*`, because it is valid only as the first label, and the first label here is `_hafleet`.
         format!(
             "_hafleet.{}",
             crate::record::normalize_name(name).replace('*', "wildcard")
@@ -58,7 +58,8 @@ impl Ownership {
     /// Parses the TXT record set that was found at [`Self::record_name`].
     ///
     /// # Errors
-    /// Fails if the set is not an ownership record. The name's owner is then unknown, so the caller must not modify it.
+    /// Fails if the set is not an ownership record. The owner of the published name is then unknown, so the caller must
+    /// not modify that name's records.
     pub fn from_record(record: &RecordSet) -> Result<Self, OwnershipError> {
         let invalid = || OwnershipError {
             found: format!("{:?}", record.data)

@@ -1,8 +1,10 @@
 //! Computes batches of changes from a zone's current and desired records. Performs no I/O.
 //!
-//! Each DNS name that the fleet publishes has a TXT *ownership record* at `_hafleet.<name>`, which identifies the last
-//! writer. That record's name spells `*` as `wildcard`. Every write includes the *fence*: two changes that delete the
-//! old ownership record and create a new one. The fence makes the write a compare-and-swap (see [`crate::fence`]).
+//! Each DNS name that the fleet publishes has a TXT *ownership record*, which identifies the last writer. The record is
+//! at `_hafleet.<name>`, with any `*` replaced by `wildcard`.
+//!
+//! Every write includes the *fence*: two changes that delete the old ownership record and create a new one. The fence
+//! makes the write a compare-and-swap (see [`crate::fence`]).
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +32,9 @@ pub struct CurrentRecords {
 /// The addresses that may remain in a name's records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowedAddresses {
-    /// The addresses of the published nodes.
+    /// The addresses of the nodes in service.
     pub serving: BTreeSet<String>,
-    /// The addresses of drained nodes, which may remain only with weight 0.
+    /// The addresses of drained nodes. These addresses may remain only in record sets with weight 0.
     pub draining: BTreeSet<String>,
 }
 
@@ -45,7 +47,7 @@ pub enum PlanError {
     Unowned { name: String, found: String },
     #[error("{name} has a TXT record that is not a valid ownership record ({found}); delete it")]
     InvalidOwnership { name: String, found: String },
-    /// One of the name's record sets has an unsupported routing policy, or a set identifier without the fleet's prefix.
+    /// The fleet cannot have written one of the name's record sets; see `is_managed_by`.
     #[error(
         "{name} has record sets that hafleet does not own ({found}) and will not modify; delete \
          them, or use another name"
@@ -117,7 +119,7 @@ pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
     ancestors.get(1).copied()
 }
 
-/// Returns the published names whose ownership records satisfy `is_own`.
+/// Returns the published names that this fleet owns. `is_own` decides whether an ownership record is this fleet's.
 pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTreeSet<String> {
     let is_txt = |set: &&RecordSet| set.key.record_type == RecordType::Txt;
     let owned_name = |set: &RecordSet| {
@@ -135,7 +137,7 @@ pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -
         .collect()
 }
 
-/// Returns the ownership with the highest term among all records that satisfy `is_own`.
+/// Returns the ownership record with the highest term, among those that `is_own` accepts as this fleet's.
 pub fn highest_ownership(
     is_own: impl Fn(&Ownership) -> bool,
     records: &[RecordSet],
@@ -221,6 +223,8 @@ fn check_owned(name: &str, current: &CurrentRecords, fleet: &FleetName) -> Resul
     Ok(())
 }
 
+/// Returns whether `fleet` could have written `set`. The routing policy must be one that hafleet supports. If the set
+/// has a Route 53 set identifier, that identifier must start with the fleet's prefix.
 fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
     let prefix = identifier_prefix(fleet);
     let identifier = set.key.identifier.as_ref();
@@ -228,8 +232,8 @@ fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
         && set.policy != RoutingPolicy::Other
 }
 
-/// Returns only the changes that remove addresses that are not `allowed`. The caller can still apply these removals if
-/// the provider rejects the name's other changes.
+/// Returns the changes that remove every address that is not in `allowed`. These changes add nothing, so the caller can
+/// still apply them if the provider rejects the name's other changes.
 ///
 /// A name without an ownership record is left unchanged. The A or AAAA records are also left unchanged if none of their
 /// addresses would remain in service (invariant I8).
@@ -338,7 +342,7 @@ pub fn release_changes(
 }
 
 /// Packs the changes of `names` into batches, in order. The changes of one name always stay in the same batch.
-/// Returns `(batches, too_large)`, where `too_large` has the names that exceed the limits on their own.
+/// Returns `(batches, too_large)`. A name is in `too_large` if its own changes already exceed the limits of a batch.
 pub fn pack_batches<T: Borrow<NameChanges>>(
     names: Vec<T>,
     max_records: usize,

@@ -3,7 +3,9 @@
 //!
 //! All but the state file are stored in a *map directory*, which is named after a digest of their content.
 //! `haproxy.cfg` refers to that directory, so replacing or restoring `haproxy.cfg` atomically switches these files too.
-//! Each map directory also has a copy of the blocklist map, which is updated in place and is not part of the digest.
+//!
+//! Each map directory also has a copy of the blocklist map, and an empty map for traffic capture. These two maps are
+//! not part of the digest, so the blocklist can be updated in place.
 
 use std::fs;
 use std::io::Write as _;
@@ -34,7 +36,7 @@ impl Files {
             return self.maps_root();
         }
         let parts = files.iter().map(|(name, text)| {
-            // Hash the name without `.map`, as earlier releases did. A different digest would rename the directory.
+            // Hash the name without `.map`, as earlier releases did, so that an upgrade does not rename the directory.
             let name = name.strip_suffix(".map").unwrap_or(name);
             format!("{name}\0{text}\0")
         });
@@ -67,7 +69,7 @@ impl Files {
         files::make_dir(&attached_dir)?;
         for file in rendered.spec_files() {
             let path = attached_dir.join(file.name());
-            // A file of the right size is up to date, because writes are atomic and new content gets a new directory.
+            // Comparing sizes suffices. Writes are atomic, and different content would be in a different map directory.
             if has_length(&path, file.text().len()) {
                 continue;
             }
@@ -88,7 +90,8 @@ impl Files {
     }
 
     fn copy_blocklist(&self, dir: &Path, unsynced: &mut UnsyncedFiles) -> Result<(), FileError> {
-        // Hold the lock while writing, so that a concurrent `write_blocklist` cannot miss the copy in `dir`.
+        // Hold the lock until the copy in `dir` is written. Otherwise, a concurrent `write_blocklist` could update the
+        // other copies and leave this copy outdated.
         let cached = self.blocklist.lock();
         let text = match &*cached {
             Some(text) => text.clone(),
@@ -131,7 +134,8 @@ impl Files {
         let Ok(entries) = fs::read_dir(self.maps_root()) else {
             return;
         };
-        // Keep the blocklist and capture maps in `maps_root`. Configurations without a map directory use them.
+        // Skip the blocklist and capture maps that are directly in `maps_root`. Configurations without a map directory
+        // use these two files.
         let entries = entries.flatten();
         let entries: Vec<_> = entries
             .filter(|entry| entry.file_name() != BLOCKLIST_MAP && entry.file_name() != CAPTURE_MAP)
@@ -178,6 +182,7 @@ pub(crate) fn write_aux_files(dir: &Path, rendered: &RenderedConfig) -> std::io:
     attached.try_for_each(|file| write_transient(&dir.join(file.name()), file.text()))
 }
 
+/// Returns the path of `file` in the previous map directory, if that directory has the same version of the file.
 fn unchanged_copy(
     file: &RenderedSpecFile,
     previous: Option<&(PathBuf, Vec<RenderedSpecFile>)>,
@@ -204,7 +209,8 @@ fn has_content(path: &Path, text: &str) -> Result<bool, FileError> {
     Ok(files::read(path)?.as_deref() == Some(text))
 }
 
-/// Writes `text` to `path` if the content differs. The fsync can wait, because no configuration uses the file yet.
+/// Writes `text` to `path` if the content differs, and adds the file to `unsynced` for a later fsync. The fsync can
+/// wait, because no configuration uses the file yet.
 fn write_unsynced_if_changed(
     unsynced: &mut UnsyncedFiles,
     path: PathBuf,
@@ -224,6 +230,7 @@ fn replace_if_changed(path: &Path, text: &str) -> Result<(), FileError> {
     }
 }
 
+/// Replaces the certificate path `old_path` with `new_path` in every crt-list in `dir`.
 pub(crate) fn rename_in_crt_lists(
     dir: &Path,
     old_path: &str,

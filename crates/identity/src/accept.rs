@@ -51,13 +51,13 @@ pub struct Caller {
     /// The IP addresses in the certificate's subject alternative names, if any.
     pub addresses: Vec<IpAddr>,
     pub certificate: Arc<CertificateDer<'static>>,
-    /// The other node that forwarded the request, or `None` if the request entered the fleet at this node.
+    /// The node that forwarded the request to this node, or `None` if no other node forwarded it.
     pub via: Option<NodeId>,
 }
 
 impl Caller {
     /// Creates the caller for a user who made no mTLS handshake with this node, such as the owner of an API token. If
-    /// another node forwarded the request, `via` must be set afterwards.
+    /// another node forwarded the request, set `via` on the returned value.
     pub fn delegated(
         identity: Identity,
         certificate: CertificateDer<'static>,
@@ -331,12 +331,12 @@ impl Incoming {
                 }
                 let (stream, caller) = handshake?;
 
-                // The per-identity connection limit can be checked only after the handshake.
+                // Check the per-identity connection limit. The identity is known only now, after the handshake.
                 let permit_result = permit.authenticate(&caller.identity);
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 // The guard closes the connection if a certificate in the chain is revoked later.
                 let revocation_guard = live_credentials.guard(chain);
-                // Only the preface needs a deadline. After it, HTTP/2 enforces its own timeouts.
+                // Only the HTTP/2 preface needs a read deadline. Afterwards, HTTP/2 enforces its own timeouts.
                 Ok(PeerStream::new(stream, caller)
                     .with_guard(Some(revocation_guard))
                     .with_read_deadline(PREFACE_TIMEOUT, PREFACE_LEN)
@@ -348,7 +348,7 @@ impl Incoming {
 
 /// The minimum interval between identical warnings.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
-/// The maximum number of (address, reason) pairs that are logged per [`LOG_INTERVAL`].
+/// The maximum number of distinct warnings per [`LOG_INTERVAL`]. A warning is identified by client IP and reason.
 const MAX_TRACKED_REJECTIONS: usize = 256;
 
 /// A rate-limited log of rejected client certificates.

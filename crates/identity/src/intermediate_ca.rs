@@ -55,8 +55,10 @@ impl RootCa {
         self.sign_intermediate(&key, &params)
     }
 
-    /// Issues a per-node intermediate CA. If the node's earlier CAs were revoked, `revoked_before` is the *cutoff*: the
-    /// time before which its CAs are revoked. The new CA's validity then starts no earlier than the cutoff.
+    /// Issues a per-node intermediate CA.
+    ///
+    /// A revocation can cover all of a node's CAs whose validity started before a *cutoff* time. Pass that time as
+    /// `revoked_before`. The new CA's validity then starts no earlier than the cutoff, so the new CA is not revoked.
     ///
     /// # Errors
     /// Fails if the cutoff is in the future, or key generation or signing fails.
@@ -154,7 +156,7 @@ pub fn certificate_details(
 }
 
 /// Parses a certificate revocation list (CRL) that a fleet-wide intermediate CA signed. `certificate` is that CA's
-/// certificate, as base64-encoded DER. The CA may revoke only users, so all other entries are dropped.
+/// certificate, as base64-encoded DER. The CA may revoke only users, so the result omits the CRL's other entries.
 ///
 /// # Errors
 /// Fails if the CRL is malformed or that CA did not sign it.
@@ -366,6 +368,7 @@ impl SigningRequest {
         &self.csr
     }
 
+    /// Pairs the private key with the certificate that a CA issued for the CSR.
     pub fn with_certificate(&self, certificate_pem: String) -> IssuedCertificate {
         IssuedCertificate {
             certificate_pem,

@@ -16,7 +16,7 @@ use crate::{CommandOutput, Fleet, clock, wait_for};
 pub struct AcmeFleet {
     pub fleet: Fleet,
     pub knot: Knot,
-    /// The default CA. [`Self::spec`] substitutes it for the placeholder `FIRST`.
+    /// The default CA. In the entries passed to [`Self::spec`], the placeholder `FIRST` refers to this CA.
     pub ca: MockCa,
     /// The CA for the placeholder `SECOND`.
     pub second_ca: MockCa,
@@ -69,7 +69,7 @@ impl AcmeFleet {
         fixture
     }
 
-    /// Gives the name `{owner}.example.com` an A record for each node.
+    /// Gives the name `{owner}.example.com` an A record for each node. `owner` is a label such as `www`.
     pub fn point_at_fleet(&self, owner: &str) {
         let nodes = self.fleet.node_numbers().into_iter();
         let records: Vec<_> = nodes
@@ -84,8 +84,10 @@ impl AcmeFleet {
     /// Returns a spec that orders `certificates` and serves them all on port 443. Each entry is a YAML mapping without
     /// its braces, such as `names: [www.example.com]`. The certificates are named `c0`, `c1` and so on.
     ///
-    /// An entry may contain placeholders. `FIRST` and `SECOND` expand to the issuer fields of the two mock CAs, and
-    /// `KNOT` expands to [`Self::dns_provider`]. The spec ends with its `files` section, so a caller can append files.
+    /// An entry may contain placeholders. `FIRST` and `SECOND` expand to the fields that select one of the mock CAs, as
+    /// in `issuers: [{SECOND}]`. `KNOT` expands to [`Self::dns_provider`].
+    ///
+    /// The spec ends with its `files` section, so a caller can append files.
     pub fn spec(&self, certificates: &[impl AsRef<str>]) -> String {
         let names: Vec<_> = (0..certificates.len())
             .map(|number| format!("c{number}"))
@@ -205,7 +207,8 @@ impl AcmeFleet {
         self.fleet.client().run_command(command).stdout
     }
 
-    /// Returns the certificate that clients receive for `name`, if a mock CA issued that certificate for `name`.
+    /// Returns the certificate that clients receive for `name`. Returns `None` unless that certificate comes from a
+    /// mock CA and covers `name`.
     pub fn served(&self, name: &str) -> Option<IssuedCertificate> {
         let handshake = self.handshake(name);
         [&self.ca, &self.second_ca].into_iter().find_map(|ca| {

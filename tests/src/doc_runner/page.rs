@@ -28,7 +28,7 @@ pub(super) enum Action {
     Append(String, String),
 }
 
-/// A comment in a code block's first line. It names the file that the block contains, the hosts to use, or both.
+/// A comment in a code block's first line. It names a file to write the block to, the hosts on which to run, or both.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct BlockHeader {
     /// The file to which the block is written.
@@ -137,7 +137,8 @@ impl BlockHeader {
             path: (!target.is_empty()).then(|| appended_path.unwrap_or(target).to_owned()),
             hosts,
         };
-        // An ordinary comment such as `# on the first` can look like a header. Validating the names rules it out.
+        // An ordinary comment such as `# on the first` can look like a header. Therefore require a plausible path and
+        // valid host names.
         let is_path = |path: &String| path.contains(['.', '/']) && !path.contains(' ');
         let is_valid =
             header.path.iter().all(is_path) && header.hosts.iter().all(|host| is_host_name(host));

@@ -8,8 +8,9 @@ use std::process::Command;
 /// The maximum indentation of an option in the help. Descriptions are indented further.
 const MAX_OPTION_INDENT: usize = 6;
 
-/// Returns example invocations of each command, plus one command line per option *spelling*, such as `-m x` or
-/// `--comment x`. Each line for an option ends in `--help`, so that it parses without the required arguments.
+/// Returns example invocations of each command, plus one command line for each *spelling* of each option. A spelling is
+/// one of the option's names with an example value, such as `-m x` or `--comment x`. The command line for a spelling
+/// ends in `--help`, so that it parses without the command's required arguments.
 ///
 /// # Panics
 /// Panics if an argument has a value name for which no example is defined.
@@ -25,8 +26,10 @@ fn run_help(program: &Path, command_path: &[String]) -> String {
     String::from_utf8(output.expect("binary should start").stdout).expect("help should be UTF-8")
 }
 
-/// Adds the command lines for one command, such as `pki issue`, and for its subcommands. Global options are covered one
-/// by one only at the top level. Each subcommand gets a single command line that has all of the global options.
+/// Adds the command lines for one command, such as `pki issue`, and for its subcommands.
+///
+/// At the top level, each spelling of a global option gets its own command line. Every other command gets just one
+/// command line for the global options, which passes all of them together.
 fn collect_command_lines(
     program: &Path,
     command_path: &[String],
@@ -88,7 +91,8 @@ fn subcommands(help: &str) -> Vec<String> {
     names
 }
 
-/// Fills the `Usage:` line with example values, once without and once with the optional arguments.
+/// Fills the `Usage:` line with example values. Returns one command line with only the required arguments, and another
+/// with the optional arguments too.
 fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
     let usage = help.lines().find_map(|line| line.strip_prefix("Usage: "));
     // Skip the program name and the command path.

@@ -24,6 +24,7 @@ fn generate_certificate(
     TestCertificate::generate(fleet.scratch().directory(directory), common_name, key_type)
 }
 
+/// Returns `fleet.spec(marker)` with an additional TLS bind. `certificates` is a comma-separated list of names.
 fn spec(fleet: &Fleet, marker: &str, certificates: &str) -> String {
     let bind = format!(
         "    binds:\n      - {{ address: node, port: {TLS_PORT}, tls: {{ certificates: [{certificates}] }} }}\n"
@@ -76,7 +77,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     let first = generate_certificate(&fleet, "one", "one.example.com", "ec:prime256v1");
     let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| first.path(name));
     upload(&fleet, follower, &files);
-    // The leader can validate the spec immediately, although the certificate was uploaded to a follower.
+    // The certificate was uploaded through a follower, but the leader can immediately validate a spec that uses it.
     fleet.apply_and_wait(follower, &spec(&fleet, "first", "www.pem"));
     wait_until_presented(&fleet, "one.example.com");
     let processes_before: Vec<_> = fleet
@@ -129,7 +130,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     let again = upload(&fleet, follower, &[bundle.display().to_string()]);
     assert!(again.unchanged && again.revision == written.revision);
 
-    // A certificate is uploaded while an agent is down. That agent installs it at startup, without reloading HAProxy.
+    // Upload a certificate while an agent is down. At startup, that agent must install it without reloading HAProxy.
     fleet.kill_agent(follower);
     fs::remove_file(certificate_path(&fleet, follower)).unwrap();
     let third = generate_certificate(&fleet, "three", "three.example.com", "ec:prime256v1");
@@ -253,7 +254,7 @@ fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     let unchained = put(&[&cert, &key]).expect_code(0);
     unchained.expect_stderr(&["warning", "no chain"]);
 
-    // Neither a command nor the log reveals the private key.
+    // The private key appears neither in command output nor in the agent's log.
     upload(&fleet, 1, &[chain, cert, key.clone()]);
     let outputs = [
         viewer.run(&["certificate", "show", "www.pem"]),

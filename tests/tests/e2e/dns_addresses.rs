@@ -53,7 +53,8 @@ fn publishes_addresses_from_instance_metadata() {
         ["10.9.9.1", "10.9.9.2"]
     );
 
-    // A public address can change. The agent polls for it only once per minute, so only `make test-long` checks this.
+    // Check that DNS follows a changed public address. The agent polls the instance metadata only once per minute, so
+    // this check runs only in `make test-long`.
     if is_long_run() {
         metadata.set_value(
             dns_fleet.fleet.node(2).address(),
@@ -137,8 +138,8 @@ impl Rfc2136Fleet {
         })
     }
 
-    /// Waits until `name` resolves to the nodes with these `numbers`. Returns the name's ownership TXT record, which
-    /// has the leader, term and sequence number of the last write.
+    /// Waits until `name` resolves to the nodes with these `numbers`. Returns the name's *ownership record*: a TXT
+    /// record with the leader, term and sequence number of the last write.
     #[track_caller]
     fn wait_published(&self, name: &str, numbers: &[usize]) -> Ownership {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();

@@ -3,10 +3,10 @@
 //! - A *batch* is one Route53 change request.
 //! - The *recorder* is a proxy in front of Route53 that logs each batch. If a node's mode is `HoldBatches`, the
 //!   recorder delays that node's batches.
-//! - A leader is *fenced* if Route53 applies none of its writes once a successor has written (`assert_fenced`).
-//! - The *owner* of a DNS name is the term and leader in its ownership TXT record. `wait_owner(nodes, term)` waits
-//!   until one of `nodes` owns the name, with a term above `term`.
-//! - `wait_held_back` waits until a leader reports why it cannot publish a change. It is unrelated to `HoldBatches`.
+//! - A leader is *fenced* if Route53 rejects all of its writes after a successor's first write (`assert_fenced`).
+//! - The *owner* of a DNS name is the leader that wrote it last. A TXT record stores the owner and its term.
+//!   `wait_owner(nodes, term)` waits until one of `nodes` owns the name, with a term above `term`.
+//! - `wait_held_back` waits until a leader reports why it defers a DNS change. The recorder plays no part in this.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -83,9 +83,9 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         let (term, owner_id) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
-        // The old leader must find a newer term in DNS while it still considers its peers live. A real successor is not
-        // always that fast, so the test itself makes the fictitious leader `n9` the owner. The test then releases a
-        // delayed write of the old leader, and Route53 rejects that write.
+        // The old leader must find a newer term in DNS before it notices the partition. A real successor may write too
+        // late for that, so the test edits the TXT record itself. It raises the term and names a fictitious leader,
+        // `n9`. The test then forwards a delayed write of the old leader, which Route53 rejects.
         dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
         dns_fleet.run_node_command("drain", follower, &others);
         dns_fleet.wait_batch_held(leader);
@@ -212,9 +212,9 @@ const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_from_40_names_while_additions_fail() {
-    // Below, the spec switches half of the names to weighted routing, and adds health checks to the other half. Both
-    // changes must fail. This Route53 emulator is configured to reject weighted record sets. The health checks fail
-    // because Route53 cannot reach the nodes' private addresses.
+    // The test makes two kinds of additions fail. Half of the names switch to weighted routing, which this Route53
+    // emulator is configured to reject. The other half get health checks, which cannot be used because Route53 cannot
+    // reach the nodes' private addresses.
     let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
     let dns_fleet = DnsFleet::prepare("shop", 3, service);
     let fleet = &dns_fleet.fleet;

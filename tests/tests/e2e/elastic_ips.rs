@@ -1,7 +1,8 @@
 //! Elastic IPs fail over to nodes in service, and concurrent leaders do not take them from each other.
 //!
 //! [`ElasticIpFleet::start`] starts three nodes on an EC2 emulator, and allocates the given number of Elastic IPs. The
-//! *holder* of an Elastic IP is the node with which it is associated.
+//! *holder* of an Elastic IP is the node with which it is associated. EC2 maps the Elastic IP to one of the holder's
+//! secondary private IPs.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +60,7 @@ fn wait_responding_on(elastic: &ElasticIpFleet, expected: &[usize]) {
     );
 }
 
-/// Waits until `status` has the problem `id`, and its subject and cause together contain all `fragments`.
+/// Waits until the fleet's status has the problem `id`. Each of `fragments` must be in the problem's subject or cause.
 #[track_caller]
 fn wait_reported(elastic: &ElasticIpFleet, id: &str, fragments: &[&str]) {
     wait_for("the problem is reported", FLEET_TIMEOUT, || {
@@ -86,7 +87,8 @@ fn rejected_rebalancing_is_reverted_and_not_repeated() {
     place_on_first_node(&elastic);
     let original_associations = associations(&elastic);
 
-    // n1 holds both addresses, so the leader tries to move one to n2. EC2 rejects that, and the address returns to n1.
+    // n1 holds both Elastic IPs, so the leader tries to move one to n2. EC2 rejects the move, and the leader
+    // reassociates that Elastic IP with n1.
     run_node_command(&elastic, "undrain", 2);
     wait_until("the move is attempted", FLEET_TIMEOUT, || {
         associations(&elastic) != original_associations
@@ -103,7 +105,7 @@ fn rejected_rebalancing_is_reverted_and_not_repeated() {
     // Rebalancing to another node still works.
     run_node_command(&elastic, "undrain", 3);
     wait_responding_on(&elastic, &[1, 3]);
-    // The leader remembers that EC2 rejected n2. Repair n2, and drain it to clear that record.
+    // The leader avoids n2 after the rejection, but a drain resets that backoff. Repair n2, then drain and undrain it.
     elastic.set_tag(2, ASSOCIATION_ERROR, "");
     run_node_command(&elastic, "drain", 2);
     elastic.wait_problem(1, IMMOVABLE, None);
@@ -284,7 +286,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     let fleet = &elastic.fleet;
     let allocation_id = &elastic.allocation_ids[0];
     let all_nodes = fleet.node_numbers();
-    // A missing permission to disassociate the address is reported before a failover needs it.
+    // A missing permission to disassociate the Elastic IP is reported before a failover needs that permission.
     all_nodes
         .iter()
         .for_each(|node| elastic.set_fault(*node, AwsFault::DisassociateDenied));
@@ -305,7 +307,8 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         .for_each(|node| elastic.set_fault(*node, AwsFault::None));
     elastic.wait_problem(first_holder, IMMOVABLE, None);
 
-    // A move takes two EC2 calls: disassociate, then associate. Start a move, and suspend the leader between the calls.
+    // A move takes two EC2 calls: disassociate, then associate. `AssociationsHeld` delays the leader's second call.
+    // Start a move, and suspend the leader while that call is delayed.
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     elastic.set_fault(leader, AwsFault::AssociationsHeld);
@@ -325,7 +328,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         elastic.wait_held_by(allocation_id, &fleet.all_except(&[first_holder, leader]));
     fleet.resume_agent(leader);
     elastic.set_fault(leader, AwsFault::None);
-    // The old leader's delayed call must not take the address from its new holder.
+    // The old leader's delayed call must not take the Elastic IP from its new holder.
     let resumed_at = Instant::now();
     repeat_for(resumed_at, Duration::from_secs(3), || {
         assert_eq!(
@@ -335,7 +338,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         );
     });
 
-    // When the holder's machine drops off the network, the address fails over again.
+    // When the holder's machine drops off the network, the Elastic IP fails over again.
     fleet
         .client()
         .run(&["node", "undrain", &drained_id])
@@ -361,17 +364,18 @@ fn partitioned_leader_respects_its_successors_dns_lease() {
     fleet.apply_and_wait(1, &(elastic.spec() + dns));
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
-    // Drain and undrain the leader, so that another node holds the address.
+    // Drain and undrain the leader, so that another node holds the Elastic IP.
     for verb in ["drain", "undrain"] {
         let command = ["node", verb, fleet.node(leader).id()];
         fleet.client().run(&command).expect_code(0);
         elastic.wait_held_by(allocation_id, &others);
     }
-    // A recent move would by itself stop a leader without a quorum. Wait for one lease TTL to rule that reason out.
+    // A leader without a quorum never moves an Elastic IP that has moved within the last lease TTL. Wait for one TTL,
+    // so that this rule cannot be the reason why the check below passes.
     repeat_for(Instant::now(), LEASE, || {});
 
-    // The other nodes elect a successor, which keeps renewing its lease on the DNS name. The partitioned leader sees
-    // those renewals, so it must not move the Elastic IP to itself (I21).
+    // The other nodes elect a successor. The successor keeps rewriting a TXT record in DNS, which renews its *lease*.
+    // The partitioned leader sees those renewals, so it must not move the Elastic IP to itself (invariant I21).
     fleet.partition(leader);
     repeat_for(Instant::now(), 3 * LEASE, || {
         let holder = elastic.holder(allocation_id);

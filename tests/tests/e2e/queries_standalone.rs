@@ -1,4 +1,5 @@
-//! `hafleet check` and `query` against HAProxy without an agent, through its stats page, stats sockets and CSV files.
+//! `hafleet check` and `query` against HAProxy without an agent. Each `--stats` option names a *source* of statistics:
+//! a stats page, a stats socket or a CSV file.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -157,12 +158,12 @@ fn stats_page_sockets_and_files_give_the_same_results() {
         check(&["restart-impact", "s1", "s2"]).expect_code(CHECK_OK);
         check(&["restart-impact", "s1", "s2", "s3"]).expect_code(CHECK_CRITICAL);
         let result = check(&["connections", "--crit", "100"]).expect_code(CHECK_OK);
-        // Nagios performance data follows the `|`. Its format is `value;warn;crit;min`.
+        // Nagios performance data follows the `|`, as `value;warn;crit;min`. Here, `warn` is empty and `crit` is 100.
         assert!(
             result.stdout.contains("|") && result.stdout.contains(";;100;0"),
             "{result}"
         );
-        // These checks need an agent.
+        // These checks need an agent, so their result is unknown.
         check(&["converged"]).expect_code(CHECK_UNKNOWN);
         check(&["certificates"]).expect_code(CHECK_UNKNOWN);
     }
@@ -280,7 +281,8 @@ fn unreadable_or_stale_statistics_make_the_result_unknown() {
     file.set_modified(modified_at)
         .expect("the modification time is set");
     let result = check(&[&stale], &[]).expect_code(CHECK_UNKNOWN);
-    // The reported age is 120 s or slightly more, so match only its first two digits.
+    // The file is 120 s old, which exceeds the default `--max-age`. The reported age may be a few seconds more, so
+    // match only its first two digits.
     assert!(
         result.stdout.contains("the data is 12") && result.stdout.contains("--max-age (10 s)"),
         "{result}"

@@ -29,6 +29,7 @@ fn problems_seen_by(fleet: &Fleet, user: &str) -> Result<Vec<v1::Problem>, Strin
         .collect())
 }
 
+/// Waits until the admin `ada` sees a problem that has this `id` and satisfies `predicate`.
 #[track_caller]
 fn wait_problem(fleet: &Fleet, id: &str, predicate: impl Fn(&v1::Problem) -> bool) -> v1::Problem {
     wait_for(id, FLEET_TIMEOUT, || {
@@ -65,7 +66,7 @@ fn spec_with_checks(fleet: &Fleet, ports: &[u16]) -> String {
     )
 }
 
-/// Issues a 30-second client certificate to the user `tom`, who has the viewer role.
+/// Issues a client certificate that expires in 30 seconds to the user `tom`, who has the viewer role.
 fn issue_expiring_certificate_to_tom(fleet: &Fleet) {
     let ca_directory = fleet.ca().directory();
     let mut command = Command::new(hafleet_binary());
@@ -137,7 +138,7 @@ fn reports_invalid_managed_and_node_local_certificates() {
     wait_healthy(&fleet);
     client.run(&["check", "certificates"]).expect_code(0);
 
-    // An expiring client certificate is reported only to its holder.
+    // An expiring client certificate is reported only to its holder. `wait_healthy` checks as `ada`, who sees nothing.
     issue_expiring_certificate_to_tom(&fleet);
     wait_for(
         "tom's certificate is reported as expiring",
@@ -178,8 +179,8 @@ fn down_server_is_reported_across_undrains_and_reloads() {
         problem.sentence == "s3 of app is DOWN on all load balancers (2 of 3 up)"
     };
     let before = wait_problem(&fleet, "server-down", is_s3);
-    // Wait before changing the spec, so that the change is clearly later than the outage. HAProxy reports downtime only
-    // in whole seconds, and clocks differ, so an immediate change could be mistaken for the cause.
+    // The status names a spec change as a problem's cause if the change came just before the problem. HAProxy reports
+    // downtime only in whole seconds, and clocks differ. Therefore wait, so that the next change is clearly later.
     repeat_for(Instant::now(), Duration::from_secs(3), || {
         let problems = problems_seen_by(&fleet, "ada");
         assert!(problems.is_ok_and(|all| all.iter().any(is_s3)));
@@ -296,7 +297,8 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     stopped.signal(Signal::CONT);
     wait_healthy(&fleet);
 
-    // Crash three processes in a row. Wait until each process is up, because a crash during startup is not counted.
+    // Crash three HAProxy processes in a row. Let each process start fully, because the agent does not count a crash
+    // during startup.
     let mut last_pid = 0;
     for _ in 0..3 {
         last_pid = wait_for("a new HAProxy process is up", FLEET_TIMEOUT, || {

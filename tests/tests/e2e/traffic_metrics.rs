@@ -21,7 +21,7 @@ const HTTP_PORT: u16 = 8080;
 const TCP_PORT: u16 = 8081;
 
 /// Returns a spec with an HTTP and a TCP frontend. `/app` succeeds, `/never` times out, and other paths match no route.
-/// `marker` is the value of a response header in a `raw` rule.
+/// A `raw` rule sets a response header to `marker`, so changing `marker` forces a reload.
 fn spec(fleet: &Fleet, marker: &str) -> String {
     let server = fleet.outside_address();
     format!(
@@ -37,7 +37,7 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
     )
 }
 
-/// Requests `path` from `port` of node `number`, and returns the connection, which stays open until it is dropped.
+/// Requests `path` from `port` of the node with the given `number`. The returned connection stays open until dropped.
 fn connect_and_request(
     fleet: &Fleet,
     number: usize,
@@ -50,7 +50,7 @@ fn connect_and_request(
     Ok(connection)
 }
 
-/// Fetches `path` from the HTTP listener of node 1 with the client certificate in `identity`.
+/// Fetches `path` from the agent's HTTP listener on node 1. `identity` is the directory with the client certificate.
 fn fetch_page(fleet: &Fleet, identity: &Path, path: &str) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-s", "-k", "--max-time", "20", "--cert"])
@@ -75,7 +75,7 @@ struct DashboardRow {
     errors: f64,
 }
 
-/// Parses the first three numeric cells of node `id` in the dashboard's table of nodes.
+/// Finds the row of node `id` in the dashboard's table of nodes, and parses its first three numeric cells.
 fn dashboard_row(page: &str, id: &str) -> Option<DashboardRow> {
     let (_, row) = page.split_once(&format!("<th scope=\"row\">{id}</th>"))?;
     let mut cells = row.split("<td class=\"num").skip(1);

@@ -1,9 +1,10 @@
 //! The transitions of a rollout: whether a spec needs one, and how it advances, pauses and rolls back.
 //!
 //! An *automatic* rollout has a `plan` of waves, indexed from 0. A *manual* rollout has only canaries, and no plan. A
-//! rollout is identified by `Rollout::submitted`, the digest of its candidate before any edits.
+//! rollout is identified by `Rollout::submitted_digest`, the digest of its candidate before any edits.
 //!
-//! In the *last wave*, the candidate has been promoted to the fleet's spec, but its traffic is still being analysed.
+//! The *last wave* starts when the candidate is promoted to be the fleet's spec. During that wave, traffic is still
+//! analysed, and the promotion can still be rolled back.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,7 +44,7 @@ pub(crate) enum Advance {
     AllNodes,
 }
 
-/// The strategy by which an applied spec reaches the load balancers.
+/// The strategy by which a submitted spec reaches the load balancers. The caller of [`Rollouts::delivery`] executes it.
 pub(crate) enum Delivery {
     /// The caller commits the spec for all load balancers at once.
     Direct,
@@ -79,8 +80,9 @@ impl Rollouts {
             let unpromoted = in_progress.filter(|rollout| rollout.promoted().is_none());
             return Ok(unpromoted.map_or(Delivery::Direct, Delivery::Aborts));
         }
-        // Compare `spec` with the candidate both as submitted and as it is now (`patch.result`). The two differ if a
-        // team has changed a part during the rollout. A resubmitted spec then includes the changed part.
+        // A team can change a part during the rollout, and that change edits the candidate. If the user then resubmits
+        // the same file, `spec` includes the changed part too. Therefore compare `spec` with both the original
+        // candidate (`submitted_digest`) and the edited candidate (`patch.result`).
         let is_resubmitted = |rollout: &Rollout| {
             let patch = rollout.patch_for(current.revision_id().digest);
             rollout.submitted_digest == digest || patch.is_some_and(|patch| patch.result == digest)
@@ -134,8 +136,8 @@ impl Rollouts {
         Ok(Delivery::Waves(current, new_rollout.into()))
     }
 
-    /// Fails if the last rollback was of the candidate `digest`, and was caused by a regression or an abort. The user
-    /// must pass `--again` to retry such a candidate.
+    /// Fails if the most recent rollback withdrew the candidate with this `digest` because of a regression or an abort.
+    /// The user must pass `--again` to retry such a candidate.
     fn ensure_not_rolled_back(&self, digest: Digest) -> Result<(), Failure> {
         let last_rollback = self.fleet.overrides.newest().value.rollback.clone();
         if let Some(rollback) = last_rollback
@@ -147,14 +149,15 @@ impl Rollouts {
         Ok(())
     }
 
-    /// Returns the automatic rollout in progress. `current` must be either its base spec or its promoted candidate.
+    /// Returns the automatic rollout in progress. A stored rollout is in progress only if its candidate is a patch
+    /// against the `current` spec, or was promoted to be the `current` spec.
     fn active_rollout(&self, current: &Document) -> Option<Arc<Rollout>> {
         let revision_id = current.revision_id();
         let rollout = self.fleet.overrides.unexpired().rollout?;
         let is_based_on_current = rollout.patch_for(revision_id.digest).is_some();
         let is_active =
             rollout.plan.is_some() && (is_based_on_current || rollout.is_promoted_to(revision_id));
-        // A fleet with one load balancer skips the canary. Such a rollout must not block the next change, so ignore it.
+        // Ignore a rollout without a canary, as in a fleet with one load balancer. It must not block the next change.
         (is_active && !rollout.skipped_canary()).then_some(rollout)
     }
 
@@ -234,7 +237,8 @@ impl Rollouts {
             Some((_, candidate)) => self.eligible_nodes(&candidate).await,
             None => Vec::new(),
         };
-        // `nodes` is empty if the current wave has not started yet, or awaits a retry. Do not skip that wave.
+        // `rollout.nodes` is empty if `plan.wave` has not started yet, or must be retried. In that case, select
+        // `plan.wave` itself instead of the wave after it.
         let first_wave = if rollout.nodes.is_empty() {
             plan.wave
         } else {
@@ -266,7 +270,7 @@ impl Rollouts {
         written.await.map(drop)
     }
 
-    /// Pauses the rollout, or resumes it if `pause_reason` is `None`.
+    /// Pauses the rollout, or resumes it if `pause_reason` is `None`. An empty `expected_digest` matches any rollout.
     pub(crate) async fn set_paused(
         &self,
         author: &str,
@@ -378,7 +382,7 @@ fn client_facing(spec: &Spec) -> Spec {
     }
 }
 
-/// Fails if a concurrent call has advanced or replaced the `expected` rollout.
+/// Fails if `stored` has another candidate or wave than `expected`. A concurrent call has then changed the rollout.
 fn expect_same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure> {
     let wave = |rollout: &Rollout| rollout.plan.as_ref().map(|plan| plan.wave);
     match stored.has_same_candidate(expected) && wave(stored) == wave(expected) {

@@ -1,5 +1,5 @@
 //! The `GetRoute` handler, which reports how HAProxy would route a request. It sends the request through a temporary
-//! HAProxy process (a *dry run*). A witness node has no HAProxy, so it forwards the call.
+//! HAProxy process (a *dry run*). A *witness* is a node without HAProxy, so it forwards the RPC to another node.
 //!
 //! The result of a dry run is a *trace*. Its `differences` list reasons why a real request might be routed differently.
 
@@ -42,8 +42,8 @@ pub async fn get<A: Admin>(
 
     let renderer = &changes.local.renderer;
     let uses_stored_spec = text.is_empty();
-    // `resolve_proposal` inserts file digests into a submitted spec, which changes its line numbers. `line_shift` maps line
-    // numbers back to the text that the caller sent.
+    // `resolve_proposal` inserts file digests into a submitted spec, which changes the spec's line numbers.
+    // `line_shift` maps line numbers back to the text that the caller sent.
     let (spec, line_shift) = if uses_stored_spec {
         let document = changes.fleet.revision(None)?;
         let spec = renderer.read(document.body(), SpecOrigin::Stored);
@@ -64,7 +64,7 @@ pub async fn get<A: Admin>(
     let blocks = changes.fleet.blocks.newest().unexpired().cidrs();
     let state = FleetState::Applied { blocks: &blocks };
     let results = spec.trace_routes(&renderer.inspector, &[test], state).await;
-    // Take the result of the only test. That result has one trace per HTTP version.
+    // `results` has one entry, for `test`. That entry has one trace per HTTP version.
     let result = results
         .map_err(|failure| line_shift.remap_failure(failure))?
         .pop();
@@ -114,7 +114,7 @@ async fn forward_to_peer<A: Admin>(
     client: &InProcessClient<A>,
     request: v1::GetRouteRequest,
 ) -> RpcResult<v1::GetRouteResponse> {
-    // A non-empty `node_id` means that the caller asked for this witness, so no other node may respond.
+    // A non-empty `node_id` means that the caller addressed this witness by name. Another node must not respond for it.
     if !request.node_id.is_empty() {
         return Err(Failure::invalid(
             "node_id",
@@ -138,6 +138,7 @@ async fn forward_to_peer<A: Admin>(
     Err(no_haproxy_error(&reasons).into())
 }
 
+/// Converts the HTTP request that `request` describes into a routing test, which is the input of a dry run.
 fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     let address = |field, text: &str| match text {
         "" => Ok(None),
@@ -161,7 +162,7 @@ fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     }
 }
 
-/// Returns an error for the request field `name`. An unknown `name` is attributed to the field `url`.
+/// Returns an error for the field `name` of `GetRouteRequest`. If `name` is unknown, the error names the field `url`.
 fn invalid_field(name: &str, problem: String) -> Failure {
     let mut fields = ["method", "headers", "from", "to"].into_iter();
     let field = fields.find(|field| *field == name);
@@ -169,7 +170,7 @@ fn invalid_field(name: &str, problem: String) -> Failure {
 }
 
 /// Combines a request's `traces`, one per HTTP version, into one response. The response describes the first trace, and
-/// lists any traces with another result in `other_protocols`. Returns `None` if there are no traces.
+/// lists the traces that differ from the first in `other_protocols`. Returns `None` if there are no traces.
 pub fn route_message(traces: Vec<RouteTrace>) -> Option<v1::GetRouteResponse> {
     let mut traces = traces.into_iter();
     let first = traces.next()?;

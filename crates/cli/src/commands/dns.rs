@@ -4,8 +4,9 @@
 //! The API uses these field names:
 //!
 //! - `wanted`: the desired records
+//! - `published`: the records that the DNS provider has
 //! - `held_back`: the reasons for deferring a change
-//! - `holder`: the owner of a name
+//! - `holder`: the fleet and leader that own a DNS name
 //! - `standing`: the status of a check or node
 
 use hafleet_api::v1;
@@ -89,8 +90,8 @@ pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckRes
         .filter_map(|name| name.read_at)
         .min_by_key(|time| time.seconds);
     let Some(oldest_read) = oldest_read else {
-        // No name has a read time. That is harmless if the spec has no names, or if the leader runs an older version
-        // that reports only the records. If a name has no records either, the leader has not read it yet.
+        // No DNS name has a `read_at` time. Either the leader has not read the records yet, or it runs an older version
+        // that omits `read_at`. Assume that the records are unread if any name has no published records.
         let has_unread_name = names.iter().any(|name| name.published.is_empty());
         if has_unread_name && result.standing() == CheckStatus::Ok {
             result.set_standing(CheckStatus::Unknown);
@@ -108,8 +109,8 @@ pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckRes
         names.len(),
         format_age(&oldest_read, now)
     );
-    // So far, `result` reflects only the problems that the agent reports. The agent reports a mismatch only after
-    // several seconds, but this check warns immediately.
+    // So far, `result` reflects only the problems that the agent reports. The agent waits several seconds before it
+    // reports records that differ from the desired records. Warn about such records immediately.
     if in_sync_count < names.len() && result.standing() == CheckStatus::Ok {
         result.set_standing(CheckStatus::Warning);
         result.summary = read_summary;
@@ -135,7 +136,7 @@ async fn adoption_warning(client: &mut Client, name: &str) -> Result<Option<Stri
     }))
 }
 
-/// Returns the warning for releasing `names`, including their current records. An empty `names` means all names.
+/// Returns the warning for releasing `names`, which lists their current records. An empty `names` means all names.
 async fn release_warning(
     client: &mut Client,
     names: &[String],
@@ -385,7 +386,7 @@ mod tests {
             "deferred",
             "node is down",
             "www.example.com: min_published is 2",
-            // `has_majority` defaults to false.
+            // This note appears because `list` leaves `has_majority` at its default, false.
             "no quorum",
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");

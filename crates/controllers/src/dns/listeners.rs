@@ -1,4 +1,5 @@
-//! Selects the HAProxy listeners that the leader probes when a node's agent is unreachable.
+//! Selects the HAProxy listeners that the leader probes when a node's agent is unreachable. HAProxy may still be
+//! serving on such a node, so the probe decides whether the node stays in DNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,8 +16,8 @@ use hafleet_model::{Document, NodeId};
 use super::probe::probe;
 use super::service_state::NodeServiceState;
 
-/// About 100 times the round-trip time within a region. A slightly longer timeout would not help, because TCP
-/// retransmits a lost SYN only after 1 s.
+/// About 100 times the round-trip time within a region. A slightly longer timeout would not cover a lost SYN, because
+/// TCP retransmits a SYN only after 1 s.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of ports probed per node. More would add little, because a node's listeners fail together.
@@ -34,8 +35,8 @@ impl Listeners {
     /// Selects the health check ports of `publication`, the spec's `dns` section.
     ///
     /// If there are no health checks, selects the HTTP listeners that accept connections on `local_address`. All nodes
-    /// have the same listeners, so `local_listeners` stand for those of the probed node. TCP listeners are skipped,
-    /// because HAProxy would forward the probe to a backend server.
+    /// have the same listeners, so this node's `local_listeners` also show which ports the probed node listens on.
+    /// TCP-mode listeners are skipped, because HAProxy would forward the probe to a backend server.
     pub(crate) fn new(
         publication: &Publication,
         local_listeners: &[Listener],
@@ -77,7 +78,7 @@ impl Listeners {
         ))
     }
 
-    /// Probes the nodes whose HAProxy state is unknown, and returns the observations of all `nodes`.
+    /// Probes the nodes whose HAProxy state is unknown. Returns the state of each of `nodes`, with any probe result.
     pub(crate) async fn observe_nodes(
         &self,
         nodes: &BTreeMap<NodeId, NodeServiceState>,
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_health_check_ports_or_reachable_http_listeners() {
+    fn probes_health_check_ports_and_falls_back_to_http_listeners() {
         let tls = Listener {
             tls: true,
             ..http_listener(None, 443)

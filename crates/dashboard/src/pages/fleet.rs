@@ -1,7 +1,10 @@
 //! The Fleet page: problems and their remedies, recent changes, traffic and nodes.
 //!
-//! The CSS class `less` hides a column on narrow screens. `skip` marks text that is only for screen readers, and
-//! `is-hand` marks a temporary state, such as a drain.
+//! The page uses these CSS classes:
+//!
+//! - `less` hides a column on narrow screens.
+//! - `skip` marks text that is only for screen readers.
+//! - `is-hand` marks a temporary state, such as a drain.
 
 use std::collections::BTreeMap;
 

@@ -17,6 +17,7 @@ const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct RolloutPanel {
     response: v1::GetRolloutResponse,
+    /// One confirmation dialog for each button that the user may press.
     pub(super) confirmations: Vec<Confirmation>,
 }
 
@@ -33,7 +34,7 @@ impl RolloutPanel {
             };
         }
         let request = v1::GetRolloutRequest {
-            // Omit the diff.
+            // Omit the diff between the current spec and the candidate.
             brief: true,
             ..Default::default()
         };
@@ -86,7 +87,7 @@ fn canary_names(rollout: &v1::Rollout) -> String {
     formatting::names(rollout.nodes.iter().map(|node| node.node_id.as_str()))
 }
 
-/// A button of the panel. `name` is the value of the form field `do`.
+/// A button of the panel. When the user confirms the action, the browser submits `name` in the form field `do`.
 struct Action {
     is_available: bool,
     required_role: Role,
@@ -196,7 +197,7 @@ fn count_with_percent(count: u64, total: u64) -> String {
     format!("{} ({})", formatting::count(count), percent(count, total))
 }
 
-/// Formats `count` as a percentage of `total`, which must not be 0: `0.4 %`.
+/// Formats `count` as a percentage of `total`, such as `0.4 %`. `total` must not be 0.
 fn percent(count: u64, total: u64) -> String {
     let tenths = count.saturating_mul(1_000) / total;
     format!("{}.{} %", tenths / 10, tenths % 10)
@@ -220,8 +221,8 @@ fn verdict(
     let elapsed = comparison.lasted.as_ref();
     let elapsed =
         formatting::format_seconds(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
-    // `suspicion` is set if the leader suspects a regression. The canaries are then rolled back temporarily, and later
-    // run the candidate again to confirm the regression.
+    // `suspicion` is set if the leader suspects a regression. The leader then rolls the canaries back temporarily.
+    // Later, the canaries run the candidate again to confirm the regression.
     if !comparison.suspicion.is_empty() {
         let alarm = &comparison.suspicion;
         return format!("Rolled back until a retry confirms this alarm: {alarm}.");

@@ -113,6 +113,7 @@ async fn load_routing(context: &PageContext<'_>, revision: &str) -> Result<Routi
 
     let spec = hafleet_haproxy_config::elb::expanded(&loaded.spec);
     let raw_frontend_lines = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
+    // The page cannot list rules in these fields, which contain HAProxy syntax. The summary names the first one in use.
     let custom_fields = [
         ("haproxy_cfg", spec.haproxy_cfg.is_some()),
         ("template", spec.template.is_some()),
@@ -232,7 +233,7 @@ impl<'f> Rule<'f> {
                 "except",
                 redirect.except_hosts.iter().chain(&redirect.except_paths),
             ),
-            // `scheme` is the redirect's target, so the redirect applies to requests with the other scheme.
+            // `scheme` is the scheme to redirect to. The redirect therefore applies to requests with the other scheme.
             redirect.scheme.map(|scheme| match scheme {
                 RedirectScheme::Https => "over HTTP".to_owned(),
                 RedirectScheme::Http => "over HTTPS".to_owned(),

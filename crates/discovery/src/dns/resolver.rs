@@ -33,14 +33,15 @@ pub(super) struct NameServers {
 
 struct NameServer {
     name: String,
-    /// A pool with only this server. [`NameServers`] implements the failover, because the `hickory` crate's own
-    /// failover treats SERVFAIL as final.
+    /// A pool with only this server. A `hickory` pool of several servers would not try the next server after SERVFAIL,
+    /// so [`NameServers`] implements the failover itself.
     pool: NameServerPool<TokioRuntimeProvider>,
 }
 
 impl NameServers {
-    /// Uses the name servers in `resolvers`, or the system's name servers if the set is empty. The timeouts of all
-    /// servers add up to at most half of `time_limit`.
+    /// Uses the name servers in `resolvers`, or the system's name servers if `resolvers` is empty.
+    ///
+    /// Each server gets an equal timeout, chosen so that trying all servers once takes at most half of `time_limit`.
     ///
     /// # Errors
     /// Fails if the system's resolver configuration is unreadable or has no name servers.

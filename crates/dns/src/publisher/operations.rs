@@ -1,12 +1,13 @@
 //! The operator commands that act on DNS names:
 //!
 //! - `hafleet dns plan` previews the changes.
-//! - `hafleet dns adopt` takes over a name that already has records.
+//! - `hafleet dns adopt` claims a name that has records but no owner.
 //! - `hafleet dns release` deletes a name's records and gives up its ownership.
 //! - `hafleet restore --take-over` transfers the names from the original fleet to a fleet restored from its backup.
 //!
-//! Each managed name has an *ownership record*: a TXT record that identifies the owning fleet and its leader. A *round*
-//! is one pass of the publisher's control loop.
+//! Each managed name has an *ownership record*: a TXT record that identifies the owning fleet and its leader. That
+//! record also acts as the leader's *lease* on the name ([`crate::lease`]). A *round* is one pass of the publisher's
+//! control loop.
 
 use std::collections::BTreeSet;
 
@@ -75,8 +76,8 @@ impl Publisher {
         Ok(plans)
     }
 
-    /// Takes over a name that already has records, by creating its ownership record. Applies to every zone in which the
-    /// spec publishes the name. The next round replaces the existing records.
+    /// Adopts a DNS name that has records but no owner, by creating its ownership record. Applies to every zone in
+    /// which the spec publishes the name. The next round replaces the existing records.
     ///
     /// # Errors
     /// Fails if the name is not in the spec, belongs to another fleet, or has records that hafleet never modifies.
@@ -143,8 +144,8 @@ impl Publisher {
     /// Deletes the records and ownership records of `names`, and returns the released names. If `names` is empty,
     /// releases every name that the fleet owns in the spec's zones.
     ///
-    /// This publisher skips the released names until they are adopted. The release is not replicated, so the next
-    /// leader publishes the names again if they are still in the spec.
+    /// Later rounds skip a released name until a user adopts it again. Only this leader remembers the release, so the
+    /// next leader publishes the name again if it is still in the spec.
     ///
     /// # Errors
     /// Stops at the first name that cannot be released. Earlier names remain released.
@@ -192,7 +193,8 @@ fn check_adoptable(
 }
 
 impl ZoneReconciler {
-    /// Returns the spec's zone for `name`, as of the last round or plan. The zone selects the provider client.
+    /// Returns the zone and provider that the spec configures for `name`, as of the last round or plan. Callers use the
+    /// result to select the provider's client.
     fn spec_zone_of(&self, name: &str) -> Option<SpecZone> {
         let mut decisions = self.decisions.names.iter();
         decisions

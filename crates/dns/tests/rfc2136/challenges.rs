@@ -19,6 +19,7 @@ use crate::updates::{name_server, record_set};
 
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A zone lookup that returns the same name server for every zone and provider.
 struct SingleZone(SharedServer);
 
 type SharedServer = Arc<hafleet_dns::rfc2136::NameServer>;
@@ -54,12 +55,13 @@ async fn start(initial_records: &[(&str, RecordType, &str)]) -> (Knot, SharedSer
     (knot, server)
 }
 
-/// Pads `number` to 43 characters, the length of a challenge digest.
+/// Returns a fake challenge digest: `number`, padded to the 43 characters of a real digest.
 fn digest(number: usize) -> String {
     format!("{number:_>43}")
 }
 
-/// Builds the challenges of one ACME order. Each entry is a domain and its digests, given as arguments for `digest`.
+/// Builds the challenges of one ACME order. Each entry is a domain and a list of numbers. `digest` converts each number
+/// into a fake digest for that domain.
 fn challenges(entries: &[(&str, &[usize])]) -> ChallengeDigests {
     let entries = entries.iter().map(|(name, digests)| {
         let digests = digests.iter().copied().map(digest);
@@ -159,13 +161,13 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
         .put(&challenges(&[("example.com", &[4])]))
         .await
         .unwrap();
-    // The argument of `sweep` lists the digests to keep. The result is the number of record names that it cleaned.
+    // `sweep` removes this fleet's digests, except those in its argument. It returns how many record names it changed.
     let swept = new_leader.sweep(&[digest(4)].into()).await.unwrap();
     assert_eq!(swept, 2);
     let values = txt_values(&server).await;
     assert_eq!(values.len(), 1, "{values:?}");
     let values = &values["_acme-challenge.example.com"];
-    // Compare only the digests. The longer values are markers that record which fleet wrote each digest.
+    // Compare only the digests, which have 43 characters. The other TXT values record which fleet wrote each digest.
     let digests = values.iter().filter(|text| text.len() == 43);
     assert_eq!(digests.collect::<Vec<_>>(), [&digest(3), &digest(4)]);
     assert_eq!(new_leader.sweep(&[digest(4)].into()).await, Ok(0));

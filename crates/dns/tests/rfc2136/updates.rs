@@ -80,7 +80,7 @@ async fn records_can_be_created_read_and_deleted() {
     server.change(&batch).await.unwrap();
     assert_eq!(count_written_sets(&server).await, 0);
 
-    // A CNAME conflicts with records of any type, and Knot's zone file already has a record at this name.
+    // A CNAME conflicts with records of any type. Knot's zone file already has a record at `mail.example.com`.
     let conflicting = record_set("mail.example.com", RecordType::Cname, &["www.example.com"]);
     assert!(is_rejected(
         &server.change(&[Change::Create(conflicting)]).await
@@ -171,8 +171,8 @@ async fn bad_key_unknown_zone_and_outage_give_different_errors() {
     );
 }
 
-/// Returns the input for a round of `leader`. The spec publishes `www.example.com` and its alias `shop.example.com`.
-/// `up` specifies which of the nodes n1 to n3 (192.0.2.1 to 192.0.2.3) are up.
+/// Returns the input for a round in which `leader` leads `term`. The spec publishes `www.example.com` and its alias
+/// `shop.example.com`. `up` specifies which of the nodes n1 to n3 (192.0.2.1 to 192.0.2.3) are up.
 fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
     let node = |last_octet: u8, is_up: bool| NodeObservation {
         addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
@@ -230,8 +230,8 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
 fn publisher() -> Publisher {
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
-    // The key `updater` may update the zone, but may not read it. It therefore works only if another record in the spec
-    // uses the key `fleet`, with which the publisher then reads the zone.
+    // The key `updater` may update the zone, but may not read it. The publisher must read before it writes. A record
+    // can therefore use `updater` only if another record in the spec uses the key `fleet`, which may read.
     let updater = UpdateKey::new("updater", "hmac-sha256", TSIG_SECRET).unwrap();
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), updater)]);
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)
@@ -340,7 +340,8 @@ async fn each_name_is_written_with_its_own_key() {
     );
     assert_eq!(www_addresses(&knot).await.len(), 3);
 
-    // The next leader has a key under `updater` that the server does not know. This must block only `api.example.com`.
+    // On the next leader, `updater` is configured with a key that the name server does not know. Only
+    // `api.example.com` uses `updater`, so `www.example.com` must still be updated.
     let unknown = UpdateKey::new("unknown", "hmac-sha256", TSIG_SECRET).unwrap();
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());

@@ -84,7 +84,8 @@ fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbEr
         )));
     }
     let balancers = &fleet.spec().load_balancers;
-    // The marker is the last name on the previous page, so it stays valid if load balancers are added or removed.
+    // `Marker` is the pagination token. It is the last load balancer name on the previous page rather than an offset,
+    // so it stays valid if load balancers are added or removed.
     let marker = form.text("Marker").unwrap_or_default();
     let mut page: Vec<_> = balancers.iter().collect();
     page.retain(|balancer| balancer.name.as_str() > marker);
@@ -118,7 +119,7 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
     let instances = fleet.instances(balancer).into_iter();
 
     // AWS lists policies in three groups: application cookie stickiness, load balancer cookie stickiness, and others.
-    // The last group contains only names.
+    // For the other policies, AWS lists only their names.
     let policies_of_type = |policy_type: &'static str| {
         let policies = balancer.policies.iter();
         policies.filter(move |policy| policy.policy_type == policy_type)
@@ -170,7 +171,8 @@ pub(super) fn certificate_arn(certificate: &str) -> String {
 }
 
 fn describe_listener(listener: &Listener) -> Value {
-    // Without a certificate, omit `SSLCertificateId`. Clients treat an empty ID differently from an absent one.
+    // Without a certificate, `SSLCertificateId` is null, which the XML omits. Clients treat an empty ID differently
+    // from an absent ID.
     let certificate = listener
         .certificate
         .as_ref()

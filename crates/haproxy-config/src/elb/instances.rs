@@ -1,11 +1,12 @@
 //! Selects the instances of ELB load balancers that become HAProxy servers.
 //!
+//! An *instance* is a target of a load balancer: an EC2 instance ID, an IP address, a host name, or a server's name.
 //! Clients of the ELB API can register instances, so instance addresses get the same checks as discovered servers.
-//! Forbidden addresses, such as agent ports, are always removed.
+//! Instances with forbidden addresses, such as agent ports, are always removed.
 //!
-//! A user who edits the spec may add an instance with a literal loopback address, but an API client may not. The spec
-//! does not record who added an instance, so [`compose`] keeps all instances with a literal loopback address.
-//! [`invalid_instances`] reports those instances, so that the API can reject their registration.
+//! A user who edits the spec may add a loopback IP address as an instance, but an API client may not. This rule is
+//! enforced at registration: [`invalid_instances`] reports such instances, and the API rejects the request. [`compose`]
+//! keeps such instances, because the spec does not record who added an instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -199,7 +200,8 @@ fn sync_instances(
     }
 }
 
-/// Removes disallowed instances from `effective`, and resolves host names. `effective` is the expanded form of `spec`.
+/// Removes disallowed instances from `effective`, and replaces host names with their IP addresses. `effective` is the
+/// result of [`compose_unchecked`] for `spec`.
 fn retain_allowed_instances(
     spec: &Spec,
     endpoints: &Endpoints,
@@ -219,7 +221,8 @@ fn retain_allowed_instances(
         let is_allowed = |server: &Arc<Server>| {
             match address_error(backend, server, context, &backend_addresses) {
                 None => true,
-                // Keep a literal loopback address, because a user may have written it in the spec.
+                // Keep a loopback IP address, because a user may have written it in the spec. Remove a host name that
+                // resolves to loopback.
                 Some(InstanceAddressError::Loopback(_)) => !has_host_name(server),
                 Some(_) => false,
             }
@@ -232,7 +235,7 @@ fn retain_allowed_instances(
     }
 }
 
-/// Replaces the host name of `server`, if any, with its address. Returns `None` until a DNS lookup has succeeded.
+/// Replaces the host name of `server`, if any, with its IP address. Returns `None` if the name is not resolved yet.
 fn with_resolved_address(server: Arc<Server>, context: &AddressContext) -> Option<Arc<Server>> {
     if !has_host_name(&server) {
         return Some(server);

@@ -138,15 +138,20 @@ pub(super) fn write_host_variable(lines: &mut Lines, spec_path: &str) {
         .end();
 }
 
-/// Writes a rule that rejects a `Host` header with several comma-separated values. Routes use the first value, and
-/// other rules use the last. Such a request could reach one host's backend under another host's access rules.
+/// Writes a rule that rejects a `Host` header with several comma-separated values.
+///
+/// Routes use the header's first value, and other rules use its last value. Without this check, a request could reach
+/// one host's backend under another host's access rules.
 pub(super) fn write_single_host_rule(lines: &mut Lines, spec_path: &str) {
     let rule = "http-request deny deny_status 400 if { req.hdr_cnt(host) gt 1 }";
     lines.line(spec_path, rule).end();
 }
 
-/// Appends a condition that matches any request with a host, and stores that host as a side effect. Routes cannot rely
-/// on [`write_host_variable`], because an earlier `allow` can skip its rule, and a later rule can rewrite the host.
+/// Appends a condition that matches any request with a host. As a side effect, the condition stores the host in
+/// `txn.hafleet_host`.
+///
+/// Routes use this condition because they cannot rely on the `set-var` rule from [`write_host_variable`]. An earlier
+/// `allow` can skip the `set-var` rule, and a later rule can rewrite the host.
 pub(super) fn append_host_capture(line: Line<'_>) -> Line<'_> {
     line.literal("{")
         .word(format!("{HOST_SAMPLE},set-var(txn.hafleet_host)"))
@@ -174,8 +179,8 @@ pub(super) fn normalize_host(host: &str) -> HostPattern {
     }
 }
 
-/// Returns `prefix` with exactly one trailing slash. HAProxy also appends a slash to the request's path before it
-/// compares the two, so `/api/` matches `/api` and `/api/x` but not `/apix`.
+/// Returns `prefix` with exactly one trailing slash. The rendered conditions also append a slash to the request's path,
+/// so the prefix `/api/` matches the paths `/api` and `/api/x`, but not `/apix`.
 pub(super) fn normalize_prefix(prefix: &str) -> String {
     format!("{}/", prefix.trim_end_matches('/'))
 }

@@ -20,13 +20,14 @@ const CLIENT_KEY: &str = "src,ipmask(32,64)";
 /// How long HAProxy keeps the other nodes' count for a client.
 const PEER_COUNT_EXPIRY: TimeSpan = TimeSpan::from_secs(5);
 
-/// Adds `Retry-After` to a rejection. Setting the header in the `deny` rule would drop the configured error page.
+/// Adds `Retry-After` to a 429 response. This is a separate rule, because a `deny` rule that sets a header no longer
+/// uses the configured error page.
 const RETRY_AFTER_RULE: &str = "http-after-response set-header Retry-After %[var(txn.hafleet_retry)] \
     if { var(txn.hafleet_retry) -m found } !{ res.hdr(retry-after) -m found }";
 
 /// One of HAProxy's sticky counters (Configuration Manual, section 4.2, `http-request track-sc0`).
 struct StickyCounter {
-    /// The counter's name. A raw line that contains it is assumed to use the counter.
+    /// The counter's name. If one of the frontend's `raw` lines contains this name, the counter is considered in use.
     name: &'static str,
     track_action: &'static str,
     /// Matches if the counter's request rate exceeds `txn.hafleet_most`, the number of requests that this node allows.
@@ -98,8 +99,9 @@ pub(super) fn write_rules(
         .filter(|counter| !raw_lines.clone().any(|line| line.contains(counter.name)));
 
     let mut limits: Vec<_> = frontend.rate_limits.iter().enumerate().collect();
-    // The first matching deny rule sets `Retry-After`, so sort the limits by longest wait. Do not sort if a limit sets
-    // `count_rejected`. That limit counts only the requests that pass the earlier limits, so its position matters.
+    // The first matching deny rule sets `Retry-After`, so put the limit with the longest `Retry-After` first. However,
+    // keep the spec's order if a limit sets `count_rejected`. Such a limit counts only the requests that pass the
+    // earlier limits, so moving it would change its count.
     if !limits.iter().any(|(_, limit)| limit.count_rejected) {
         limits.sort_by_key(|(_, limit)| Reverse(retry_after_seconds(limit)));
     }
@@ -203,7 +205,7 @@ impl LimitRules<'_> {
             line = self.append_scope(line);
         }
 
-        // HAProxy looks up the allowed number of requests in a map. `converters` derives `hafleet_most` from it.
+        // HAProxy looks up the limit in a map. It then applies `converters` to that number, which sets `hafleet_most`.
         let mut converters = ",set-var(txn.hafleet_most)";
         if let Some(shared) = SharedRateLimit::for_limit(frontend, index, limit) {
             let peer_count = format!(
@@ -244,10 +246,11 @@ impl LimitRules<'_> {
     }
 }
 
-/// Returns the `Retry-After` value for a rejected client, which is normally one period (`limit.per`).
+/// Returns the `Retry-After` value for a rejected client.
 ///
-/// One period is too short if the client's rate is far above the limit. That can happen with `count_rejected`, or if
-/// several nodes admit a burst before they exchange counts. The client must then wait until its table entries expire.
+/// For a per-node limit without `count_rejected`, the client waits one period (`limit.per`). For all other limits, the
+/// client waits until its stick table entries expire. One period could be too short for those limits, because the count
+/// can far exceed the limit: rejected requests may count, or several nodes may admit a burst before they share counts.
 fn retry_after_seconds(limit: &RateLimit) -> u128 {
     let wait = match (limit.scope, limit.count_rejected) {
         (RateScope::Node, false) => limit.per.duration(),

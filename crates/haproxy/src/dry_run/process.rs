@@ -26,6 +26,7 @@ use crate::sandbox::{DryRunRequest, SandboxRequest};
 pub(super) struct DryRunFiles {
     dir: TempDir,
     config: PathBuf,
+    /// The rewritten configuration's text, with its binds and original line numbers.
     pub(super) dry_run: DryRun,
 }
 
@@ -163,8 +164,8 @@ impl<'a> DryRunProcess<'a> {
     }
 }
 
-/// Replaces the line numbers in `stderr`, which refer to the rewritten file `config`, with those of the original
-/// configuration. `original_lines` has the original line number for each rewritten line.
+/// Translates the line numbers in `stderr` from the rewritten file `config` to the original configuration.
+/// `original_lines` has the original line number for each rewritten line.
 fn restore_line_numbers(stderr: &str, config: &Path, original_lines: &[usize]) -> String {
     let marker = format!("{}:", config.display());
     let mut parts = stderr.split(&marker);

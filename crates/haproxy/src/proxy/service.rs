@@ -1,5 +1,5 @@
-//! Reloads an HAProxy that a service manager, such as systemd, runs. The agent validates and writes the configuration,
-//! triggers the reload, and confirms the outcome with the new process.
+//! Reloads the *service*: an HAProxy that is run by a service manager, such as systemd, instead of by the agent. The
+//! agent validates and writes the configuration, triggers the reload, and confirms the outcome with the new process.
 //!
 //! Each configuration names its own runtime socket. A response on that socket proves that the configuration is loaded.
 //! There is no other reliable proof: sending SIGUSR2 succeeds even if the reload then fails in the master.
@@ -49,7 +49,7 @@ impl Proxy {
         next: &NextProcess<'_>,
         old: Option<ActiveProcess>,
     ) -> Result<Option<String>, ApplyError> {
-        // The check binds each address, so it works only if the agent and HAProxy share a network namespace.
+        // `reject_non_local_addresses` binds each address, so it works only in HAProxy's network namespace.
         if !self.inspector.is_in_another_network() {
             reject_non_local_addresses(next)?;
         }
@@ -60,7 +60,8 @@ impl Proxy {
         self.inspector
             .files()
             .replace_config(&next.startup_text())?;
-        // A firewall error does not fail the reload. It is only reported in the description of the handover.
+        // A firewall may hold back new connections during the reload; see `open_window`. A firewall error does not fail
+        // the reload, and is only reported in the description of the handover.
         let mut window_open_result = Ok(());
         if let (Some(prepared), Some(old)) = (&mut prepared, &old) {
             window_open_result = self.open_window(prepared, old).await;
@@ -69,6 +70,7 @@ impl Proxy {
             true => ServiceAction::Start,
             false => ServiceAction::Reload,
         };
+        // A *takeover* is the first reload of an HAProxy that was already running, but that the agent did not manage.
         let is_takeover = old.is_none() && action == ServiceAction::Reload;
         if is_takeover {
             self.enable_migration_for_takeover();
@@ -113,8 +115,8 @@ impl Proxy {
 
     /// Enables socket migration, which moves the connections in a closed listener's accept queue to the new process.
     ///
-    /// A *takeover* is the first reload of a previously unmanaged HAProxy. The agent cannot know whether the service's
-    /// reload would reset the queued connections, so it enables migration as a precaution.
+    /// Before its first reload of a previously unmanaged HAProxy, the agent cannot know whether the reload would reset
+    /// the queued connections. The agent therefore enables migration as a precaution.
     fn enable_migration_for_takeover(&self) {
         let requested = self.inspector.settings().handover;
         if matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate) {
@@ -146,7 +148,7 @@ impl Proxy {
     async fn trigger_service(&self, action: ServiceAction) -> Result<Option<String>, ServiceError> {
         let settings = self.inspector.settings();
         let command = match (action, &settings.process) {
-            // In signal mode, only an external supervisor starts HAProxy.
+            // In this mode, the agent can only signal a running master. An external supervisor must start HAProxy.
             (ServiceAction::Start, ProcessMode::Signal) => return Ok(None),
             (ServiceAction::Reload, ProcessMode::Signal) => {
                 reload_master(&self.inspector.service_processes())?;
@@ -202,8 +204,8 @@ impl Proxy {
         process: ProcessId,
     ) -> Result<(), ApplyError> {
         let timeout = self.inspector.settings().verify_timeout;
-        // If HAProxy runs in a container, its runtime socket is reached through a symlink to `/proc/PID/root`. The
-        // process with that PID may exit while the master reloads, so renew the symlink before each retry.
+        // If HAProxy runs in a container, its runtime socket is reached through a symlink into `/proc/PID/root`. The
+        // process with that PID may exit during the reload, so recreate the symlink before each connection attempt.
         let renew_symlink = || self.inspector.link_container_socket(&next.socket);
         verify::wait_until_serving(process, &next.socket, timeout, renew_symlink).await?;
         let current = next.to_active(process);
@@ -287,7 +289,8 @@ impl Inspector {
         if !allows_container {
             return None;
         }
-        // The first match is the master. It has the container's root directory, whereas a worker may be in a chroot.
+        // Find a process with its own mount and PID namespaces. The first match is the master, whose root directory is
+        // the container's. A worker is unsuitable, because it may be in a chroot.
         let mut processes = self.service_processes().into_iter();
         processes.find(|process| !process.shares("mnt") && !process.shares("pid"))
     }
@@ -361,8 +364,8 @@ async fn query_master(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&reply).into_owned())
 }
 
-/// Rejects listeners on addresses that this machine does not have. Such a reload would not only fail: if the service
-/// uses `-sf`, the failed bind would also pause the active process for about 2 s.
+/// Rejects listeners on addresses that this machine does not have. HAProxy would fail to bind them during the reload.
+/// If the service uses `-sf`, that failure would also pause the active process for about 2 s.
 fn reject_non_local_addresses(next: &NextProcess<'_>) -> Result<(), StartError> {
     let diagnostics = next.rendered.listeners().iter().filter_map(|listener| {
         let address = listener.address?;
@@ -382,7 +385,8 @@ fn reject_non_local_addresses(next: &NextProcess<'_>) -> Result<(), StartError> 
     Err(StartError::Rejected(Diagnostics(diagnostics)))
 }
 
-/// Parses `[failed: N]` in the master's line of `show proc` (Management Guide, section 9.4.1). The default is 0.
+/// Parses `[failed: N]` in the master's line of `show proc` (Management Guide, section 9.4.1). Returns `Some(0)` if
+/// that line has no such field.
 fn parse_failed_reloads(reply: &str) -> Option<u32> {
     let mut lines = reply.lines();
     let master = lines.find(|line| line.split_whitespace().nth(1) == Some("master"))?;

@@ -199,7 +199,7 @@ fn cross_signed_ca_appears_in_the_chain_once() {
     let old = generate("old root", VALID, None);
     let root = generate("root", VALID, None);
     let leaf = generate("www", VALID, Some(&root));
-    // Cross-sign `root` with the old root. The cross-signed certificate expires first, so the bundle omits it.
+    // Cross-sign `root` with `old`. The cross-signed certificate expires before `root` does, so the bundle omits it.
     let mut cross_signed = params("root", -1..9);
     cross_signed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let cross_signed = cross_signed
@@ -223,7 +223,7 @@ fn cross_signed_ca_appears_in_the_chain_once() {
         omitted.len() == 1 && omitted[0].contains("CN=root issued by CN=old root"),
         "{omitted:?}"
     );
-    // The bundle's PEM lacks the cross-signed certificate, so reading that PEM omits nothing.
+    // The bundle's own PEM no longer has the cross-signed certificate, so rereading that PEM yields no omission notes.
     assert!(
         Bundle::read([bundle.pem().expose()])
             .unwrap()
@@ -316,7 +316,7 @@ fn pkcs12_and_der_files_are_converted() {
         &intermediate.certificate,
     ])
     .unwrap();
-    // PKCS #12 archives convert with current and legacy ciphers, and without a password.
+    // Convert three PKCS #12 archives: one with current ciphers, one with legacy ciphers, and one without a password.
     for (bytes, password) in [
         (pkcs12("non-ASCII ü", &[]), Some("non-ASCII ü")),
         (pkcs12("secret", &legacy_ciphers), Some("secret")),

@@ -142,7 +142,7 @@ fn deep_nesting_is_rejected() {
 }
 
 #[test]
-fn large_spec_loads_up_to_value_limit() {
+fn large_spec_loads_unless_it_has_too_many_yaml_values() {
     let spec = |servers: usize| {
         let servers = (0..servers)
             .map(|n| format!("  - {{name: s{n}, address: 10.0.0.1, port: 80, weight: 1}}\n"));
@@ -190,7 +190,8 @@ fn diagnostic_created_after_loading_gets_a_line_number() {
 
 #[test]
 fn position_tracking_does_not_change_values() {
-    // Unusual keys, scalars, tags and merge keys. `deserialize` and `parse_with_positions` must agree on them.
+    // The text has unusual keys, scalars, tags and merge keys. `parse_with_positions` also records where each value is
+    // in the text, but it must return the same values as `deserialize`.
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
     let without_positions: Value = deserialize(text, budget(100)).unwrap();
     assert_eq!(
@@ -266,7 +267,7 @@ fn thousands_of_errors_are_summarised() {
 }
 
 #[test]
-fn error_explains_a_cyclic_alias() {
+fn cyclic_alias_is_rejected_with_an_explanation() {
     let diagnostics = load("version: 1\nvars: &a {x: *a}\n").unwrap_err();
     assert!(
         diagnostics.to_string().contains("inside the value"),
@@ -276,12 +277,13 @@ fn error_explains_a_cyclic_alias() {
 
 #[test]
 fn line_within_a_block_scalar_maps_to_a_line_of_the_file() {
-    // The key `haproxy_cfg` is on line 2 of the file. The diagnostic refers to line 3 of that key's value.
+    // The key `haproxy_cfg` is on line 2 of the file, and the diagnostic refers to line 3 of that key's value. In a
+    // literal block (`|`), the value starts on the line after the key, so the diagnostic belongs on line 5 of the file.
     for (field, expected_line) in [
         ("|\n  a\n  b\n  c\n", 5),
         ("|+ # comment\n\n\n  c\n", 5),
         ("|2\r\n    a\r\n\r\n  c\r\n", 5),
-        // With escaped or folded line breaks, the diagnostic points at the start of the value.
+        // In a quoted or folded (`>`) value, lines do not match the file's. The diagnostic points at the value's start.
         ("\"a\\nb\\nc\"\n", 2),
         (">\n  a\n\n  b\n\n  c\n", 3),
     ] {

@@ -1,7 +1,8 @@
 //! Checks that apply to a proposed spec, but not to a stored one.
 //!
-//! During validation, HAProxy and the template engine evaluate the files, variables and code that a spec refers to.
-//! Only admins may therefore add such content. The other checks catch likely mistakes.
+//! The main checks restrict what a non-admin may propose. During validation, HAProxy and the template engine evaluate
+//! the files, variables and code that a spec refers to, so only admins may add such content. The remaining checks catch
+//! likely mistakes.
 //!
 //! Every check exempts what the fleet's `current` spec already contains, so that a rule added in a later release
 //! never blocks changes to an existing fleet.
@@ -144,12 +145,12 @@ fn is_valid_host(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// A text that HAProxy or the template engine evaluates verbatim, as `(section or field, text)`. For example, a
-/// backend's `raw` line is `("backend", "option redispatch")`. The section is included so that a text counts as new
-/// if it moves to another kind of section.
+/// A *verbatim text*, which HAProxy or the template engine evaluates as written. The tuple is `(kind, text)`, where the
+/// kind is a section type or a field name. For example, a backend's `raw` line is `("backend", "option redispatch")`.
+/// Comparisons include the kind, so a line that moves from a backend to a frontend counts as new.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
-/// Returns the verbatim texts of `spec` with their field paths, except those that `hash_expressions` returns.
+/// Returns the verbatim texts of `spec` with their field paths. Hash expressions are omitted; see `hash_expressions`.
 pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let frontends = frontends.flat_map(|(index, frontend)| {
@@ -199,8 +200,8 @@ fn raw_lines<'a>(
     raw.map(move |(index, text)| (format!("{path}.raw[{index}]"), (section, text.as_str())))
 }
 
-/// Returns the `allow_file` and `deny_file` values of access rules. These values count as verbatim texts, because they
-/// could disclose any file on the node: HAProxy's error messages quote the file's invalid lines.
+/// Returns the `allow_file` and `deny_file` paths of access rules. These paths count as verbatim texts, because
+/// HAProxy's error messages quote a file's invalid lines. A caller who sets the path could read any file on the node.
 fn access_list_files(
     path: String,
     access: &[Access],
@@ -221,11 +222,11 @@ fn access_list_files(
 const REMEDY: &str = "keep it as in the current spec (`hafleet spec get`), ask a user with the admin role, or \
      validate the file locally (`hafleet spec validate` without --endpoint)";
 
-/// Returns the errors of `rejection` if all of them are about content that only an admin may add. Such errors end with
-/// `REMEDY`, which is removed from the returned messages.
+/// Returns the errors of `rejection` if all of them are about content that only an admin may add. Such an error is
+/// recognised by the suffix `REMEDY`. The returned messages omit that suffix.
 pub fn admin_only_content(rejection: &Diagnostics) -> Option<Vec<Diagnostic>> {
-    // Skip the "N more errors" entry that `Diagnostics::truncated` may append. The omitted errors need no check,
-    // because `check_proposal` lists the errors about admin-only content last.
+    // Skip the "N more errors" entry that `Diagnostics::truncated` may append. `check_proposal` lists the admin-only
+    // errors last. If the listed errors are all admin-only, the omitted errors are therefore admin-only too.
     let errors = rejection.0.iter().take(Diagnostics::MAX);
     let content = errors.map(|error| {
         let reason = error.message.strip_suffix(REMEDY)?;
@@ -240,8 +241,8 @@ pub fn admin_only_content(rejection: &Diagnostics) -> Option<Vec<Diagnostic>> {
 /// Finds content that would be evaluated during validation, and that `current` does not contain.
 fn new_evaluated_content(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     let mut diagnostics = new_verbatim_texts(spec, current);
-    // Unchanged verbatim texts can still load changed Lua files or use changed template variables. Only the first of
-    // the three checks that fails is reported.
+    // Unchanged verbatim texts can still load changed Lua files or use changed template variables, so check those too.
+    // Each check runs only if the earlier checks found nothing.
     if diagnostics.is_empty() {
         diagnostics.extend(changed_lua_files(spec, current));
     }
@@ -286,8 +287,9 @@ fn changed_lua_files(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
         .collect()
 }
 
-/// Checks that a non-admin caller has not changed any file that HAProxy evaluates. This check is separate from
-/// [`check_proposal`], because `is_evaluated` needs the rendered configuration to see how a file is used.
+/// Checks that a non-admin caller has not changed any file that HAProxy evaluates as code or configuration.
+/// `is_evaluated` identifies such files by name. It needs the rendered configuration, so this check is separate from
+/// [`check_proposal`].
 ///
 /// # Errors
 /// Returns a diagnostic for each such file that differs from the `current` spec.
@@ -334,8 +336,8 @@ fn changed_files<'a>(
 /// A diagnostic quotes at most this many characters of a verbatim text.
 const MAX_EXCERPT_CHARS: usize = 60;
 
-/// Reports the first section that the template can read and that differs from `current`. The template could turn the
-/// section's new value into HAProxy directives.
+/// Compares the spec sections that the template can read with `current`, and reports the first changed section. The
+/// template could turn that section's new value into HAProxy directives.
 fn changed_template_input(spec: &Spec, current: Option<&Spec>) -> Option<Diagnostic> {
     let current = current?;
     let unchanged_by_section = [

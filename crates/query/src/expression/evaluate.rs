@@ -77,7 +77,8 @@ impl<'a> Evaluator<'a> {
         self.budget.charge_steps(1)?;
         let remaining_bytes_before = self.budget.remaining_bytes();
         let value = self.eval_node(expression);
-        // A scalar or an error cannot refer to intermediate values, so their memory is free again. Refund it.
+        // Only a list, map or string can keep the expression's intermediate values alive. After any other result,
+        // those values have been dropped, so return their memory to the budget.
         if !matches!(value, Ok(Value::List(_) | Value::Map(_) | Value::String(_))) {
             self.budget.restore(remaining_bytes_before);
         }
@@ -123,8 +124,8 @@ impl<'a> Evaluator<'a> {
         let binding = scope.find(|(bound_name, _)| *bound_name == name);
         let (_, value) =
             binding.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
-        // Reading an accumulator moves it out of the scope. A clone would share the list, and each append would then
-        // copy it. The move is safe because the loop body reads the accumulator only once.
+        // Reading an accumulator moves its value out of `scope`. If a list accumulator were cloned instead, each append
+        // would copy the shared list. The move is safe because the loop body reads the accumulator only once.
         Ok(match name.starts_with('@') {
             true => std::mem::replace(value, Value::Null),
             false => value.clone(),
@@ -168,7 +169,7 @@ impl<'a> Evaluator<'a> {
     }
 
     fn call(&mut self, call: &'a CallExpr) -> EvalResult {
-        // These operators evaluate their own operands, because they may skip an operand or ignore its error.
+        // These operators may skip an operand or ignore its error, so their operands are not evaluated in advance.
         match (call.func_name.as_str(), call.args.as_slice()) {
             (op::CONDITIONAL, [condition, if_true, if_false]) => {
                 let chosen = if self.eval_bool(condition)? {
@@ -182,7 +183,7 @@ impl<'a> Evaluator<'a> {
                 let decisive = operator == op::LOGICAL_OR;
                 return self.short_circuit(left, right, decisive);
             }
-            // `all` and `exists` use this operator in their loop condition. It treats an error as true.
+            // `all` and `exists` use this operator in their loop condition. It returns true if its operand fails.
             (op::NOT_STRICTLY_FALSE, [value]) => {
                 return match self.eval_bool(value) {
                     Err(EvalError::Failed(_)) => Ok(Value::Bool(true)),
@@ -255,11 +256,12 @@ impl<'a> Evaluator<'a> {
         elements: &[Value],
         accumulator_index: usize,
     ) -> EvalResult {
-        // `all` and `exists` defer an element's error. They discard it if a later element decides the result.
+        // In `all` and `exists`, an error for one element does not stop the loop. The error is reported at the end,
+        // unless a later element decides the result.
         let mut pending_error = None;
         for element in elements {
             self.budget.charge_steps(1)?;
-            // Save the accumulator, because evaluating the condition moves it out of the scope.
+            // Save the accumulator and restore it below, because evaluating the condition moves it out of `scope`.
             let accumulator = self.scope[accumulator_index].1.clone();
             let should_continue = self.eval_bool(&comprehension.loop_cond)?;
             let previous_bool = match accumulator {

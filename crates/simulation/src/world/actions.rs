@@ -12,7 +12,8 @@ use crate::plan::{Action, LastNode, NetworkQuality};
 use crate::rollouts::RolloutCommand;
 
 impl World<'_> {
-    /// Starts the process of `node` unless it is running or is due to join later. A hung disk postpones the start.
+    /// Starts the process of `node`. Does nothing if the process is running, or if the plan lets the node join later.
+    /// If the node's disk is hung, schedules the start for the end of the hang.
     pub(super) fn start(&mut self, node: usize) -> StepResult {
         if self.machines[node].process.is_some() {
             return Ok(());
@@ -97,6 +98,7 @@ impl World<'_> {
         machine.stalled_until.max(machine.disk_hang_ends_at()) <= self.now()
     }
 
+    /// Returns the leader as `node` knows it, or `node` itself if it knows no leader.
     fn forwarding_target(&self, node: usize) -> usize {
         let process = self.machines[node].process.as_ref();
         process.and_then(NodeProcess::leader).unwrap_or(node)
@@ -125,6 +127,7 @@ impl World<'_> {
                 is_forced,
             } => return self.send_write(*node, *kind, *is_forced),
             Action::Rollout { node, command } => return self.send_rollout_command(*node, command),
+            // If `interrupted_write` is 0, power fails now. Otherwise, power fails during the nth disk write from now.
             Action::PowerLoss {
                 node,
                 interrupted_write: 0,
@@ -238,6 +241,7 @@ impl World<'_> {
         let Some(leader) = self.machines.iter().position(is_leader) else {
             return;
         };
+        // `partition(from, to)` drops packets in one direction. Each argument is a bit mask of nodes.
         let leader_mask = 1 << leader;
         if drops_outgoing {
             self.network.partition(leader_mask, !leader_mask);

@@ -3,7 +3,10 @@
 //!
 //! The interfaces are the gRPC protocol, the spec schema and the command line. To record the stored formats, this tool
 //! creates fleets with `hafleet` and archives their files. It then restarts agents from those archives, and records
-//! their responses. The *basic* fleet and the *extended* fleet are archived separately. The latter uses more features.
+//! their responses.
+//!
+//! Three fleets are archived: a *basic* fleet, an *extended* fleet that uses more features, and a fleet that
+//! `hafleet init` created. Responses are recorded for the first two.
 
 #![allow(clippy::expect_used, reason = "a command-line tool for developers")]
 
@@ -29,7 +32,8 @@ const SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["certificate", "list"],
 ];
 
-/// Commands for which later releases must return the same fields and types. `@DIR@` is the restored fleet's directory.
+/// Commands for the basic fleet. Later releases must return the same fields and types, but the values may differ.
+/// `@DIR@` is a placeholder for the directory into which the fleet's archive is extracted.
 const SAME_SHAPE_COMMANDS: [&[&str]; 18] = [
     &["status"],
     &["nodes"],
@@ -114,7 +118,7 @@ fn main() {
         &command_line::accepted_command_lines(&hafleet_binary()),
     );
 
-    // Existing archives are kept, so that a rerun records only the interfaces and responses again.
+    // Keep existing archives. A rerun then updates only the recorded interfaces and responses.
     if !release.path(FLEET_ARCHIVE).is_file() {
         demo_fleet::record_basic(&release.path(FLEET_ARCHIVE));
     }

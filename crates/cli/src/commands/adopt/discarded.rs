@@ -2,8 +2,8 @@
 //!
 //! That command merges the nodes' haproxy.cfg files into one template. Wherever the files disagree, the template has a
 //! *difference*: a conditional with one [`Variant`] for each group of nodes. If a user later imports one node's
-//! original file, the new spec lacks these differences. It also lacks spec sections such as `dns` and `tests`, which a
-//! haproxy.cfg cannot express.
+//! original file, the new spec lacks these differences. The new spec also lacks the sections that a haproxy.cfg cannot
+//! express, such as `dns` and `tests`.
 
 use std::collections::BTreeSet;
 
@@ -32,9 +32,10 @@ pub(crate) fn warnings(current: &Spec, proposed: &Spec) -> Vec<String> {
     warnings.into_iter().flatten().collect()
 }
 
-/// Returns a warning that quotes each difference that `after` removes. A difference that is only edited is omitted.
+/// Returns a warning that quotes each difference that `before` has and `after` lacks. Edited differences do not count.
 fn discarded_differences(before: &MergedTemplate, after: &MergedTemplate) -> Option<String> {
-    // The fleet's nodes are unknown here, so each `else` branch is labelled "other nodes".
+    // `describe_differences` uses `all_nodes` to list the nodes of each `else` branch. The fleet's nodes are unknown
+    // here, so pass an empty set. Each `else` branch is then labelled "other nodes".
     let all_nodes = BTreeSet::new();
     let descriptions = before.describe_differences(&all_nodes);
     let mut discarded = String::new();
@@ -151,8 +152,8 @@ fn digest(file: &SpecFile) -> Option<Digest> {
     inline.or(file.attachment_digest())
 }
 
-/// Returns the names of the sections of `spec` that a haproxy.cfg cannot express ([`Spec::preserved_sections`]),
-/// except `files`.
+/// Returns the names of the sections that `spec` has and that a haproxy.cfg cannot express
+/// ([`Spec::preserved_sections`]). `files` is omitted, because the caller compares each file separately.
 fn section_names(spec: &Spec) -> BTreeSet<&'static str> {
     let sections = [
         ("addresses", !spec.addresses.is_empty()),

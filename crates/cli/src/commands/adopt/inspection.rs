@@ -37,7 +37,7 @@ pub(super) struct Inspection {
     pub(super) files: Vec<PathBuf>,
     /// The joined configuration with the lines in `added` inserted.
     pub(super) text: String,
-    /// The lines that hafleet inserts for hitless reloads. Each group has the number of the original line before it.
+    /// The lines that hafleet inserts for hitless reloads. An entry `(n, lines)` puts `lines` after original line `n`.
     pub(super) added: Vec<(usize, Vec<String>)>,
     /// The version of the running HAProxy.
     pub(super) version: String,
@@ -52,7 +52,7 @@ pub(super) struct Inspection {
     pub(super) remarks: Vec<String>,
     /// The state of each server, or `None` if HAProxy cannot be queried.
     pub(super) servers: Option<ServerStates>,
-    /// The servers in drain or maintenance, as read from the stats page. Empty if a runtime socket was used instead.
+    /// The servers in drain or maintenance, if `servers` came from the stats page. Empty if it came from a socket.
     pub(super) stats_page_states: BTreeMap<String, AdminState>,
 }
 
@@ -183,11 +183,11 @@ impl Inspection {
         )
     }
 
-    /// Validates the configuration as hafleet would render it, and returns the rendered file. If HAProxy rejects it,
-    /// adds a blocker and returns an empty string.
+    /// Validates the configuration as hafleet would render it, and returns the rendered file. If HAProxy rejects the
+    /// file, adds the errors to `blockers` and returns an empty string.
     pub(super) async fn validate(&mut self, config: &Config) -> Result<String, Failure> {
         // For a container, the adoption will create a symlink so that the container's paths resolve on the host.
-        // The symlink does not exist yet, so substitute its target in the configuration.
+        // The symlink does not exist yet, so replace its path in the configuration with the path of its target.
         let text = match &self.files_dir.link {
             Some((link, link_target)) => {
                 let name = |path: &Path| path.display().to_string();

@@ -52,7 +52,8 @@ struct BackupResult {
 
 impl BackupSummary {
     fn new(backup: &Backup) -> Self {
-        // `backup.files` holds the spec's files. If teams have applied parts, one extra entry contains all those parts.
+        // `backup.files` holds the spec's files. If teams have applied parts, it has one extra entry with all parts.
+        // That entry must not be counted as a file.
         let (_, parts_digest) = split_parts(&backup.spec);
         let parts_text = parts_digest.and_then(|digest| backup.files.get(&digest));
         let parts: Option<StoredParts> =
@@ -139,8 +140,8 @@ pub(crate) async fn run(
     })
 }
 
-/// Accepts `path` only if it is missing, empty or an earlier backup. This protects other files, such as the spec or
-/// the backup's decryption key, from being overwritten.
+/// Accepts `path` only if it does not exist, is an empty file or is an earlier backup. This prevents overwriting other
+/// files, such as the spec or the backup's decryption key.
 fn check_destination(path: &Path) -> Result<(), Failure> {
     let Ok(metadata) = path.symlink_metadata() else {
         return Ok(());

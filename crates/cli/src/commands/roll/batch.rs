@@ -1,5 +1,6 @@
-//! Processes one batch of a *roll* (`hafleet backend roll`), which runs a user's command, such as a deployment, for each
-//! server of a backend. The steps are: drain, maintenance, the command, health checks and return to service.
+//! Processes one batch of servers in a *roll* (`hafleet backend roll`). A roll runs a user's command, such as a
+//! deployment, for each server of a backend. Each batch is drained and put into maintenance. The roll then runs the
+//! command, waits for health checks to pass, and returns the servers to service.
 //!
 //! The *journal* file lists the servers that are out of service or done, so that a roll can resume.
 
@@ -45,7 +46,7 @@ impl fmt::Display for ServerFailure {
     }
 }
 
-/// The effect of Ctrl-C on a wait. The roll keeps waiting if it is returning a server to service.
+/// The effect of Ctrl-C on a wait. The waits that return a server to service use `KeepWaiting`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnInterrupt {
     Stop,
@@ -111,7 +112,8 @@ impl Roll<'_> {
     ) -> Result<(), StopReason> {
         let mut newly_drained = Vec::new();
         for server in batch {
-            // Write the journal before draining. Otherwise a crash could leave a drained server that no roll restores.
+            // Write the journal before draining. Otherwise, after a crash, the resumed roll would not know that it had
+            // drained the server, and would never return the server to service.
             let is_newly_out = !self.journal.record.out_of_service.contains(server);
             if is_newly_out {
                 self.journal
@@ -151,7 +153,8 @@ impl Roll<'_> {
     /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Maintenance is
     /// needed because a draining server still receives sticky sessions.
     ///
-    /// Sessions that outlast the drain timeout do not stop the roll. On `Err`, the servers stay out of service.
+    /// Sessions that outlast the drain timeout do not stop the roll. If this method returns `Err` rather than
+    /// `RestoreAndStop`, the servers stay out of service.
     async fn quiesce(&mut self, batch: &[String]) -> Result<QuiesceOutcome, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
@@ -185,7 +188,8 @@ impl Roll<'_> {
             return Ok(QuiesceOutcome::RestoreAndStop(StopReason::Interrupted));
         }
 
-        // After a timeout, sessions may remain open. But the servers must be in maintenance on every load balancer.
+        // The wait may have timed out. Open sessions are acceptable then, but each server must be in maintenance on
+        // every load balancer.
         let snapshot = match self.fleet.snapshot().await {
             Ok(snapshot) => snapshot,
             Err(failure) => {
@@ -214,8 +218,8 @@ impl Roll<'_> {
         Ok(QuiesceOutcome::ReadyForCommands)
     }
 
-    /// Puts the servers in `batch` back in service without running their command. Callers must exclude servers that
-    /// were already out of service when the roll resumed.
+    /// Puts the servers in `batch` back in service without running their command. Pass only servers that this run has
+    /// drained. The command may already have changed a server that an earlier run left out of service.
     async fn restore(&mut self, batch: &[String]) -> Result<(), Failure> {
         for server in batch {
             self.set_state(server, ServerState::Ready).await?;
@@ -378,8 +382,8 @@ impl Roll<'_> {
         })
     }
 
-    /// Finds the `servers` that the user's command has replaced instead of updated, marks them as done, and returns
-    /// them. A server counts as replaced if no load balancer lists it any more.
+    /// Marks each replaced server among `servers` as done, and returns those servers. The user's command may replace a
+    /// server with a new one instead of updating it. A server counts as replaced if no load balancer lists it any more.
     pub(super) async fn complete_replaced(
         &mut self,
         servers: &[String],
@@ -392,7 +396,7 @@ impl Roll<'_> {
         let snapshot = self.fleet.snapshot().await?;
         let mut replaced = Vec::new();
         for server in servers.iter().filter(|server| !snapshot.contains(server)) {
-            // Clear the override, which would otherwise apply to a new server with the same name.
+            // Clear the drain or maintenance state. It would otherwise apply to a new server with the same name.
             self.set_state_if_present(server, ServerState::Ready)
                 .await?;
             self.mark_done(server)?;
@@ -402,8 +406,8 @@ impl Roll<'_> {
         Ok(replaced)
     }
 
-    /// Waits until one new server is up for each `replaced` server. The new servers then count when the roll checks
-    /// that enough servers would stay in service during the next batch.
+    /// Waits until one new server is up for each `replaced` server. Before the next batch, the roll checks that enough
+    /// servers would stay in service. The new servers must be up to count in that check.
     async fn wait_for_replacements(
         &mut self,
         replaced: &[String],
@@ -526,8 +530,8 @@ fn reason_not_healthy(snapshot: &BackendSnapshot, server: &str) -> Option<String
             in_maintenance.join(", ")
         ));
     }
-    // `failing_on` lists each load balancer on which the server's health counter is below its maximum. After
-    // maintenance, the counter needs several successful checks to get there. The message therefore avoids "failing".
+    // `failing_on` lists each load balancer on which the server's health counter is below its maximum. That is normal
+    // just after maintenance, until several checks have passed. The message therefore does not report a failure.
     let pending = snapshot.failing_on(server).join(", ");
     (!pending.is_empty()).then(|| format!("has not passed enough health checks on {pending}"))
 }

@@ -1,4 +1,7 @@
 //! The leader's control loop for ACME certificates.
+//!
+//! Each iteration of the loop is a *round*. A round asks the ACME scheduler what is due, starts background tasks such
+//! as certificate orders, and stores the results of finished tasks in the secrets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,11 +27,13 @@ use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
 use crate::conditions::ConditionReporter;
 
-/// Changes wake the loop immediately. The interval only serves to notice renewals that have become due.
+/// The loop's default interval and error backoff. A change to a document wakes the loop immediately, so the interval is
+/// needed only to notice renewals that have become due.
 pub const SCHEDULE: Schedule = Schedule::every_ms(20_000).backoff_ms(1_000, 60_000);
 /// The interval between rounds while a certificate is due, so that checks and retries start on time.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The problems that this controller can report in the node's status.
 const CONDITIONS: &[NodeCondition] = &[
     NodeCondition::CertificatesNotIssued,
     NodeCondition::RenewalsFailing,
@@ -53,8 +58,9 @@ pub struct AcmeController {
     /// Watched because the overrides record whether the fleet is on hold after a restore.
     overrides: watch::Receiver<Option<Arc<Document>>>,
     had_quorum: bool,
-    /// The last term of this node that a quorum confirmed.
+    /// The last term in which a quorum confirmed this node as the leader.
     confirmed_term: Option<Term>,
+    /// The scheduler and the running tasks. They are discarded when the term ends.
     term_state: Option<TermState>,
     /// The time of the next round while the scheduler has work. If `None`, the next round follows [`SCHEDULE`].
     next_round: Option<Instant>,
@@ -169,8 +175,8 @@ impl AcmeController {
             |name: &&String| spec.certificates.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_in_spec(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
-            // Store the request before starting the order. Otherwise the scheduler could find the stored request while
-            // that order runs, mistake it for a new request, and place a second order.
+            // Store the request in the secrets before `expedite` starts the order. If the request were stored later,
+            // the scheduler would see it as a second request, and would place a second order.
             None => self.store_renewal_request(&names, revoke, author).await,
         };
         if result.is_ok() {
@@ -236,8 +242,8 @@ impl LeaderTask for AcmeController {
             self.step_down();
             return Outcome::Idle("the fleet has no spec");
         };
-        // A fleet is on hold after a restore from a backup. The original fleet may still be running. If both placed
-        // orders, they would share the ACME account, the CA's rate limits and the challenge records.
+        // A fleet that was restored from a backup is on hold, because the original fleet may still be running. The
+        // restored fleet places no orders: it shares the original's ACME account, rate limits and challenge records.
         if self.writer.fleet.is_on_hold() {
             self.step_down();
             return Outcome::Idle("the fleet is on hold");
@@ -247,7 +253,8 @@ impl LeaderTask for AcmeController {
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let state_of_term = self.term_state.take().filter(|state| state.term == term);
-        // A new `TermState` deletes earlier leaders' challenge records, so a quorum must first confirm the term (I21).
+        // A new `TermState` deletes the challenge records of earlier leaders. A quorum must therefore confirm the term
+        // first (invariant I21).
         let needs_confirmation = !loaded.spec.certificates.is_empty();
         if needs_confirmation && self.confirmed_term != Some(term) {
             if !self.cluster.confirm_term(term).await {
@@ -266,7 +273,7 @@ impl LeaderTask for AcmeController {
         outcome.unwrap_or_else(Outcome::Failed)
     }
 
-    /// Stops all orders. `lead` also calls this method if there is no spec or the fleet is on hold.
+    /// Stops all orders. Besides a loss of leadership, this also happens if there is no spec or the fleet is on hold.
     fn step_down(&mut self) {
         self.term_state = None;
         self.conditions.update(&BTreeMap::new());

@@ -1,4 +1,4 @@
-//! Validation of the `certificates` section.
+//! Validation of the `certificates` section. Each entry is an *order* for a certificate from an ACME CA.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -64,8 +64,8 @@ impl Validator<'_> {
         self.check_acme_cas(path, &order.issuers);
     }
 
-    /// Checks `zone` and `provider`, which specify where DNS-01 challenge records are written. `zones` holds the zones
-    /// in `dns.records`.
+    /// Checks the order's `zone` and `provider`, which specify where DNS-01 challenge records are written. The argument
+    /// `zones` lists the zones that the spec uses in `dns.records`.
     fn check_challenge_zone(
         &mut self,
         path: &str,
@@ -85,8 +85,8 @@ impl Validator<'_> {
             }
         }
 
-        // Without `zone`, a zone in `dns.records` must contain the first entry of `names`. The other entries are not
-        // checked, because they can delegate their challenges to that zone with a CNAME.
+        // If the order sets no `zone`, its first name must be in one of `zones`. The other names are not checked,
+        // because a CNAME record can redirect their challenges to the first name's zone.
         if uses_dns_challenge
             && order.zone.is_none()
             && let Some(first_name) = order.names.first()
@@ -116,7 +116,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks `name`, which binds use to refer to the certificate. It defaults to the first entry of `names`.
+    /// Checks the order's `name`, by which a `bind` refers to the certificate. The default is the first of `names`.
     fn check_certificate_name(&mut self, path: &str, order: &CertificateOrder) {
         let name = order.name();
         if order.names.is_empty() && order.name.is_none() {

@@ -1,8 +1,8 @@
 //! Verifies that draining and then removing a server loses no requests.
-//! HAProxy is managed by a *helper* process instead of a full agent.
+//! Instead of a full agent, a *helper* process manages HAProxy and applies the specs that the benchmark sends to it.
 //!
-//! The benchmark fills a slow server with requests, then drains and removes the server while they are in flight. Those
-//! requests must complete on that server, and all later requests must reach the remaining server.
+//! The benchmark sends requests to a slow server named `leaving`. While they are in flight, it drains and then removes
+//! that server. Those requests must complete on `leaving`, and all later requests must reach the server `staying`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -60,8 +60,8 @@ fn drain_and_remove() -> Result<(u64, String), String> {
         ("leaving", LEAVING_ADDRESS.into(), 100),
         ("staying", STAYING_ADDRESS.into(), 0),
     ]);
-    // `staying` now accepts requests. `leaving` keeps its weight, so that only the drain can keep new requests away
-    // from it.
+    // During the drain, `staying` accepts requests. `leaving` keeps its weight, so that the drain alone must stop new
+    // requests from reaching `leaving`.
     let draining_spec = spec(&[
         ("leaving", LEAVING_ADDRESS.into(), 100),
         ("staying", STAYING_ADDRESS.into(), 100),
@@ -121,6 +121,7 @@ fn drain_and_remove() -> Result<(u64, String), String> {
     Ok((lost as u64, note))
 }
 
+/// Returns a spec with one backend. Each server is given as `(name, address, weight)`.
 fn spec(servers: &[(&str, SocketAddr, u16)]) -> String {
     let servers = servers.iter().map(|(name, endpoint, weight)| {
         let (address, port) = (endpoint.ip(), endpoint.port());
