@@ -9,7 +9,7 @@ use hickory_resolver::proto::rr::{RData, RecordType};
 use crate::error::NameFailure;
 use crate::resolver::Resolver;
 
-/// The timeout for checking all names. Giving up is safe, because the CA checks the records itself.
+/// The timeout for checking all names. After a timeout the order proceeds, which is safe because the CA checks too.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The properties of an order that a CAA record can restrict.
@@ -26,7 +26,7 @@ pub(crate) struct CaaContext<'a> {
 /// The lower-case tag and the value of a CAA record.
 type Property = (String, String);
 
-/// Returns the `names` whose CAA records forbid issuance. Lookup failures and timeouts count as permission.
+/// Returns the `names` whose CAA records forbid issuance. A name whose lookup fails or times out counts as permitted.
 pub(crate) async fn forbidden_names(
     names: &BTreeSet<String>,
     context: &CaaContext<'_>,
@@ -90,7 +90,8 @@ async fn lookup(resolver: &Resolver, name: &str) -> Option<Vec<Property>> {
     Some(properties.collect())
 }
 
-/// Checks that the CAA records of the domain `owner` permit issuance. For a wildcard, `issuewild` overrides `issue`.
+/// Checks that `properties`, the CAA records of the domain `owner`, permit issuance. For a wildcard name, any
+/// `issuewild` records are used instead of the `issue` records.
 fn evaluate(
     owner: &str,
     properties: &[Property],

@@ -7,9 +7,9 @@ use serde::Deserialize;
 use crate::error::{AcmeError, AcmeErrorKind, MAX_MESSAGE_LEN, NameFailure};
 use crate::validation::Identifier;
 
-/// Phrases that identify a rate limit on domain names. RFC 8555 gives all rate limits the same problem type, so only
-/// the message shows a limit's scope. These phrases take precedence over [`ACCOUNT_LIMIT_PHRASES`], because the message
-/// for a limit on names may also mention the account.
+/// Phrases that identify a rate limit on individual domain names. RFC 8555 gives all rate limits the same problem type,
+/// so only the message shows whether a limit applies to names or to the account. These phrases take precedence over
+/// [`ACCOUNT_LIMIT_PHRASES`], because the message for a limit on names may also mention the account.
 const NAME_LIMIT_PHRASES: [&str; 2] = ["too many certificates", "failed authorizations"];
 /// Phrases that identify a rate limit on the whole account.
 const ACCOUNT_LIMIT_PHRASES: [&str; 7] = [
@@ -29,7 +29,7 @@ const DEACTIVATION_PHRASES: [&str; 3] = ["deactivated", "revoked", "not valid"];
 pub(crate) struct Problem {
     r#type: Option<String>,
     detail: Option<String>,
-    /// With `userActionRequired`, the URL of instructions for the user.
+    /// If the type is `userActionRequired`, the URL of instructions for the user.
     instance: Option<String>,
     /// The domain name or IP address that a subproblem refers to.
     identifier: Option<Identifier>,
@@ -85,8 +85,8 @@ impl Problem {
         match self.short_type() {
             "rateLimited" if mentions(&NAME_LIMIT_PHRASES) => AcmeErrorKind::RateLimited,
             "rateLimited" if mentions(&ACCOUNT_LIMIT_PHRASES) => AcmeErrorKind::AccountRateLimited,
-            // Assume that an unknown limit applies to the names: blocking the whole account by mistake would delay
-            // renewals.
+            // Assume that an unrecognized limit applies only to this order's names. Blocking the whole account by
+            // mistake would delay the renewal of other certificates.
             "rateLimited" => AcmeErrorKind::RateLimited,
             "unauthorized" if mentions(&["account"]) && mentions(&DEACTIVATION_PHRASES) => {
                 AcmeErrorKind::AccountDeactivated
@@ -121,8 +121,8 @@ pub(crate) fn deactivated_error(detail: &str) -> AcmeError {
     AcmeError::new(AcmeErrorKind::AccountDeactivated, message)
 }
 
-/// Returns the error for names that the CA has *paused*: it rejects their orders until a user opens `link`.
-/// The error omits the CA's own message, because that message is written for clients that do not handle pausing.
+/// Returns the error for *paused* names. The CA rejects all orders for such names until a user opens `link`. The error
+/// replaces the CA's own message, which is written for users of ACME clients that do not recognize pausing.
 fn paused_error(link: &str) -> AcmeError {
     AcmeError {
         // Set the message directly, because `AcmeError::new` could truncate the link. `unpause_link` has checked that

@@ -64,7 +64,8 @@ fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)>
     })
 }
 
-/// Returns the arguments of each `hafleet` command in a shell line. Skips other uses, such as `journalctl -u hafleet`.
+/// Returns the arguments of each `hafleet` command in a shell line. Skips the word `hafleet` where it is not a command,
+/// as in `journalctl -u hafleet`.
 fn hafleet_invocations(line: &str) -> Vec<Vec<String>> {
     let line = line.replace(';', " ; ");
     let words = shlex::split(&line).unwrap_or_default();
@@ -136,7 +137,8 @@ fn commands_in_code_blocks_parse() {
     assert!(count > 80, "only {count} commands were found");
 }
 
-/// Returns the first unknown subcommand or option in `synopsis`, which may contain `a|b` and `[--flag]`.
+/// Returns the first subcommand or option in `synopsis` that the CLI does not have. `synopsis` is a `hafleet` command
+/// line, which may contain alternatives (`a|b`) and optional arguments (`[--flag]`).
 fn find_unknown_word(synopsis: &str) -> Option<String> {
     let mut command = Cli::command();
     command.build();
@@ -147,7 +149,7 @@ fn find_unknown_word(synopsis: &str) -> Option<String> {
         let names: Vec<_> = word.split('|').collect();
         let subcommands = names.iter().map(|name| command.find_subcommand(name));
         match subcommands.collect::<Option<Vec<_>>>() {
-            // Every subcommand in `a|b` exists. Check the remaining words against the first subcommand.
+            // All of the word's alternatives are subcommands. Check the remaining words against the first of them.
             Some(subcommands) => command = subcommands.into_iter().next()?,
             None if command.has_subcommands() => return Some(word.to_owned()),
             // The word is a positional argument.

@@ -1,16 +1,19 @@
 //! The leader election state machine.
 //!
-//! A node is *eligible* unless it is *unfit*, which means that it reports a reason why it must not lead. Among live and
-//! eligible nodes, the claim with the highest term wins, and ties go to the lowest node ID. If no live node has a
-//! claim, the eligible node with the lowest ID claims a new term. It first waits for the *election delay*, in case the
-//! leader is only slow. Leadership is sticky: a joining node with a lower ID does not preempt the leader.
+//! A node is *unfit* if it reports a reason why it must not lead. All other nodes are *eligible*. Among live and
+//! eligible nodes, the claim with the highest term wins, and ties go to the lowest node ID. Leadership is sticky: a
+//! joining node with a lower ID does not preempt the leader.
+//!
+//! A *vacancy* is a period in which no live node has a claim. During a vacancy, the nodes wait for the *election
+//! delay*, in case the leader is only slow. The eligible node with the lowest ID then claims a new term.
 //!
 //! Two leaders can coexist briefly, or for the duration of a partition. Documents and DNS fencing tolerate that, and no
 //! code may assume a single leader. The guarantee is that terms only increase (invariant I1): a term is durable before
 //! it is claimed, and each claim exceeds every term seen so far, including those of dead nodes.
 //!
 //! A node skips the election delay if a stopping leader names it as successor. It also skips the delay after a
-//! successful *succession attempt*, in which a quorum confirms that no leader is reachable and promises it a new term.
+//! successful *succession attempt*. In such an attempt, the node asks a quorum to confirm that no leader is reachable,
+//! and to promise a new term to the node.
 //!
 //! A node has *stalled* if it did not run for a while, such as in a paused VM. It is *settling* for a short time after
 //! a start or a stall, because its observations of its peers may be incomplete or stale.
@@ -50,7 +53,7 @@ pub struct ElectionPeer {
     pub is_responsive: bool,
     /// The node to which the peer wants to hand over leadership.
     pub successor: Option<NodeId>,
-    /// The time at which the connection to the peer broke. `None` if the peer is connected again or never was.
+    /// The time at which the connection to the peer broke. `None` if the peer is connected, or was never connected.
     pub unreachable_since: Option<Instant>,
 }
 
@@ -61,8 +64,8 @@ pub struct Observation {
     pub unfit_reason: Option<String>,
     /// The highest term seen anywhere, including the persisted term.
     pub highest_term: Term,
-    /// Whether every seed and known member is connected and has reported its claim, if any. In that case, this node
-    /// cannot have overlooked a leader. Also true if this node has no seeds and knows no members.
+    /// Whether every seed and known member is connected and has reported whether it claims leadership. If so, this node
+    /// cannot have overlooked a leader. The value is also true if this node has no seeds and knows no members.
     pub have_all_responded: bool,
     /// Whether more than half of the known nodes, including this one, are connected and have reported whether they
     /// claim leadership. Those nodes relay the leader's heartbeats to this node.
@@ -73,7 +76,8 @@ pub struct Observation {
 pub enum Role {
     Leader(Term),
     Follower(NodeId, Term),
-    /// No leader is known yet, or this node is about to claim or resume leadership. The API reports `ROLE_SETTLING`.
+    /// No leader is known yet, or this node is about to claim or resume leadership. The API calls this role
+    /// `ROLE_SETTLING`, whether or not the node has recently started or stalled.
     Undecided {
         reason: &'static str,
     },
@@ -104,7 +108,7 @@ pub struct Leadership {
     succession_timer: SuccessionTimer,
     /// The term that a quorum has promised to this node, to be claimed at the next step.
     promised_term: Option<Term>,
-    /// The start of the current *vacancy*, the period in which no live node claims leadership.
+    /// The start of the current vacancy, if any.
     vacant_since: Option<Instant>,
     /// The end of the settling period after startup.
     startup_ends_at: Instant,
@@ -191,8 +195,8 @@ impl Leadership {
             return Some(observation.highest_term.next());
         }
 
-        // If a leader appeared during the succession attempt, do not replace it. When that leader learns of
-        // `promised_term`, it claims a higher term and continues to lead.
+        // If a leader appeared during the succession attempt, do not replace it. The quorum's promises do not block
+        // that leader for long: when it learns of `promised_term`, it claims a higher term and continues to lead.
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
@@ -285,8 +289,9 @@ impl Leadership {
         if self.claim.is_some() && gap < self.timing.gossip_interval * 2 {
             return;
         }
-        // Distrust the observations for `recovery_delay`, to learn of any leader that was elected during the stall. If
-        // the stall lasted under three gossip intervals, no peer has declared this node dead, so a short wait suffices.
+        // Distrust the observations for `recovery_delay`. This allows time to learn of a leader that was elected during
+        // the stall. If the stall lasted under three gossip intervals, no peer has declared this node dead, so a short
+        // wait suffices.
         let is_short = gap < self.timing.gossip_interval * 3;
         let recovery_delay = if is_short {
             self.timing.fast_election_delay
@@ -294,7 +299,7 @@ impl Leadership {
             self.timing.election_delay
         };
         self.stale_until = self.stale_until.max(Some(now + recovery_delay));
-        // Restart any vacancy, because this node could not have seen a claim during the stall.
+        // Time the vacancy from now, because this node may have missed a claim during the stall.
         if self.vacant_since.is_some() {
             self.vacant_since = Some(now);
         }
@@ -383,7 +388,8 @@ impl Leadership {
 
     /// Returns the number of live, eligible peers with a lower ID, which get to claim before this node.
     ///
-    /// A settling peer would claim much later than this node, so it is counted only in these two cases:
+    /// A settling peer normally has a much longer election delay than this node, so this node does not wait for it. A
+    /// settling peer is counted only in these two cases:
     ///
     /// - All nodes have responded, which lets even a settling peer claim early.
     /// - This node was also settling during the vacancy, as in a newly started fleet.
@@ -412,14 +418,14 @@ impl Leadership {
         vacant_since: Instant,
         observation: &Observation,
     ) -> (Instant, &'static str) {
-        let (delay, reason) = self.vacancy_delay(now, observation);
+        let (delay, reason) = self.base_election_delay(now, observation);
         let due = vacant_since + delay;
         let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
-        // A majority cannot reach the leader, so the shorter `unreachable_delay` applies. It starts when this node's
-        // connection broke, which may be long before the leader failed. Therefore also wait until the vacancy has
-        // lasted for half of that delay.
+        // A majority cannot reach the leader, so the shorter `unreachable_delay` applies. That delay counts from when
+        // this node lost its connection to the leader. The connection may have broken long before the leader failed,
+        // so the delay may already be over. The vacancy must therefore also have lasted for half of the delay.
         let unreachable_delay = self.timing.unreachable_election_delay;
         let early_due =
             (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
@@ -432,10 +438,12 @@ impl Leadership {
         }
     }
 
-    /// Returns the time at which the last leader became unreachable, but only if a majority cannot reach it either.
+    /// Returns the time at which this node lost its connection to the last leader. Returns `None` unless a majority
+    /// cannot reach that leader.
     ///
-    /// Connected peers relay the leader's heartbeats. If a majority is connected and no heartbeats arrive, those peers
-    /// receive none either. Returns `None` while this node is settling, because its observations are incomplete.
+    /// Connected peers relay the leader's heartbeats. Suppose that this node is connected to a majority and receives no
+    /// heartbeats. Then no node in that majority receives any. A settling node cannot draw this conclusion, because its
+    /// observations are incomplete.
     fn leader_unreachable_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
         if self.is_settling(now) || !observation.is_majority_connected {
             return None;
@@ -453,7 +461,11 @@ impl Leadership {
     }
 
     /// Returns the election delay and the reason for it. [`Self::election_delay_end`] may shorten this delay.
-    fn vacancy_delay(&self, now: Instant, observation: &Observation) -> (Duration, &'static str) {
+    fn base_election_delay(
+        &self,
+        now: Instant,
+        observation: &Observation,
+    ) -> (Duration, &'static str) {
         let leader_presence = self
             .find_last_leader(observation)
             .map(|leader| leader.presence);
@@ -477,7 +489,7 @@ impl Leadership {
             );
         }
         if matches!(leader_presence, Some(Presence::Gone | Presence::Live)) {
-            // The leader has exited (`Gone`) or stepped down (`Live` without a claim), so it cannot merely be slow.
+            // The leader has exited (`Gone`) or stepped down (`Live` without a claim). It is therefore not just slow.
             return (
                 self.timing.fast_election_delay,
                 "the leader is gone; electing a new leader",

@@ -1,8 +1,11 @@
 //! Persistent outgoing connections to peers, called *links*, one per address.
 //!
-//! Each link carries gossip and shares its channel with all other RPCs to the peer. Links also detect a process exit
-//! immediately: the stream closes, and the reconnection is refused. A small fleet is a full mesh. In a large fleet,
-//! most nodes link to only a few peers, mainly those with nearby IDs, called *neighbours* (see `peer_set`).
+//! Each link carries a gossip stream, and shares its gRPC channel with all other RPCs to the peer. A link also detects
+//! immediately that the peer's process has exited: the stream closes, and the reconnection is refused.
+//!
+//! A small fleet is a full mesh. In a large fleet, most nodes link to only a few peers, mainly those with nearby IDs,
+//! called *neighbours* (see `peer_set`). There, `route_frame` may redirect or drop a gossip message. A *push* is a
+//! gossip message that must reach one specific peer, so `route_frame` neither redirects nor drops it.
 
 mod runner;
 
@@ -39,12 +42,13 @@ const QUEUE_LEN: usize = 16;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// The time after which a peer counts as unreachable if the first connection attempt is still pending.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// An *introduction* is a gossip exchange that this node starts with a peer that is connected, but still unknown to
-/// the gossip library. This is the delay before the first retry.
+/// The delay before an *introduction* is first retried. An introduction is a push to a connected peer that the gossip
+/// library does not know yet.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
 const MAX_INTRODUCTIONS_PER_CALL: usize = 8;
-/// How long an unneeded link stays open. The peer may still need it, if the two nodes disagree on the membership.
+/// How long a link stays open after it was last needed. If two nodes disagree on the membership, the peer may still
+/// need a link that this node no longer needs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -89,9 +93,9 @@ struct LinkTable {
     local_addresses: HashSet<SocketAddr>,
     /// The peers to which this node should be connected.
     peers: PeerSet,
-    /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
+    /// The addresses of all peers, for RPCs to peers without a link. Empty in a full mesh.
     peer_addresses: HashMap<NodeId, SocketAddr>,
-    /// The peers marked for a *push*: the next frame to such a peer is never redirected or dropped by `route_frame`.
+    /// The peers that are marked for a push. The next frame to such a peer is the push.
     pending_pushes: HashSet<SocketAddr>,
     /// The peers that gossip with this node, but to which this node has no link.
     unlinked_peers: HashSet<SocketAddr>,
@@ -225,10 +229,10 @@ impl Links {
         }
     }
 
-    /// Keeps the links to `addresses`, and closes other links that have failed.
+    /// Closes unneeded links. The links to `addresses` always stay open.
     ///
-    /// Any other link that is connecting or connected stays open, because its peer may be joining the fleet. In a large
-    /// fleet, such a link is closed after [`IDLE_TIMEOUT`] without use.
+    /// Any other link is closed if it has failed. While it is connecting or connected, it stays open, because its peer
+    /// may be joining the fleet. A large fleet also closes such a link after [`IDLE_TIMEOUT`] without use.
     pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
         let is_full_mesh = table.peers.is_all();
@@ -314,8 +318,8 @@ impl Links {
         self.table.lock().local_addresses.clone()
     }
 
-    /// Returns a channel for RPCs to `node`, preferably that of its link. If no link has a channel, a node in a large
-    /// fleet creates a channel that connects on first use. In a full mesh, this method returns `None` instead.
+    /// Returns the channel of the link to `node`, for RPCs. Without such a channel, the result depends on the fleet
+    /// size. In a large fleet, returns a lazy channel, which connects on first use. In a full mesh, returns `None`.
     pub(crate) fn channel(&self, node: &NodeId) -> Option<Channel> {
         let table = self.table.lock();
         let mut links = table
@@ -387,9 +391,9 @@ impl LinkTable {
 
     /// Returns the actual recipient of a frame that the gossip library addressed to `to`, or `None` to drop the frame.
     ///
-    /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Replies and pushes always go to `to`. A
-    /// `Syn` can go to any peer, so it is redirected to a neighbour if there is no link to `to`. `Syn` frames grow with
-    /// the fleet, so a very large fleet sends only a random sample of them.
+    /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Replies and pushes always go to `to`. For
+    /// any other `Syn`, one peer is as good as another, so it is redirected to a neighbour if there is no link to `to`.
+    /// The size of a `Syn` grows with the fleet, so a very large fleet drops a random fraction of them.
     fn route_frame(&mut self, to: SocketAddr, is_syn: bool) -> Option<SocketAddr> {
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             // This node links to every peer, so it neither samples nor redirects frames.

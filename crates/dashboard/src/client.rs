@@ -1,5 +1,5 @@
-//! The gRPC client of one dashboard user, and the [`Cache`] that limits how often open pages query the fleet. The client
-//! uses one connection to any agent, and reconnects after a failure.
+//! The gRPC client of one dashboard user, and the [`Cache`] that limits how often the open browser pages query the
+//! fleet. The client uses one connection to any agent, and reconnects after a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time for which a snapshot is cached, regardless of the number of open pages.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
 /// Added to [`SNAPSHOT_TTL`] for each server on each node, because large fleets are expensive to query. For example,
-/// 50 nodes with 200 servers each add 7.5 s.
+/// with 50 nodes and 200 servers per node, the TTL grows by 7.5 s.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
 /// The time for which the nodes' traffic samples ([`Activities`]) are cached.
@@ -144,7 +144,7 @@ impl FleetClient {
         let status_call =
             self.call(|mut admin| async move { admin.get_status(v1::GetStatusRequest {}).await });
         let (status, overview) = tokio::join!(status_call, self.overview());
-        // Without statistics, pages still show the status.
+        // Ignore a failure to fetch the statistics, so that pages can still show the status.
         let overview = overview.unwrap_or_default();
         let fetched_at = Instant::now();
         let mut status = status?;
@@ -223,7 +223,8 @@ impl FleetClient {
         Ok(routing)
     }
 
-    /// Lists the connected agent's blocklist. Unless `min_revision` is empty, the agent first waits briefly for it.
+    /// Returns the connected agent's blocklist. If `min_revision` is not empty, the agent first waits briefly until it
+    /// has that revision of the blocklist.
     pub(crate) async fn blocks(
         &self,
         min_revision: &str,

@@ -1,4 +1,5 @@
-//! Tests how the composer renders overrides, and how it falls back to earlier endpoints. Uses a real HAProxy binary.
+//! Tests the composer, which computes the desired HAProxy configuration from the documents. The tests cover overrides,
+//! and the fallback to an earlier revision of the endpoints. They use a real HAProxy binary.
 
 use hafleet_model::DocumentKind;
 use hafleet_model::spec::{SpecPermission, check_proposal, load};
@@ -71,7 +72,7 @@ async fn overrides_are_rendered_until_they_expire() {
     assert!(composer.compose(&spec).is_ok());
     assert_eq!(composer.desired().unwrap().rendered.body(), body);
 
-    // An expired override is not rendered. This override expired 2 ms after the Unix epoch.
+    // An expired override is not rendered. An `until_ms` of 2 is in 1970.
     node.write(DocumentKind::Overrides, &overrides_json(2))
         .await;
     assert!(composer.compose(&spec).is_ok());
@@ -163,8 +164,8 @@ async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
             message.contains(&revision) && message.contains("balance"),
             "{message}"
         );
-        // Once the rejections are cleared, the newest endpoints are tried again. The control loop clears them after a
-        // backoff.
+        // The composer remembers the rejected revision. In production, the control loop clears that record after a
+        // backoff. The composer then tries the newest endpoints again.
         composer.clear_rejections();
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s2"]);

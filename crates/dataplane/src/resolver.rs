@@ -71,7 +71,8 @@ impl HostResolver {
         update_cache(&self.cache, results, self.running_addresses()).await;
     }
 
-    /// Returns the addresses of the running HAProxy's servers, by server name.
+    /// Returns the addresses of the running HAProxy's servers, by server name. If an instance was registered by host
+    /// name, that host name is also its server name.
     async fn running_addresses(&self) -> BTreeMap<String, IpAddr> {
         let with_info = false;
         let response = self
@@ -108,7 +109,7 @@ async fn update_cache(
         true => running_addresses.await,
         false => BTreeMap::new(),
     };
-    // Update the cache in place, because other tasks resolve names concurrently.
+    // Modify only these names' entries, because other tasks may be adding entries concurrently.
     cache.send_if_modified(|cache| {
         let mut has_changed = false;
         for (name, addresses) in results {
@@ -160,7 +161,7 @@ impl ResolverLoop {
 }
 
 impl Reconcile for ResolverLoop {
-    // Earlier releases exposed this loop under the name `places`, so the name cannot change.
+    // Earlier releases reported this loop as `places`. The name stays for compatibility.
     const NAME: &'static str = "places";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
@@ -168,7 +169,8 @@ impl Reconcile for ResolverLoop {
             return Outcome::Idle("the fleet has no spec yet");
         };
         let names = host_names(&spec.spec);
-        // Do not notify subscribers, because dropping an unused name does not change the configuration.
+        // Drop the names that the spec no longer uses. Returning `false` notifies no subscriber, because HAProxy's
+        // configuration is unaffected.
         self.resolver.cache.send_if_modified(|cache| {
             cache.retain(|name, _| names.contains(name));
             false
@@ -195,7 +197,8 @@ mod tests {
         };
         let reports = [
             report("new", "192.0.2.1:7440", Some(&[7440, 7000])),
-            // An old agent reports no ports, so the port of its address and the default ports (such as 7443) count.
+            // An old agent reports no ports. It is assumed to use the port in its address (7450) and the default ports,
+            // such as 7443.
             report("old", "192.0.2.2:7450", None),
         ];
         let ports = AgentPorts::from_reports(&reports);

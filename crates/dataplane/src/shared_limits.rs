@@ -1,5 +1,5 @@
-//! Divides fleet-wide connection limits of servers among the load balancers. For example, a limit of 100 gives each of
-//! four load balancers 25 connections. Each node computes its share from its own view of the membership.
+//! Divides a server's fleet-wide connection limit among the load balancers. For example, with a limit of 100 and four
+//! load balancers, each *share* is 25 connections. Each node computes its share from its own view of the membership.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,7 +19,7 @@ const NO_COUNT: u32 = 0;
 pub struct SharedLimits {
     view: watch::Receiver<Arc<View>>,
     overrides: OverridesCache,
-    /// The number of load balancers when the fleet last had a leader, or `NO_COUNT` if this agent has seen no leader.
+    /// The last count that was taken while the fleet had a leader, or `NO_COUNT` if this agent has not seen a leader.
     count_with_leader: Arc<AtomicU32>,
     /// The number of load balancers when [`Self::changed`] last returned.
     notified_count: u32,
@@ -71,7 +71,7 @@ impl SharedLimits {
     /// Warns about limits in `spec` that are lower than the number of load balancers.
     pub fn warnings(&self, spec: &Spec) -> Vec<Diagnostic> {
         let share_count = self.share_count();
-        // `limit.fleet` is the fleet-wide limit. With `split: false`, it is not divided and cannot be too low.
+        // `limit.fleet` is the fleet-wide limit. A limit with `split: false` is not divided, so it cannot be too low.
         let too_low = spec
             .shared_limits()
             .filter(|(_, limit)| limit.split && limit.fleet < share_count);
@@ -102,11 +102,13 @@ fn count_and_remember(
     current
 }
 
-/// Counts this node and the other load balancers in service. Skips *witnesses*, which only vote and run no HAProxy.
+/// Counts the load balancers that share the limits. *Witnesses*, which only vote and run no HAProxy, never count.
 ///
-/// Without a leader, the view is unreliable, so the `previous` count is returned. An agent that has just started has no
-/// previous count, and must not take a whole limit for itself. That agent counts every known load balancer, live or
-/// not. It also counts the unreached *seeds* (peer addresses in `agent.toml`).
+/// - With a leader, counts this node and the other load balancers that are in service.
+/// - Without a leader, the view is unreliable, so the `previous` count is returned.
+/// - An agent that has just started may have neither a leader nor a previous count. To avoid taking too large a share,
+///   it counts every known load balancer, live or not, and every *seed* (a peer address in `agent.toml`) that it has
+///   not reached.
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let load_balancers = view
         .members
@@ -186,7 +188,7 @@ mod tests {
             count_in_service(&view(with_leader, &others_dead), none_drained, 4),
             1
         );
-        // Without a leader, the previous count applies. If there is none, the four members and the seed all count.
+        // Without a leader, the previous count applies. Without a previous count, all four members and the seed count.
         assert_eq!(
             count_in_service(&view(None, &others_dead), none_drained, 4),
             4

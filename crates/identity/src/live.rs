@@ -42,7 +42,7 @@ pub(crate) struct KeyMaterial {
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// The credentials that handshakes use. Listeners and connections hold them, so they can outlive `Credentials`.
+/// The state that TLS handshakes read. Listeners and connections each hold an `Arc`, so it can outlive `Credentials`.
 #[derive(Debug)]
 pub(crate) struct LiveCredentials {
     fleet: FleetName,
@@ -110,8 +110,8 @@ impl LiveCredentials {
         state.rebuild_trust(&self.fleet);
     }
 
-    /// Sets the certificates that claim to be fleet-wide intermediate CAs. [`TrustStore::new`] evaluates them, along
-    /// with the CAs in the local certificate's chain.
+    /// Sets the certificates that claim to be fleet-wide intermediate CAs. [`TrustStore::new`] decides which of them to
+    /// trust. It also considers the CAs in the local certificate's chain.
     pub(crate) fn set_intermediates(&self, intermediates: Vec<CertificateDer<'static>>) {
         let mut state = self.state.write();
         if state.intermediates != intermediates {
@@ -152,7 +152,7 @@ impl LiveCredentials {
     }
 
     /// Registers a connection and returns its guard. The guard closes the connection when a certificate in the peer's
-    /// `chain` is revoked. Revoking the fleet-wide intermediate CA that signed one of them has the same effect.
+    /// `chain` is revoked, or when the fleet-wide intermediate CA that signed such a certificate is revoked.
     ///
     /// A user's connection also closes when the user's certificate expires. A node's connection stays open after
     /// expiry. Otherwise, failed renewals could disconnect enough nodes for the fleet to lose its quorum.
@@ -162,7 +162,7 @@ impl LiveCredentials {
             .register(self.trust().revocation_keys(chain));
         let remaining = chain.first().and_then(user_certificate_time_left);
         guard.expiry = remaining.map(|remaining| Box::pin(tokio::time::sleep(remaining)));
-        // A CRL may have arrived between the handshake and the registration. `add_crl` handles later CRLs.
+        // Check again, because a CRL may have arrived since the handshake. `add_crl` handles later CRLs.
         let revocations = self.revocations();
         guard.close_if(|certificate| revocations.is_revoked(certificate));
         guard
@@ -205,8 +205,8 @@ impl LiveCredentials {
             return Err(TlsRejection::Revoked);
         }
         // Only a root or fleet-wide CA may certify users. Checking the issuer's name suffices, because chain
-        // verification has proved that the named issuer signed `leaf`. A per-node CA cannot fake its name, because the
-        // root CA assigns that name.
+        // verification has proved that the named issuer signed `leaf`. A per-node CA cannot take the name of a root or
+        // fleet-wide CA, because the root CA chooses each per-node CA's name.
         let issuer_may_certify_users =
             certificate::has_issuer_name_of_any(leaf, &self.material().root_cas)
                 || intermediate_ca::is_issued_by_fleet_ca(leaf, &self.fleet);

@@ -2,10 +2,10 @@
 //!
 //! A CRL is accepted from any source if a trusted CA signed it. Standard entries revoke certificates by serial number.
 //!
-//! A private [extension](crate::extension) revokes by name instead, so it needs no record of serial numbers. Each of
-//! its entries has a [`Holder`], such as a node or user, and a *cutoff* time. The entry revokes the holder's
-//! certificates whose validity began before the cutoff. If an intermediate CA has renewed such a certificate, the
-//! renewed certificate is revoked too.
+//! A private [extension](crate::extension), the *revoked-holders extension*, revokes certificates by name, so the
+//! signer needs no record of serial numbers. Each entry in the extension has a [`Holder`], such as a node or user, and
+//! a *cutoff* time. The entry revokes the holder's certificates whose validity began before the cutoff. It also revokes
+//! all renewals of those certificates.
 //!
 //! `nextUpdate` is ignored. The entries of a stale CRL are still correct, and the fleet must keep working if an
 //! operator forgets to reissue the CRL.
@@ -153,8 +153,8 @@ impl RevocationList {
         })
     }
 
-    /// Keeps only the entries that revoke users by name, because an intermediate CA's CRL may revoke only users. Serial
-    /// numbers are dropped too, because they could belong to nodes or CAs. The signed DER is unchanged.
+    /// Restricts an intermediate CA's CRL, which may revoke only users. Keeps only the entries that revoke users by
+    /// name. A serial number could belong to a node or a CA, so none is kept. The signed DER is unchanged.
     pub(crate) fn retain_users(mut self) -> Self {
         self.revoked.clear();
         self.holders

@@ -94,8 +94,8 @@ pub struct Provenance {
     pub comment: String,
     /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.
     pub since_ms: i64,
-    /// The expiry time by the leader's clock, or `None` for no expiry. Clocks may differ, so a node does not use this
-    /// time directly. It counts down the entry's remaining duration from the moment when it stored the document.
+    /// The expiry time by the leader's clock, or `None` for no expiry. Clocks may differ, so each node converts this
+    /// time to its own clock. The node counts down the remaining duration from the moment when it stored the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
 }
@@ -184,8 +184,10 @@ pub struct Overrides {
     /// IPs and ACME certificates, because the original fleet may still be using them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hold: Option<Provenance>,
-    /// The current rollout. [`Self::parse`] parses this field and the next two individually, so that a newer version's
-    /// format cannot invalidate the whole document. An unparsable value stays in `others`, and its field is `None`.
+    /// The current rollout.
+    ///
+    /// serde skips `rollout`, `rollback` and `promotion`, and [`Self::parse`] parses each of them separately. A value
+    /// from a newer agent may be unparsable. It then stays in `others`, and the rest of the document remains valid.
     #[serde(skip)]
     pub rollout: Option<Arc<Rollout>>,
     /// The record of the last rollout that was rolled back. Its JSON key is `tried`.
@@ -194,7 +196,7 @@ pub struct Overrides {
     /// The record of the last rollout that completed.
     #[serde(skip)]
     pub promotion: Option<Promotion>,
-    /// Fields from newer versions, preserved verbatim.
+    /// Fields that a newer agent wrote, preserved verbatim.
     #[serde(flatten)]
     pub others: BTreeMap<String, Value>,
 }
@@ -288,8 +290,8 @@ impl Overrides {
         dismissed.find(|dismissal| dismissal.kind == kind && dismissal.id == id)
     }
 
-    /// Ends the current rollout, so that the canaries return to the current spec, and records the rollback. The
-    /// record's `is_regression` and `is_aborted` are `false`; the caller sets them if they apply.
+    /// Ends the current rollout and records the rollback. The canaries then return to the committed spec. In the new
+    /// record, `is_regression` and `is_aborted` are `false`. The caller must set them if they apply.
     pub fn roll_back(&mut self, reason: String, now_ms: i64) {
         // A promoted candidate is already the spec, so there is no rollback to record.
         let current = self.rollout.clone();
@@ -308,13 +310,13 @@ impl Overrides {
         }
     }
 
-    /// Removes the current rollout, even if only a newer version can parse it.
+    /// Removes the current rollout, including an unparsable rollout in `others`.
     pub fn drop_rollout(&mut self) {
         self.rollout = None;
         self.others.remove(ROLLOUT_KEY);
     }
 
-    /// Returns the current rollout if it applies to the spec text with the digest `spec_digest`.
+    /// Returns the current rollout if its candidate is based on the spec text with the digest `spec_digest`.
     pub fn rollout_for(&self, spec_digest: Digest) -> Option<&Arc<Rollout>> {
         let rollout = self.rollout.as_ref();
         rollout.filter(|rollout| rollout.patch_for(spec_digest).is_some())

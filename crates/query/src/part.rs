@@ -19,10 +19,11 @@ const MAX_LISTED_MISSING_NODES: usize = 5;
 /// The data that a query needs from each load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PartRequest {
-    /// A backend whose servers the node counts by state. These counts are a *tally*. If the node has no such backend,
-    /// it returns the names of its backends as suggestions.
+    /// The backend to tally. A *tally* is the number of a backend's servers in each state. If the node has no such
+    /// backend, it returns the names of its backends as suggestions.
     pub backend: Option<String>,
-    /// Servers, as `SERVER` or `BACKEND/SERVER`. The node tallies their backends both with and without these servers.
+    /// Servers, as `SERVER` or `BACKEND/SERVER`. To show the impact of removing them, the node tallies their backends
+    /// both with and without these servers.
     pub servers: Vec<String>,
     /// Whether to include the connection count, the request rate and the error count.
     pub counters: bool,
@@ -40,7 +41,7 @@ pub struct PartRequest {
 }
 
 impl PartRequest {
-    /// Returns the kinds of statistics rows that are needed, so that HAProxy can skip the others.
+    /// Returns the kinds of statistics rows that this request needs, so that HAProxy can omit the other rows.
     pub fn kinds(&self) -> Vec<RowKind> {
         let mut kinds: Vec<RowKind> = self
             .table
@@ -82,7 +83,8 @@ impl PartRequest {
             let counters = reading
                 .counters
                 .unwrap_or_else(|| TrafficTotals::from_statistics(stats));
-            // The message reports connections on old HAProxy processes in a separate field, so subtract them here.
+            // `counters` includes the connections of old HAProxy processes, which are still finishing after a reload.
+            // `message.old_connections` already reports those connections, so subtract them here.
             let current_process_connections =
                 counters.connections.saturating_sub(message.old_connections);
             message.connections = Some(current_process_connections);
@@ -151,7 +153,7 @@ pub(crate) fn backend_suggestions(stats: &Statistics) -> Vec<String> {
 /// All data that was read from one load balancer.
 #[derive(Debug, Clone)]
 pub struct NodeReading {
-    /// The node's ID and state. A standalone HAProxy has only an ID.
+    /// The node's ID and state. For a standalone HAProxy (one that is not in a fleet), only the ID is set.
     pub node: NodePart,
     pub statistics: Statistics,
     /// The client traffic totals of all HAProxy processes. If `None`, the totals are computed from `statistics`.
@@ -167,7 +169,8 @@ pub struct NodeReading {
 /// One load balancer's contribution to a query.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Part {
-    /// The protobuf message. Its `age`, `problems`, `table` and `info` are unset, because the fields below hold them.
+    /// The part as a protobuf message. Its `age`, `problems`, `table` and `info` fields are unset, because this struct
+    /// holds those values in parsed form.
     pub message: NodePart,
     pub age: Duration,
     /// The node's problems. `None` if the node sent no list of problems, for example because its agent is too old.
@@ -217,8 +220,8 @@ pub struct GatheredParts {
     pub parts: Vec<Part>,
     /// The load balancers that did not respond with usable data.
     pub missing: Vec<Missing>,
-    /// The latest spec revision known to any node, as `TERM.SEQUENCE`. Empty for standalone HAProxies and before the
-    /// first spec.
+    /// The latest spec revision known to any node, as `TERM.SEQUENCE`. Empty if there is no spec yet, or if the query
+    /// went to standalone HAProxies, which are not part of a fleet.
     pub newest_revision: String,
     /// The latest revision of the endpoints, in the same format.
     pub newest_endpoints: String,

@@ -10,7 +10,7 @@ use crate::request::{HttpResponse, RequestError, http_get_from};
 use crate::spec::MARKER_HEADER;
 
 impl Fleet {
-    /// Waits until all nodes with a running agent agree on a leader, and returns its number.
+    /// Waits until all nodes with a running agent agree on a leader, and returns the leader's node number.
     pub fn wait_leader(&self) -> usize {
         let running: Vec<_> = self
             .node_numbers()
@@ -20,7 +20,7 @@ impl Fleet {
         self.wait_leader_among(&running)
     }
 
-    /// Waits until the nodes `numbers` agree that one of them is the leader, and returns its number.
+    /// Waits until the nodes in `numbers` agree that one of them is the leader, and returns the leader's node number.
     pub fn wait_leader_among(&self, numbers: &[usize]) -> usize {
         wait_for("nodes agree on a leader", FLEET_TIMEOUT, || {
             let leaders = numbers
@@ -92,7 +92,7 @@ impl Fleet {
         self.wait_applied(&self.node_numbers(), revision);
     }
 
-    /// Waits until each of the nodes `numbers` reports that its HAProxy runs `revision`.
+    /// Waits until each node in `numbers` reports that its HAProxy runs `revision`.
     pub fn wait_applied(&self, numbers: &[usize], revision: &str) {
         for number in numbers {
             self.wait_apply_status(*number, |apply| {
@@ -101,7 +101,7 @@ impl Fleet {
         }
     }
 
-    /// Waits until node `number` reports an apply status for itself that satisfies `condition`.
+    /// Waits until the apply status of node `number` satisfies `condition`. Queries that node's own agent.
     pub fn wait_apply_status(
         &self,
         number: usize,
@@ -140,7 +140,8 @@ impl Fleet {
         )
     }
 
-    /// Waits until every node serves the spec from [`Fleet::spec`] that adds `marker` to each response, as a header.
+    /// Waits until every node's responses have `marker` in the [`MARKER_HEADER`]. A spec from [`Fleet::spec`] sets that
+    /// header, so the marker shows which spec a node serves.
     pub fn wait_served(&self, marker: &str) {
         self.wait_served_by(&self.node_numbers(), marker);
     }

@@ -1,7 +1,8 @@
 //! Tests discovery and sign-in against a real kube-apiserver and kube-controller-manager. Discovery authenticates as
 //! the ServiceAccount from hafleet's manifests. Only `make test-kubernetes` runs these tests.
 //!
-//! `start_fleet` starts a fleet and the cluster `blue`, which has the Service `shop/web`. Pods respond with their name.
+//! `start_fleet` starts a fleet and the Kubernetes cluster `blue`, which has the Service `shop/web`. Pods respond with
+//! their name. Fleet nodes have numbers (node 1), and Kubernetes nodes have names (`node-1`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -74,7 +75,7 @@ fn rolling_update_of_250_pods_survives_leader_loss() {
 
 #[test]
 #[ignore = "needs root"]
-fn servers_stay_while_the_api_server_fails() {
+fn pods_stay_in_the_backend_while_the_api_server_fails() {
     let (fleet, mut cluster) = start_fleet();
     let mut pods = cluster.serve_pods(&fleet, 3);
     let load = start_load(&fleet);
@@ -100,7 +101,7 @@ fn servers_stay_while_the_api_server_fails() {
         list.backends.iter().any(|backend| backend.servers == 4)
     });
 
-    // The servers also stay when the API server dies.
+    // The pods also stay in the backend when the API server dies.
     let load = start_load(&fleet);
     cluster.control_plane.kill_api_server();
     wait_source_error(&fleet, "cluster blue is unreachable");
@@ -114,7 +115,7 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
     let (fleet, cluster) = start_fleet();
     let mut pods = cluster.serve_pods(&fleet, 2);
 
-    // Without permissions, the source reports the remedy and keeps its servers.
+    // Without permissions, the discovery source keeps its servers, and `source list` shows the remedy.
     cluster
         .control_plane
         .kubectl(&["delete", "clusterrolebinding", "hafleet-reader"]);
@@ -142,7 +143,7 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_without_credentials_hands_over() {
+fn leader_without_kubeconfig_transfers_leadership() {
     let (fleet, cluster) = start_fleet();
     let leader = fleet.wait_leader();
     fs::remove_file(cluster.kubeconfig_path(&fleet, leader)).unwrap();
@@ -230,8 +231,9 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
         list.backends.iter().any(|backend| backend.servers == 2)
     });
 
-    // Both pods become unready. Discovery defers a removal that would empty the backend, so at least one pod must keep
-    // serving. The high `shrink_confirm` defers the removal until an operator approves it.
+    // Both pods become unready. Removing both would empty the backend, so discovery defers the removal until
+    // `shrink_confirm` responses have confirmed it. With 100 responses required, the test sees only the request for an
+    // operator's approval. Meanwhile, requests must still reach one of the pods.
     pods.iter().for_each(|pod| cluster.set_ready(pod, false));
     wait_source_list_contains(&fleet, "has no ready pods");
     wait_source_list_contains(&fleet, "hafleet source approve app");
@@ -267,8 +269,8 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
         )
     };
 
-    // By default, each ready Kubernetes node is a server, at the Service's NodePort. Load balancer 1 is in zone b, and
-    // prefers the server in that zone. Load balancer 2 has no zone, so it uses all servers.
+    // By default, each ready Kubernetes node is a server, at the Service's NodePort. Fleet node 1 is in zone b, and
+    // prefers the server in that zone. Fleet node 2 has no zone, so it uses all servers.
     apply("port: http");
     fleet.wait_routes_to_names(&[1], &["blue-node-2"]);
     fleet.wait_routes_to_names(

@@ -62,7 +62,7 @@ fn files_are_versioned_with_the_spec() {
     let client = fleet.client();
     let first = spec_dir.apply("first");
 
-    // A change to the map alone appears in plans and diffs.
+    // Plans and diffs show a change even if only the map has changed.
     let plan = client
         .run(&["plan", &spec_dir.set_marker("second")])
         .expect_code(0);
@@ -150,7 +150,7 @@ fn file_commands_need_no_local_spec() {
     let content = client.run(&["file", "get", "marker.map"]).expect_code(0);
     assert_eq!(content.stdout, "# Site marker.\nsite put\n");
 
-    // Files can be added, listed and removed. A file that is in use cannot be removed.
+    // Files can be added, listed and removed. A file that the spec still refers to cannot be removed.
     client
         .run(&["file", "put", "more.lst", &map])
         .expect_code(0);
@@ -206,15 +206,15 @@ fn edits_work_on_a_long_spec_with_a_block_scalar_and_an_alias() {
     let edited = edited
         .strip_prefix(&padding)
         .expect("the comments are kept");
-    // `file put` replaced the value that the alias `*first` referred to. To keep `vars.copy` unchanged, the edit moved
-    // the old value and its anchor `&first` to `vars.copy`.
+    // `vars.copy` was an alias of the map's old content, and must keep that value. `file put` therefore moved the old
+    // content and its anchor `&first` to `vars.copy`.
     for expected in [r#"{copy: &first "site first\n"}"#, "192.0.2.1"] {
         assert!(edited.contains(expected), "{edited}");
     }
 }
 
-/// A *feed* is a job that replaces one file regularly. A rollback undoes the last change that did not come from a feed,
-/// and keeps the newest content of the feed's file.
+/// A *feed* is a job that regularly replaces one file with `file put --feed`. A rollback undoes the last change that
+/// did not come from a feed, and keeps the newest content of the feed's file.
 #[test]
 #[ignore = "needs root"]
 fn rollback_undoes_a_manual_change_and_keeps_feed_updates() {
@@ -230,7 +230,7 @@ fn rollback_undoes_a_manual_change_and_keeps_feed_updates() {
         expect_committed(&cron.run(&["file", "put", "marker.map", &map, "--feed", "-o", "json"]))
     };
     let has_mistake = || run("spec get").expect_code(0).stdout.contains("mistake");
-    // This change's message imitates that of a feed update. The rollback must still treat it as an ordinary change.
+    // Make the manual change. Its `-m` message looks like a feed update's message, but must not make it count as one.
     let add = [
         "backend",
         "add",
@@ -264,8 +264,8 @@ fn rollback_undoes_a_manual_change_and_keeps_feed_updates() {
     run("rollback").expect_failure(EXIT_INVALID, &[&undone, "--yes"]);
     assert!(has_mistake());
 
-    // `--expect REVISION` rejects the rollback if the spec has changed since REVISION, ignoring feed updates. Here,
-    // ada's change came after `first`.
+    // `--expect REVISION` rejects the rollback if there has been a manual change since REVISION. The `mistake` revision
+    // is such a change.
     run(&format!("rollback --yes --expect {first}")).expect_code(EXIT_REFUSED);
     let rolled_back = run("rollback --yes --wait 30s").expect_code(0);
     rolled_back.expect_stderr(&[&format!("undoes {undone}"), "keeps marker.map"]);
@@ -360,8 +360,8 @@ frontends:
         viewer.run(&["route", "http://a/", "--file", file.to_str().unwrap()])
     };
 
-    // HAProxy evaluates expressions in an `lf-file`, so a viewer could use such a file to read HAProxy's environment. A
-    // plain `file` is served verbatim.
+    // HAProxy evaluates expressions in an `lf-file`. A viewer may not change such a file, because the preview could
+    // reveal HAProxy's environment. A plain `file` is served verbatim, so a viewer may change it.
     route(&spec("%[env(PATH)]", "hello"))
         .expect_failure(EXIT_INVALID, &["files.format.txt", "admin role"]);
     route(&spec("hello %[src]", "%[env(PATH)]")).expect_code(0);
@@ -378,8 +378,8 @@ fn diagnostics_have_the_line_numbers_of_the_submitted_spec() {
     let fleet = Fleet::builder().nodes(1).start();
     let spec_dir = SpecDir::new(&fleet);
     spec_dir.apply("first");
-    // The conflicting bind is on line 5. The agent inserts a `sha256` line into the `files` section, but the diagnostic
-    // must still report line 5.
+    // The frontend on line 5 uses the same port as the `raw` section. The agent inserts a `sha256` line into `files`,
+    // which moves that frontend down. The diagnostic must still report line 5.
     let spec = "version: 1
 files:
   marker.map:

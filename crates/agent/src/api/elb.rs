@@ -104,7 +104,7 @@ impl Elb for ElbAdapter {
             endpoints: api.fleet.endpoints.newest().readable.endpoints,
             certificates: secrets.iter().map(|(name, _)| name.to_string()).collect(),
             address: node.address.to_string(),
-            // Agents older than 0.3.0 cannot parse the spec fields that 0.3.0 added.
+            // These nodes run agents older than 0.3.0, which cannot parse the spec fields that 0.3.0 added.
             outdated_nodes: api.fleet.nodes_without(Capability::Spec03),
         })
     }
@@ -132,7 +132,7 @@ impl Elb for ElbAdapter {
             edits,
             expected_revision: base.map_or_else(String::new, |base| base.to_string()),
             comment,
-            // ELB clients are unaware of routing tests and cannot fix them.
+            // Skip the routing tests, because an ELB client does not know about them and could not fix a failure.
             without_tests: true,
             ..v1::EditSpecRequest::default()
         };
@@ -223,6 +223,8 @@ impl Elb for ElbAdapter {
     }
 }
 
+/// Returns whether `instance` is in the `instances` or `except_instances` of `balancer`. The `except_instances` are
+/// members of an Auto Scaling group that have been deregistered.
 fn lists_instance(spec: &Spec, balancer: &str, instance: &str) -> bool {
     spec.load_balancers.iter().any(|load_balancer| {
         let mut instances = load_balancer

@@ -21,7 +21,7 @@ pub(super) const ATTRIBUTION_WINDOW_MS: i64 = 120_000;
 /// The failures that load balancers report for one backend.
 struct BackendFailures<'a> {
     name: &'a str,
-    /// The number of load balancers whose HAProxy is up.
+    /// The number of live load balancers whose HAProxy is up, whether or not they report a failure.
     balancer_count: usize,
     reports: Vec<(&'a Member, &'a DegradedBackend)>,
 }
@@ -102,7 +102,8 @@ impl BackendFailures<'_> {
             .first()
             .map(|(_, failure)| format_names(&failure.down))
             .unwrap_or_default();
-        // If at most half of the nodes see the servers as down, the problem is `lb-differs` instead of `server-down`.
+        // If at most half of the nodes see the servers as down, the problem ID points at those nodes (`lb-differs`)
+        // rather than at the servers (`server-down`).
         let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
         let (problem_id, location) = if is_everywhere {
             ("server-down", "all load balancers".to_owned())
@@ -132,8 +133,8 @@ impl BackendFailures<'_> {
         self.with_cause(snapshot, base, &failures().collect::<Vec<_>>())
     }
 
-    /// Adds the health check result, the start time and the [`FailureOrigin`] to the problem `base`. If the problem is
-    /// critical, the origin's remedy replaces the remedy in `base`.
+    /// Completes the problem `base`. Its `cause` gets the health check result and the timing of the [`FailureOrigin`].
+    /// If the problem is critical, the origin's remedy replaces the remedy in `base`.
     fn with_cause(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -203,8 +204,8 @@ impl BackendFailures<'_> {
         })
     }
 
-    /// Returns whether all `nodes` were canaries at `since_ms`, in the current rollout or in the last rolled-back one.
-    /// The latter matters because servers stay down after a rollback until their health checks pass again.
+    /// Returns whether all `nodes` were canaries at `since_ms`, when the failure began. Checks the current rollout, and
+    /// also the last rollout that was rolled back. After a rollback, servers stay down until they pass a health check.
     fn began_on_canaries_only(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -215,8 +216,8 @@ impl BackendFailures<'_> {
             let period = start_ms.saturating_sub(MAX_CLOCK_SKEW_MS)
                 ..=end_ms.saturating_add(MAX_CLOCK_SKEW_MS);
             let is_canary = |node: &String| canaries.iter().any(|id| id.as_str() == node);
-            // While a rollout is suspended and waits for a retry, its list of canaries is empty. In that case, assume
-            // that `nodes` were the canaries, unless every load balancer is affected.
+            // If the leader suspects a regression, it suspends the rollout by emptying the list of canaries. In that
+            // case, assume that `nodes` were the canaries, unless every load balancer is affected.
             let are_canaries = match canaries.is_empty() {
                 true => nodes.len() < self.balancer_count,
                 false => nodes.iter().all(is_canary),
@@ -240,15 +241,16 @@ impl BackendFailures<'_> {
     }
 }
 
-/// Returns whether `failure` is an outage that an override caused by taking a server out of service. Only overrides
-/// that are newer than the spec change at `changed_at_ms` count.
+/// Returns whether `failure` is an outage that is due to an override, rather than to the spec change at
+/// `changed_at_ms`. The override must be newer than that change, and must take one of the backend's servers out of
+/// service.
 fn is_caused_by_override(
     snapshot: &HealthSnapshot<'_>,
     failure: &DegradedBackend,
     changed_at_ms: i64,
 ) -> bool {
-    // If health checks have failed too (`cause` is not empty), ignore overrides that were set after the outage began.
-    // Such an override is a reaction to the outage, not its cause.
+    // A non-empty `failure.cause` means that health checks have failed. In that case, an override that was set after
+    // the outage began is only a reaction to the outage, and is ignored.
     let latest_override_ms = match failure.cause.is_empty() {
         true => i64::MAX,
         false => failure.since_ms.saturating_add(MAX_CLOCK_SKEW_MS),

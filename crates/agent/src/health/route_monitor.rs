@@ -3,7 +3,7 @@
 //! A spec that fails its tests is normally rejected, but the tests of the current spec can still fail:
 //!
 //! - The spec was applied by a rollback, with `--without-tests`, or by a client that ignores tests.
-//! - An upgrade has changed a test's result for HTTP/2 requests.
+//! - A test fails only over HTTP/2, and HTTP/2 has been tested only since an upgrade of hafleet or HAProxy.
 //! - An admin's change has broken a team's tests.
 //!
 //! For each HAProxy version, one load balancer runs the tests. That node is the version's *runner*.
@@ -23,11 +23,11 @@ use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Each spec is tested only once, so this periodic schedule matters only if the tests could not run.
+/// The schedule for retrying tests that could not run. Once the tests of a spec have run, they are not repeated.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 300_000);
 /// The minimum interval between test runs, because API clients may change the spec very often.
 const MIN_RUN_INTERVAL: Duration = Duration::from_secs(3);
-/// The interval between runs is the last run's duration times this factor. This bounds CPU use if runs are slow.
+/// The interval between runs is the last run's duration multiplied by this factor, which bounds the CPU use.
 const INTERVAL_PER_RUN_TIME: u32 = 10;
 const MAX_RUN_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_LISTED_PARTS: usize = 3;
@@ -88,8 +88,8 @@ impl RouteMonitor {
     }
 }
 
-/// Describes the first failure as `URL: reason`, after a list of the parts whose tests fail. The list keeps one team's
-/// failure from hiding another team's failure.
+/// Describes `failures` in one line. The line lists the parts whose tests fail, and then gives the first failure as
+/// `URL: reason`. The parts are listed so that one team's failure does not hide another team's failure.
 fn describe_failures(failures: &[TestFailure]) -> Option<String> {
     let first = &failures.first()?.diagnostic;
     let parts = failures
@@ -106,8 +106,8 @@ fn describe_failures(failures: &[TestFailure]) -> Option<String> {
     })
 }
 
-/// Returns this node's HAProxy version if this node is a runner. Among the live load balancers with the same version,
-/// the runner is the one with the lowest ID.
+/// Returns this node's HAProxy version if this node is the runner for that version. The runner is the live load
+/// balancer with the lowest ID among those that run the version.
 fn runner_version(view: &View) -> Option<String> {
     let balancers = || view.live().filter(|member| !member.report.is_witness);
     let own = &balancers().find(|member| member.is_self)?.report;

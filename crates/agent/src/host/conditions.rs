@@ -37,7 +37,7 @@ pub(crate) struct HostMonitor {
     monitored_addresses: Vec<IpAddr>,
     /// Conditions caused by `agent.toml`. They are computed once, at startup.
     config_conditions: BTreeMap<NodeCondition, String>,
-    /// The HTTP listener's token files. Every check rereads them, because their contents may change.
+    /// The HTTP listener's token files. They are validated again in every run, because their contents may change.
     token_files: Vec<PathBuf>,
     ports: Ports,
     inspector: Inspector,
@@ -59,7 +59,8 @@ impl HostMonitor {
         blocklist: watch::Receiver<BlocklistStatus>,
     ) -> Self {
         let addresses = [config.listen().ip(), config.haproxy.address].into_iter();
-        // Monitor only the addresses that the host has at startup. A NAT address, for example, is never assigned to it.
+        // Monitor only the addresses that the host has at startup. Otherwise an address that is never assigned to the
+        // host, such as a public address behind NAT, would be reported as lost.
         let addresses =
             addresses.filter(|address| !address.is_unspecified() && is_local_address(*address));
         Self {
@@ -169,7 +170,8 @@ impl HostMonitor {
         (!missing.is_empty()).then(|| missing.join(", "))
     }
 
-    /// Describes a monitored address that the host has lost, and the source address that the host now uses for peers.
+    /// If the host has lost a monitored address, describes that loss. The description also names the source address
+    /// that the host now uses to reach its peers.
     fn lost_address(&self, view: &View) -> Option<String> {
         let mut addresses = self.monitored_addresses.iter();
         let lost = addresses.find(|address| !is_local_address(**address))?;
@@ -203,7 +205,7 @@ fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
     conditions
 }
 
-/// Describes a full disk. Without this check, a full disk would go unnoticed until the node fails to store a change.
+/// Returns a description if the disk is full. Without this check, a full disk would go unnoticed until a write fails.
 fn full_disk(data_dir: &Path) -> Option<String> {
     let disk = block_in_place(|| rustix::fs::statvfs(data_dir)).ok()?;
     // `f_bfree` includes the blocks that are reserved for root, and `f_bavail` excludes them.
@@ -211,7 +213,7 @@ fn full_disk(data_dir: &Path) -> Option<String> {
         true => disk.f_bfree,
         false => disk.f_bavail,
     };
-    // File systems without a size report zero total and zero free blocks.
+    // A file system without a size limit reports zero total blocks and zero free blocks, but is not full.
     let is_full =
         disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_BYTES as u64;
     is_full.then(|| format!("No space left on the disk of {}", data_dir.display()))
@@ -278,7 +280,7 @@ impl Reconcile for HostMonitor {
         self.log_changes(&conditions);
         self.reported_conditions.clone_from(&conditions);
         self.cluster.update_report(|report| {
-            // Replace only the host's conditions; other loops report the fleet-wide ones.
+            // Keep the fleet-wide conditions, such as a failing routing test, because other control loops set them.
             report.conditions.retain(|kind, _| kind.is_fleet_wide());
             report.conditions.extend(conditions);
         });

@@ -56,8 +56,8 @@ pub async fn plan(
         .map_err(|status| inline_spec_locations(Failure::Remote(status.into())))?
         .into_inner();
 
-    // `PlanSpec` compares `proposed` with the newest revision. If another team has changed a part since `current` was
-    // read, that diff includes the other part. Compare with `current` instead, so that the diff shows only this part.
+    // Recompute the diff against `current`, so that it shows only this part. `PlanSpec` used the newest revision, in
+    // which another team may have changed its part since `current` was read.
     plan.base_revision = current.revision().to_string();
     plan.diff =
         block_in_place(|| parts::diff((&plan.base_revision, &stored), ("this file", &proposed)));
@@ -65,7 +65,7 @@ pub async fn plan(
     plan.waves.clear();
     plan.warnings
         .retain(|warning| concerns(&warning.clone().into(), id));
-    // `undoes` repeats the warnings about undoing another user's change. Keep only those whose warning remains.
+    // `undoes` has a copy of each warning about undoing another user's change. Drop the copies of the removed warnings.
     let is_reported = |undo: &String| plan.warnings.iter().any(|warning| warning.message == *undo);
     plan.undoes.retain(is_reported);
     Ok(Response::new(plan))
@@ -155,11 +155,12 @@ pub async fn list(
     }))
 }
 
-/// Describes `part`. A part has no timestamp if an admin applied it together with the spec. The time of that write is
-/// then looked up in `history`, which is sorted newest first.
+/// Describes `part`. If an admin applied the part together with the spec, `stored` has no timestamp. The time of the
+/// admin's write is then looked up in `history`, which is sorted newest first.
 fn part_info(part: &LoadedPart, stored: &StoredPart, history: &[Header]) -> v1::PartInfo {
-    // The admin's write is the first revision after `stored.previous` that is not a part change.
-    let written_with_spec = || {
+    // Find the admin's write. It was based on `stored.previous`, but teams may have changed parts in between. It is
+    // therefore the first later revision that is not a part change.
+    let admin_write_time = || {
         let mut headers = history
             .iter()
             .rev()
@@ -175,7 +176,7 @@ fn part_info(part: &LoadedPart, stored: &StoredPart, history: &[Header]) -> v1::
         author: stored.author.clone(),
         changed_at: stored
             .changed_at_ms()
-            .or_else(written_with_spec)
+            .or_else(admin_write_time)
             .map(timestamp),
         previous_revision: stored
             .previous
@@ -201,7 +202,7 @@ fn split_team_request<T>(
     let authorize = |team| access::authorize_for_team(&caller, method, spec, team);
     let mut teams = spec.into_iter().flat_map(|spec| &spec.teams);
     if !teams.any(|team| authorize(Some(&team.name)).is_ok()) {
-        // A caller who is in no team needs the role that `method` requires.
+        // The caller is in no team, so only the admin role can authorize the call.
         authorize(None).map_err(|_| Failure::NoTeam(caller.identity.principal.to_string()))?;
     }
     Ok((audit_context(&request), caller, request.into_inner()))
@@ -212,7 +213,7 @@ async fn parse(text: String, permit: Option<Permit>) -> Result<LoadedPart, Failu
     parsed.map_err(Failure::InvalidSpec)
 }
 
-/// Returns the intent of a part change. A part change cannot be forced, so it always needs a quorum.
+/// Returns the author and comment for a part change. A part change cannot be forced, so it always needs a quorum.
 fn intent(caller: &Caller, comment: String, default_comment: &str) -> WriteIntent {
     let comment = match comment.is_empty() {
         true => default_comment.to_owned(),
@@ -222,7 +223,8 @@ fn intent(caller: &Caller, comment: String, default_comment: &str) -> WriteInten
     WriteIntent::new(caller.identity.principal.to_string(), comment, force)
 }
 
-/// Parses a request's `expected_digest`: `None` accepts any state, and an empty string requires an absent part.
+/// Parses a request's `expected_digest`, the precondition for the write. `None` means no precondition. An empty string
+/// means that the part must not exist yet.
 fn parse_expected_digest(expected_digest: Option<&str>) -> Result<ExpectPart, Failure> {
     let Some(digest) = expected_digest else {
         return Ok(ExpectPart::Any);
@@ -259,8 +261,8 @@ fn concerns(warning: &Diagnostic, id: &PartId) -> bool {
     }
 }
 
-/// Moves the line number into the message for each error that is in the fleet's spec rather than in a part. The client
-/// would otherwise show that number as a line of the user's part file.
+/// Rewrites each error that is located in the fleet's spec rather than in a part: moves its line number into its
+/// message. The client would otherwise show that number as a line of the user's part file.
 fn inline_spec_locations(failure: Failure) -> Failure {
     let errors = match &failure {
         Failure::InvalidSpec(errors) => errors.0.clone(),

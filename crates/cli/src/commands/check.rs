@@ -47,8 +47,8 @@ const NOT_INSTALLED: &str = "it is not installed on this machine";
 #[derive(Serialize)]
 struct ValidationReport {
     valid: bool,
-    /// One of "the fleet", "HAProxy" or "its form alone". The last means that only the spec's fields were checked.
-    /// Scripts may match these values.
+    /// What validated the spec: "the fleet", "HAProxy" or "its form alone". "its form alone" means that only the
+    /// spec's fields were checked. Scripts may match these values.
     checked_by: &'static str,
     warnings: Vec<Diagnostic>,
     /// The number of routing tests that passed.
@@ -153,7 +153,8 @@ async fn validate_on_fleet(
         .map_err(|status| file.rpc_failure(&status))?
         .into_inner();
     let warnings: Vec<Diagnostic> = response.warnings.into_iter().map(Into::into).collect();
-    // The fleet reports a failed test as a warning if the current spec fails it too. Do not count such tests as passed.
+    // A test can fail without failing the call: if the current spec fails that test too, the fleet only warns about it.
+    // Do not count such tests as passed.
     let paths = warnings.iter().map(|warning| &warning.path);
     let failed: BTreeSet<_> = paths.filter(|path| path.starts_with("tests[")).collect();
     let passed_tests = loaded.spec.tests.len().saturating_sub(failed.len());
@@ -171,8 +172,8 @@ async fn validate_locally(
     file: &SpecFile,
     loaded: &mut LoadedSpec,
 ) -> Result<ValidationReport, Failure> {
-    // `check_proposal` tolerates errors that the fleet's current spec already has. That spec is unknown here, so every
-    // error counts. `FEATURES.check` rejects fields that need a Cargo feature that this binary lacks.
+    // `check_proposal` tolerates errors that the fleet's current spec already has. Without a fleet there is no current
+    // spec, so no error is tolerated. `FEATURES.check` then rejects fields whose Cargo feature this binary lacks.
     let current_spec = None;
     spec::check_proposal(loaded, SpecPermission::Apply, current_spec)
         .and_then(|()| crate::FEATURES.check(loaded))
@@ -208,9 +209,9 @@ async fn validate_with_local_haproxy(
     };
 
     let needs_node_certificates = uses_node_certificates(&expanded);
-    let certificates_reason = "the certificates are on the nodes";
+    let skip_reason = "the certificates are on the nodes";
     if needs_node_certificates && test_count(loaded) == 0 {
-        return report_without_haproxy_check(certificates_reason, 0, Vec::new());
+        return report_without_haproxy_check(skip_reason, 0, Vec::new());
     }
     let binary = match Binary::find(None).await {
         Ok(binary) => binary,
@@ -223,7 +224,7 @@ async fn validate_with_local_haproxy(
     if needs_node_certificates {
         // HAProxy cannot load the full configuration without the certificates, but the routing tests do not need them.
         let warnings = haproxy.run_routing_tests(file, loaded).await?;
-        return report_without_haproxy_check(certificates_reason, test_count(loaded), warnings);
+        return report_without_haproxy_check(skip_reason, test_count(loaded), warnings);
     }
 
     let checker = haproxy.checker();
@@ -391,7 +392,8 @@ fn uses_node_certificates(spec: &Spec) -> bool {
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
     let mut ca_files = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
-    // The directory holds the certificates of TLS binds, and any server CA file that is not in the spec.
+    // The directory holds the certificates of all TLS binds. It also holds each CA file for verifying servers, unless
+    // that file is among the spec's `files`.
     binds.into_iter().any(|bind| bind.tls.is_some())
         || ca_files.any(|ca| !spec.files.contains_key(ca))
 }

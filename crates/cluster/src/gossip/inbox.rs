@@ -13,7 +13,8 @@ use tonic::Streaming;
 use super::{FrameError, FrameRules};
 use crate::proto;
 
-/// The capacity of each queue. While the frame queue is full, this node stops reading, so peers drop unsent frames.
+/// The capacity of each of the two queues in [`InboxReceiver`]. While `frames` is full, this node stops reading from
+/// its peers. The peers then drop the frames that they cannot send.
 const CAPACITY: usize = 256;
 
 /// A peer's stream is closed after this many consecutive rejected frames. A single rejection may be transient, but a
@@ -84,7 +85,7 @@ impl Inbox {
         if self.stop.is_cancelled() {
             return None;
         }
-        // Losing the announcement is harmless: the cluster's main loop later discovers the peer through its gossip.
+        // If `openings` is full, the announcement is dropped. The peer is then discovered later, through gossip.
         let _ = self.openings.try_send((peer.clone(), address));
         Some(self.receiver_for(peer, address))
     }
@@ -172,7 +173,7 @@ impl FrameReceiver {
         GossipStreamError::Broken(Box::new(status))
     }
 
-    /// Counts a rejection. To limit logging, logs only when the count is a power of two or a multiple of 1,000.
+    /// Counts a rejection. To keep the log short, warns only when the count is a power of two or a multiple of 1,000.
     fn record_rejection(&self, error: &dyn std::fmt::Display) {
         let count = self.inbox.rejected.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() || count.is_multiple_of(1000) {

@@ -24,7 +24,8 @@ use crate::view::{ConnectionSide, LinkState};
 
 const CLOSED_BY_PEER: &str = "the peer closed the gossip stream";
 
-/// A link is *flapping* if two consecutive connections close within this time. A flapping link reconnects with backoff.
+/// A connection that lasts less than this is *short*. After two consecutive short connections, the link is *flapping*,
+/// and reconnects with backoff instead of immediately.
 const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
 pub(super) struct LinkRunner {
@@ -70,7 +71,8 @@ impl LinkRunner {
                     }
                 }
                 Err(error) => {
-                    // A refusal means that the peer has exited, so its last short connection was not flapping.
+                    // A refusal means that the peer has exited. The exit explains why the last connection was short, so
+                    // that connection does not count towards flapping.
                     if error.is_refused() {
                         previous_was_short = false;
                     }
@@ -111,7 +113,7 @@ impl LinkRunner {
         let result = self.gossip_both_ways(channel.clone(), peer).await;
         let reason = match result {
             Err(status) if status.code() == Code::Unimplemented => {
-                // The peer is an older agent.
+                // The peer is an older agent that supports only one-way gossip.
                 self.gossip_one_way(channel).await
             }
             Err(status) => status.message().to_owned(),

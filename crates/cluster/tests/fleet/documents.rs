@@ -1,4 +1,6 @@
 //! Tests of document replication, including node failures and partitions.
+//!
+//! A revision is normally *committed* when a quorum acknowledges it. Until then, another leader's write may replace it.
 
 use std::time::Duration;
 
@@ -80,14 +82,14 @@ async fn restarted_node_fetches_the_whole_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_waits_if_its_quorum_needs_a_starting_node() {
+async fn write_waits_for_a_starting_node_to_complete_the_quorum() {
     let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
-    // Write once to collect the quorum's promises. The write under test, "two", then only has to push its revision.
+    // The first write collects the quorum's promises, so the later write of "two" only has to push its revision.
     fleet.node(&leader).write("one").await;
     fleet.kill(&followers[0]).await;
 
-    // Make the remaining follower reject pushes, as a starting node does until it has the certificate revocation lists.
+    // Simulate a startup on the remaining follower. A starting node rejects pushes until it has the revocation lists.
     let startup = fleet.node(&followers[1]).cluster.revocation_check();
     startup.begin();
     let finish_startup = async {
@@ -124,7 +126,7 @@ async fn write_without_quorum_requires_force() {
         assert!(elapsed < Duration::from_secs(60), "{absent}");
     }
 
-    // A forced write succeeds, but is not *committed*: a write by another leader could still replace it.
+    // A forced write succeeds, but is not committed.
     let receipt = survivor
         .cluster
         .write(forced_request("forced"))
@@ -133,8 +135,9 @@ async fn write_without_quorum_requires_force() {
     assert!(!receipt.committed);
     assert_eq!(receipt.stored_by, std::slice::from_ref(&leader));
 
-    // No quorum acknowledged the write, so the revision is committed only once all three nodes have it. Two nodes are
-    // not enough, because the third might hold a write by another leader. Check with one node, and then with two.
+    // Without a quorum's acknowledgement, the revision is committed only once all three nodes have stored it. Two nodes
+    // are not enough, because the third might hold a write by another leader. Check the status while only the survivor
+    // has the revision, and again after a second node has fetched it.
     let newest = survivor.newest(DocumentKind::Spec).unwrap();
     let revision_id = newest.revision_id();
     let short_wait = Duration::from_millis(50);
@@ -251,8 +254,8 @@ async fn divergent_writes_converge_with_one_conflict() {
     for id in [&leader, other] {
         fleet.node(id).wait_for_spec("right").await;
     }
-    // Both nodes list the leader's write, "left", as a conflict, although it was never in the history of `other`. The
-    // conflict also survives a restart of `other`.
+    // Both nodes list the losing write, "left", as a conflict, although `other` never had that write in its history.
+    // The conflict also survives a restart of `other`.
     for id in [&leader, other] {
         fleet.node(id).wait_for_conflict("left").await;
     }

@@ -1,5 +1,5 @@
-//! Tests that the etcd discovery source reports key changes. Without changes, the source repeats its last response once
-//! per interval, which is 500 ms in these tests.
+//! Tests that the etcd discovery source reports key changes. The source sends an *update* with its list of servers
+//! after each change. Without changes, it repeats the last update once per interval, which is 500 ms in these tests.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ async fn reports_additions_changes_and_removals() {
 }
 
 #[tokio::test]
-async fn prefix_without_keys_gives_an_empty_response() {
+async fn prefix_without_keys_reports_no_servers() {
     let fixture = EtcdFixture::start().await;
     // `PREFIX` ends in `web/`, so a key under `website/` must not match.
     fixture
@@ -51,7 +51,7 @@ async fn prefix_without_keys_gives_an_empty_response() {
 }
 
 #[tokio::test]
-async fn unchanged_response_is_repeated_once_per_interval() {
+async fn update_is_repeated_once_per_interval_without_changes() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::watch_servers(&fixture);
@@ -144,8 +144,8 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let update = watcher.wait_for_servers(&[]).await;
     eprintln!("all servers removed after {:?}", start.elapsed());
-    // Allow one update for the deletion, one periodic repeat per 400 ms (the interval minus a margin for jitter), and
-    // one more update because the division rounds down.
+    // The deletion must cause only one update. Also allow a periodic repeat every 400 ms, which is the interval minus a
+    // margin for jitter. The constant 2 covers the deletion and the remainder of the division.
     assert!(update.count - count_before <= 2 + (start.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
 }
@@ -153,7 +153,7 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
 #[tokio::test]
 async fn large_prefix_is_read_in_pages() {
     let fixture = EtcdFixture::start().await;
-    // Forty values of 1 MB exceed the size limit of one message.
+    // Forty values of 1 MB do not fit in one response from etcd.
     let large_value = |n: usize| {
         format!(
             r#"{{"address": "192.0.2.1", "port": {n}, "note": "{}"}}"#,

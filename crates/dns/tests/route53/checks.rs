@@ -30,7 +30,8 @@ async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     records
 }
 
-/// Runs the publisher until no health check work is pending. While work is pending, `next_round_in` is below 1 s.
+/// Runs the publisher in rounds until it has no health check left to create, update or delete. While it has such work,
+/// it requests the next round in less than 1 s.
 async fn run_until_settled(publisher: &mut Publisher, input: &PublicationInput) -> RoundReport {
     wait_for("health checks to settle", async || {
         let round = publisher.run_round(input).await;
@@ -60,7 +61,7 @@ async fn health_checks_are_created_updated_and_deleted() {
     let mut publisher = publisher(&harness);
     run_until_settled(&mut publisher, &input).await;
 
-    // Each node gets a TCP check of its own address, tagged with the fleet's name.
+    // For each node, there is a TCP check of that node's address, tagged with the fleet's name.
     let created = list_checks(&harness).await;
     assert_eq!(created.len(), 3);
     for set in sets_with_identifier(&harness).await {
@@ -105,7 +106,7 @@ async fn health_checks_are_created_updated_and_deleted() {
             .all(|check| created.iter().any(|old| old.id() == check.id()))
     );
 
-    // Changing the port updates the checks in place. Adding a path needs new checks, because the type becomes HTTP.
+    // Changing the port updates the checks in place.
     input.publication.records[0].health_check = health_check(8443, None);
     run_until_settled(&mut successor, &input).await;
     let mut changed: Vec<_> = list_checks(&harness).await;
@@ -116,6 +117,8 @@ async fn health_checks_are_created_updated_and_deleted() {
     );
     changed.retain(|check| remaining.iter().any(|old| old.id() == check.id()));
     assert_eq!(changed.len(), 2);
+
+    // Adding a path replaces the checks, because their type changes from TCP to HTTP.
     input.publication.records[0].health_check = health_check(80, Some("/up"));
     run_until_settled(&mut successor, &input).await;
     let replacements = list_checks(&harness).await;
@@ -138,7 +141,7 @@ async fn health_checks_are_created_updated_and_deleted() {
         );
     }
 
-    // If the port uses TLS, the check must use HTTPS, because HAProxy closes plaintext connections to that port.
+    // Now let port 80 use TLS. The checks must switch to HTTPS, because HAProxy would close a plaintext connection.
     input.tls_ports = [80].into();
     run_until_settled(&mut successor, &input).await;
     for check in list_checks(&harness).await {
@@ -175,7 +178,8 @@ async fn failover_primary_uses_calculated_check() {
     let round = run_until_settled(&mut publisher, &input).await;
     assert_eq!(round.names[0].held_back, [""; 0]);
 
-    // A calculated check combines other checks. The check of the primary record set passes while n1 or n2 is healthy.
+    // A *calculated* check in Route 53 combines other checks. The primary record set's calculated check passes while n1
+    // or n2 is healthy.
     let checks = list_checks(&harness).await;
     let calculated = checks.iter().find(|check| {
         check.health_check_config().unwrap().r#type() == &HealthCheckType::Calculated

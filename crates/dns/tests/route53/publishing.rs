@@ -57,7 +57,7 @@ pub(crate) fn published_name(name: &str, routing: Routing) -> PublishedName {
     }
 }
 
-/// Returns the input for a round of `leader`, which has a quorum. The nodes n1 to n3 are up.
+/// Returns the input for one round. `leader` runs the round and has a quorum. The nodes n1 to n3 are up.
 pub(crate) fn publication_input(
     leader: &str,
     term: u64,
@@ -161,7 +161,7 @@ async fn records_and_aliases_are_maintained_for_each_routing_policy() {
     let round = publisher.run_round(&input).await;
     assert_eq!(held_back(&round), "");
     assert_eq!(values(&harness, "each.example.com").await.len(), 2);
-    // `release` deletes the records of the given names. The empty list selects all names.
+    // `release` deletes the records of the listed DNS names. An empty list means all names.
     publisher.release(&input, &[]).await.unwrap();
     assert_eq!(values(&harness, "www.example.com").await, [""; 0]);
 }
@@ -175,7 +175,7 @@ async fn stale_leader_changes_nothing() {
     old_leader
         .run_round(&publication_input("n1", 1, records.clone()))
         .await;
-    // Each leader considers the other leader's node failed. The leader with the higher term must win.
+    // Each leader believes that the other leader is down. The leader with the higher term must win.
     let mut current_input = publication_input("n2", 2, records.clone());
     current_input.nodes.insert(id("n1"), node(1, DOWN));
     new_leader.run_round(&current_input).await;
@@ -198,7 +198,7 @@ async fn records_converge_after_outages_and_throttling() {
     let mut input = publication_input("n1", 1, records);
     let mut publisher = publisher(&harness);
     publisher.run_round(&input).await;
-    // Fail each node in turn during a Route 53 outage. The node must be removed from DNS after the outage.
+    // In each iteration, one node fails during a Route 53 outage. That node must be removed from DNS after the outage.
     for failed_node in 1..=3_u8 {
         harness.proxy.set_fault(AwsFault::Down);
         for number in 1..=3_u8 {

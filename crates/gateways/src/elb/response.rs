@@ -88,7 +88,7 @@ impl ElbError {
         );
         let mut response = xml_response(self.status, text, &id);
         // Every authentication failure must close the connection, to slow down credential guessing. The HTTP server
-        // does that only after a 401 or 403, and these two authentication errors have status 400.
+        // closes it automatically after a 401 or 403. These two errors have status 400, so they need the header.
         if ["IncompleteSignature", "RequestExpired"].contains(&code) {
             let close = header::HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);

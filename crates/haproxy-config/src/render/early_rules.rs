@@ -13,7 +13,7 @@ use crate::text::plain_words;
 /// no line references it.
 pub const BLOCKLIST_MAP: &str = "blocks.map";
 
-/// Builds a configuration line with the blocklist lookup of the client's address between `$before` and `$after`.
+/// Builds a configuration line from `$before`, a lookup of the client's address in the blocklist, and `$after`.
 macro_rules! with_blocklist_lookup {
     ($before:literal, $after:literal) => {
         concat!(
@@ -24,8 +24,8 @@ macro_rules! with_blocklist_lookup {
     };
 }
 
-/// The rule that rejects blocked clients, for mode http and for mode tcp. Users add it to frontends that they write
-/// themselves.
+/// The rules that reject blocked clients, as `[rule for mode http, rule for mode tcp]`. Users who write a frontend's
+/// configuration text themselves must add the rule there.
 pub const BLOCKLIST_DENY_RULES: [&str; 2] = [
     with_blocklist_lookup!("http-request deny if {", " -m found }"),
     with_blocklist_lookup!("tcp-request session reject if {", " -m found }"),
@@ -34,8 +34,8 @@ pub const BLOCKLIST_DENY_RULES: [&str; 2] = [
 /// The stick table in which a frontend counts rejected requests and connections per blocked CIDR.
 const COUNTER_TABLE: &str = "stick-table type string len 64 size 10k expire 24d store conn_cnt";
 
-/// The rules that count blocked clients, as `(sticky counter, [rule for mode http, rule for mode tcp])`. A frontend
-/// uses the first counter that none of its raw lines mentions.
+/// The rules that count blocked clients, as `(sticky counter, [rule for mode http, rule for mode tcp])`. To avoid a
+/// clash with the user's rules, a frontend uses the first sticky counter that none of its raw lines mentions.
 const TRACKING_RULES: [(&str, [&str; 2]); 3] = [
     (
         "sc2",
@@ -66,9 +66,10 @@ pub fn is_blocklist_line(line: &str) -> bool {
     line == COUNTER_TABLE || line.contains("/blocks.map')")
 }
 
-/// Writes the `raw` lines of `frontend`, and inserts the early rules at the position that [`first_rule`] finds. Raw
-/// rules such as `tcp-request connection` may stay above that position. HAProxy evaluates such rules first regardless
-/// of their position, and warns if they are written below the early rules.
+/// Writes the `raw` lines of `frontend`, with the early rules inserted before the user's rules.
+///
+/// Some of the user's rules, such as `tcp-request connection`, stay above the early rules. HAProxy evaluates such rules
+/// first wherever they are written, and would warn if they came after the early rules.
 ///
 /// Returns whether the frontend counts blocked requests.
 pub(super) fn write_with_raw_lines(
@@ -118,6 +119,7 @@ pub(super) fn write_with_raw_lines(
     tracking.is_some()
 }
 
+/// Selects from [`TRACKING_RULES`]. Returns `None` if the `raw` lines already use a stick table or all sticky counters.
 fn usable_tracking_rules(raw: &[String]) -> Option<[&'static str; 2]> {
     let mentions = |word: &str| raw.iter().any(|text| text.contains(word));
     // A proxy can have only one stick table.
@@ -130,8 +132,9 @@ fn usable_tracking_rules(raw: &[String]) -> Option<[&'static str; 2]> {
     Some(rules_by_mode)
 }
 
-/// Finds the first rule in `raw` that the early rules must precede. Returns the index in `raw` and the byte offset of
-/// that rule, or of the outermost `.if` around it.
+/// Finds the first rule in `raw` that the early rules must precede. An entry of `raw` can have several lines, so the
+/// result is `(index of the entry, byte offset within the entry)`. If the rule is inside `.if` blocks, returns the
+/// position of the outermost `.if` instead.
 fn first_rule(raw: &[String], mode: Mode) -> Option<(usize, usize)> {
     let mut if_depth = 0_usize;
     let mut outermost_if = None;

@@ -13,7 +13,7 @@ use super::{AppliedConfig, Plan, PlanBuilder, RunningMap, ServerRef, Step, backe
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 
 /// Plans the change from `previous` to `desired`, or returns `None` if a full plan is needed.
-/// `applied` summarizes `previous`, and is used to detect differences that require a reload.
+/// `applied` is the agent's stored summary of `previous`. It is used to detect differences that require a reload.
 ///
 /// `map_ids` holds the Runtime API ID of each map, by name. It is needed only if the maps differ.
 pub(crate) fn plan_incrementally(
@@ -31,7 +31,7 @@ pub(crate) fn plan_incrementally(
     if !is_compatible {
         return None;
     }
-    // Steps for an unchanged configuration are reported as drift. Here, every step comes from a configuration change.
+    // With `is_unchanged` set, the planner would report the steps as drift. An incremental plan never finds drift.
     let is_unchanged = false;
     let mut builder = PlanBuilder::default();
     for (name, limit) in desired.frontend_limits() {
@@ -116,7 +116,7 @@ fn compare_backend(
         match old_servers.next_if(|old| old.name == server.name) {
             Some(existing) if existing == server => {}
             Some(existing) => compare_server(builder, existing, server)?,
-            // Adding a server with slow start needs a full plan, because it depends on the health of the other servers.
+            // This new server needs a full plan, because its slow start depends on the health of the other servers.
             None if server.is_limited_by_slow_start() => return None,
             None => {
                 let args = server.args()?;
@@ -156,7 +156,8 @@ fn compare_server(
         && previous.check_options == desired.check_options
         && (previous.address, previous.port) == (desired.address, desired.port)
         && previous.check_port == desired.check_port;
-    // If a server is down, a new address may require marking it up. Only a full plan knows whether the server is down.
+    // A new address needs a full plan. If the server is down, the new address may require marking the server up, and
+    // only a full plan knows whether the server is down.
     if !is_same_endpoint || !desired.can_set_weight {
         return None;
     }

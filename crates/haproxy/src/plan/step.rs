@@ -51,7 +51,7 @@ impl MapRef {
     }
 
     /// Returns the category under which the map appears in a plan's summary. A map's name is `FRONTEND.PURPOSE`, such
-    /// as `web.paths`, and `PURPOSE` determines the category. A suffix, as in `web.paths:1`, is ignored.
+    /// as `web.paths`, and `PURPOSE` determines the category. Any `:` suffix, as in `web.paths:1`, is ignored.
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
@@ -109,10 +109,11 @@ pub enum Step {
     },
     /// Makes a new backend available for routing (`publish backend`).
     PublishBackend(String),
-    /// Stops routing to a backend (`unpublish backend`). It is deleted (`del backend`) once its servers are gone.
+    /// Stops routing to a backend (`unpublish backend`). The backend is deleted later (`del backend`), once its servers
+    /// are gone.
     RemoveBackend(String),
-    /// Puts a server in maintenance (`set server … state maint`). It is deleted (`del server`) once its connections
-    /// have closed.
+    /// Puts a server in maintenance (`set server … state maint`). The server is deleted later (`del server`), once its
+    /// connections have closed.
     RemoveServer(ServerRef),
     /// Adds an entry, such as a route, to a map (`add map`).
     AddEntry {
@@ -129,7 +130,7 @@ pub enum Step {
     },
     /// Removes an entry from a map (`del map`).
     RemoveEntry { map: MapRef, key: String },
-    /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
+    /// Atomically replaces all entries of a map (`prepare map`, `commit map`). Used if the order of entries matters.
     ReplaceMap { map: MapRef, entries: Vec<MapEntry> },
     /// Updates a map or list attached to the spec (`add map`, `set map`, `del map` or their ACL equivalents).
     EditFile { name: String, edit: PatternEdit },
@@ -244,7 +245,7 @@ impl Step {
                 Command::new(&["set", "server", &target.0, "check-port", &port])
             }
             Self::ResetCheckAddress { target } => {
-                // With the unspecified address, HAProxy checks the server's own address.
+                // With the address 0.0.0.0, HAProxy checks the server's own address.
                 Command::new(&["set", "server", &target.0, "check-addr", "0.0.0.0"])
             }
             Self::ReplaceCertificate(certificate) => {

@@ -1,5 +1,7 @@
 //! Detects the binds of a configuration that are unavailable on this machine, because their port is in use or their
 //! address or certificate is missing. HAProxy is then started with those binds omitted, so that the others can serve.
+//!
+//! A *bind* is a `bind` line of the configuration. A *listener* is one address and port on which a bind listens.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -31,8 +33,8 @@ impl Inspector {
     /// Returns a diagnostic for each new listener whose port another program uses. A listener of `desired` is new if it
     /// is not in `existing`.
     ///
-    /// Starting HAProxy would not reveal every conflict. If the other program is an HAProxy that runs as the same user,
-    /// both processes silently share the port (`SO_REUSEPORT`) and split its connections.
+    /// This check is needed because HAProxy can start despite a conflict. If the other program is an HAProxy that runs
+    /// as the same user, both processes silently share the port (`SO_REUSEPORT`) and split its connections.
     pub fn port_conflicts(
         &self,
         desired: &RenderedConfig,
@@ -104,7 +106,7 @@ impl Inspector {
         add_binds(unavailable, text, &conflicts);
     }
 
-    /// Returns whether everything that `active_process` omitted at startup is still unavailable.
+    /// Returns whether all binds that `active_process` omitted at startup are still unavailable.
     pub(super) fn omissions_persist(&self, active_process: &ActiveProcess) -> bool {
         let Ok(Some(text)) = self.files().read_config() else {
             return false;
@@ -138,8 +140,8 @@ impl Inspector {
     }
 }
 
-/// Returns `path` if that file is missing. If `path` is a `crt-list` in `maps_dir`, returns the list's first missing
-/// certificate instead.
+/// Returns the missing file that makes `path` unusable, if any. For a `crt-list` in `maps_dir`, this is the list's
+/// first missing certificate. For any other file, it is `path` itself.
 fn missing_file(path: &Path, maps_dir: Option<&Path>) -> Option<PathBuf> {
     let is_missing = |path: &Path| path.is_absolute() && !path.exists();
     if let Some(maps_dir) = maps_dir
@@ -169,6 +171,7 @@ pub(super) fn add_binds(
     });
 }
 
+/// Returns whether `address` overlaps `listener`, or another of `all_listeners` that belongs to the same bind.
 fn bind_overlaps(listener: &Listener, all_listeners: &[Listener], address: SocketAddr) -> bool {
     all_listeners
         .iter()

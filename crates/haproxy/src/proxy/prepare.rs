@@ -3,11 +3,13 @@
 //! A handover uses one of these strategies:
 //!
 //! - `pass-fds` passes the listening sockets to the new process.
-//! - `migrate` relies on socket *migration*: the kernel moves a closed listener's queued connections to the new one.
+//! - `migrate` relies on socket *migration*: when the old listener closes, the kernel moves its queued connections to
+//!   the new listener.
 //! - `hold-syn` and `drop-syn` delay new connections with firewall rules, which are active only for a short *window*.
 //!
 //! Preparation does not affect traffic. It chooses a strategy, installs inactive firewall rules and enables migration.
-//! A *marker file* lists the firewalls that contain rules, so that the rules can be removed after a crash.
+//! A *marker file* lists the firewalls (such as iptables or nftables) that contain these rules, so that the rules can
+//! be removed after a crash.
 
 use hafleet_model::with_causes;
 use std::path::Path;
@@ -25,7 +27,7 @@ use crate::runtime::RuntimeSocket;
 #[derive(Debug)]
 pub(super) struct PreparedHandover {
     pub(super) choice: SelectedHandover,
-    /// The inactive firewall rules, if the strategy uses any.
+    /// The firewall rules for the window, if the strategy uses any. They are inactive until the window is opened.
     pub(super) window: Option<Window>,
 }
 
@@ -54,7 +56,8 @@ impl Inspector {
             hold_syn: firewall_obstacle.clone(),
             drop_syn: firewall_obstacle,
         };
-        // In service mode, a service manager such as systemd performs the reload, so different obstacles apply.
+        // The rest of this function applies only to *service mode*, in which a service manager such as systemd reloads
+        // HAProxy.
         if !settings.process.is_service() {
             return obstacles;
         }
@@ -113,7 +116,8 @@ impl Proxy {
                     let reason = with_causes(&error);
                     tracing::warn!(strategy = %choice.strategy, reason, "failed to prepare a handover strategy");
                     match error {
-                        // `pass-fds` also tries to enable migration, but works without it. Rule out only `migrate`.
+                        // This error can also come from `pass-fds`, which uses migration if possible but works without
+                        // it. Therefore rule out `migrate`, rather than the chosen strategy.
                         HandoverError::Migrate(_) => {
                             obstacles.rule_out(Strategy::Migrate, reason);
                         }
@@ -215,8 +219,8 @@ pub(super) async fn clean_up_firewall(files: &Files, chain: &str) {
     }
 }
 
-/// Enables socket migration if several HAProxy processes run, as happens when an agent dies during a handover. The
-/// *strays* (surplus processes) will be stopped, and migration moves their queued connections to the remaining process.
+/// Enables socket migration if there are *strays*: surplus HAProxy processes, as left behind by an agent that died
+/// during a handover. When the strays are stopped, migration moves their queued connections to the remaining process.
 pub(super) fn enable_migration_for_strays(files: &Files, requested: HandoverChoice) {
     let may_migrate = matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate);
     if may_migrate && find_managed(files).len() > 1 {
@@ -233,7 +237,8 @@ pub(super) fn reuse_port_obstacle(text: &str) -> Option<String> {
     has_noreuseport.then(|| "the configuration has noreuseport".to_owned())
 }
 
-/// Canonicalizes the directory of `path`, because a process is identified by the full path of its configuration file.
+/// Canonicalizes the directory part of `path`. The agent recognizes its HAProxy processes by the path of their
+/// configuration file, so that path must always be spelled in the same way.
 pub(super) fn canonicalize_parent(path: &Path) -> std::path::PathBuf {
     let dir = path.parent().and_then(|dir| dir.canonicalize().ok());
     match (dir, path.file_name()) {

@@ -1,7 +1,10 @@
 //! Applies a plan to the running process through the Runtime API.
 //!
-//! `rendered` is the desired configuration. The *applied* configuration is the agent's record of what the process runs.
-//! A removal is *pending* while HAProxy cannot delete the server or backend, because it is still in use.
+//! Throughout this file, `rendered` is the desired configuration. The *applied* configuration is the agent's record of
+//! what the process runs.
+//!
+//! A server or backend is removed in two stages: it is taken out of service, and then it is deleted. HAProxy cannot
+//! delete it while it is still in use. Until the deletion, the removal is *pending*.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -35,8 +38,8 @@ impl Proxy {
     /// Executes `plan` without a reload. On success, returns `plan` itself. Otherwise returns a fallback plan for the
     /// caller to execute: a reload if a step failed, or a start if HAProxy is not running.
     ///
-    /// `haproxy.cfg` is written before the commands are sent. If the agent dies in between, the file does not match the
-    /// applied configuration, so the agent restores the previous file when it restarts.
+    /// `haproxy.cfg` is written before the commands are sent. If the agent dies in between, the restarted agent finds
+    /// that the file does not match the applied configuration, and restores the previous file.
     pub(super) async fn apply_at_runtime(
         &mut self,
         rendered: &RenderedConfig,
@@ -103,7 +106,7 @@ impl Proxy {
         current: &ActiveProcess,
         rendered: &RenderedConfig,
     ) -> Arc<AppliedConfig> {
-        let mut applied = updated_config(current, rendered);
+        let mut applied = applied_config_updated_to(current, rendered);
         for step in &plan.steps {
             if let Step::EditFile { name, .. } = step {
                 Arc::make_mut(&mut applied).files.mark_reloaded(name);
@@ -135,17 +138,17 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        // These new servers are held back (marked down) until they pass a health check. Other servers in their backend
-        // serve the traffic meanwhile.
+        // Select the new servers that the loop below holds back (marks down) until they pass a health check.
+        // Meanwhile, the other servers in their backends serve the traffic.
         let awaiting_first_check =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let mut removed = Removals::default();
         let maps_root = self.inspector.files().maps_root();
-        // These new backends need a first health check before they are *published* (made available to routes).
+        // Select the new backends that need a health check before they are *published* (made available to routes).
         let mut backends_to_check = pending_servers::backends_to_check(steps);
         for step in steps {
             if matches!(step, Step::PublishBackend(_)) {
-                // The first `PublishBackend` step waits for all new backends, and leaves the set empty.
+                // The first `PublishBackend` step waits for all of these checks. Later steps find the set empty.
                 let backends = std::mem::take(&mut backends_to_check);
                 pending_servers::wait_for_first_checks(&socket, backends).await?;
             }
@@ -161,7 +164,7 @@ impl Proxy {
                 }
                 _ => run_step(&socket, &mut session, step, &maps_root).await?,
             }
-            // A removal step only takes its target out of service. The deletion follows after all steps.
+            // A removal step only takes its target out of service. Collect the targets for `delete_unused`.
             match step {
                 Step::RemoveServer(target) => removed.servers.push(target.clone()),
                 Step::RemoveBackend(name) => {
@@ -213,7 +216,7 @@ impl Proxy {
         steps: &[Step],
     ) -> Result<(), RuntimeError> {
         let with_steps_applied = ActiveProcess {
-            applied: Some(updated_config(current, rendered)),
+            applied: Some(applied_config_updated_to(current, rendered)),
             ..current.clone()
         };
         let deadline = Instant::now() + EFFECT_TIMEOUT;
@@ -264,7 +267,10 @@ impl Proxy {
     }
 }
 
-fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<AppliedConfig> {
+fn applied_config_updated_to(
+    current: &ActiveProcess,
+    rendered: &RenderedConfig,
+) -> Arc<AppliedConfig> {
     Arc::new(match &current.applied {
         Some(applied) => applied.updated_to(rendered),
         None => AppliedConfig::new(rendered),
@@ -273,10 +279,11 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 
 /// Returns whether `rendered` is known to be valid, so that a runtime change can skip `haproxy -c`.
 ///
-/// A server's *form* is the set of its options that cannot change at runtime. Two conditions must hold:
+/// Two conditions must hold:
 ///
 /// - `rendered` differs from the applied configuration only in servers and in values that the Runtime API validates.
-/// - HAProxy has already accepted each server's form and health check, in the same backend or an equivalent backend.
+/// - HAProxy has already accepted each server's health check and *form*, in the same backend or an equivalent backend.
+///   A server's form is the set of its options that cannot change at runtime.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
     let Some(applied) = &current.applied else {
         return false;

@@ -1,5 +1,5 @@
-//! Queries the state of the running HAProxy through the Runtime API. The planner compares that state with `rendered`, the
-//! desired configuration. The *applied* configuration is the agent's record of what it last gave the process.
+//! Queries the state of the running HAProxy through the Runtime API. The planner compares that state with `rendered`,
+//! the desired configuration. The *applied* configuration is the agent's record of what it last gave the process.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -42,9 +42,9 @@ pub(super) async fn query(
         state: FrontendState::from_status(row.status()),
         limit: session_limit(row),
     });
-    // The agent omits unavailable binds at startup, for example if a port is in use. A frontend that has lost all its
-    // binds is not open, and the planner would mistake that for a manual change. If any bind was omitted, the planner
-    // therefore sees only the open frontends.
+    // If the agent omitted any bind at startup, for example because its port was in use, report only the open
+    // frontends. A frontend whose binds were all omitted is not open, and the planner would mistake that state for a
+    // manual change.
     let has_all_binds = current.omitted.is_empty();
     let frontends =
         frontends.filter(|frontend| has_all_binds || frontend.state == FrontendState::Open);
@@ -72,8 +72,8 @@ pub(super) async fn query(
     })
 }
 
-/// Queries the `crt-list` files of `rendered`. Matches them by file name, because the process may have loaded them from
-/// the directory of an earlier configuration.
+/// Queries the running process's version of each `crt-list` file in `rendered`. Files are matched by name rather than
+/// by full path, because the process may have loaded them from the directory of an earlier configuration.
 async fn certificate_lists(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,
@@ -130,8 +130,8 @@ pub(super) fn certificates_to_query<'r>(
     sample.map(InstalledCertificate::path).collect()
 }
 
-/// Queries the `maxconn` of each server. This is the slowest query, so it is skipped unless the desired or applied
-/// configuration has a limit.
+/// Queries the `maxconn` of each server. This is the slowest query, so it runs only if a server has a `maxconn` in the
+/// desired or the applied configuration.
 async fn server_limits(
     socket: &RuntimeSocket,
     current: &ActiveProcess,

@@ -11,7 +11,7 @@ use super::{Command, CommandError, RuntimeError, RuntimeSocket, one_line};
 pub struct ServedCertificate {
     /// The path as it appears in the configuration.
     pub file: String,
-    /// The start of the validity period in HAProxy's format, such as `Sep 12 21:20:13 2027 GMT`, if reported.
+    /// The start of the validity period, if HAProxy reports it. The format is HAProxy's: `Sep 12 21:20:13 2027 GMT`.
     pub not_before: Option<String>,
     /// The end of the validity period, in the same format.
     pub not_after: Option<String>,
@@ -137,8 +137,8 @@ impl RuntimeSocket {
         path: &str,
         pem: &Confidential,
     ) -> Result<(), RuntimeError> {
-        // Ignore the reply: the certificate may already exist for another list. Any other failure to create it makes
-        // the next command fail.
+        // Ignore the reply, because it is an error if another crt-list already uses this certificate. If the command
+        // fails for any other reason, `replace_certificate` fails too and reports the error.
         self.query(&build_command(&["new", "ssl", "cert", path])?)
             .await?;
         self.replace_certificate(path, pem).await?;
@@ -155,7 +155,7 @@ impl RuntimeSocket {
         let remove = build_command(&["del", "ssl", "crt-list", list, path])?;
         self.execute_expecting(&remove, "deleted in crtlist")
             .await?;
-        // Ignore the reply: HAProxy does not unload a certificate that another bind still uses.
+        // Ignore the reply, because it is an error if another bind still uses the certificate, which then stays loaded.
         let unload = build_command(&["del", "ssl", "cert", path])?;
         self.query(&unload).await.map(drop)
     }
@@ -203,6 +203,7 @@ fn loaded_files(reply: &str) -> impl Iterator<Item = &str> {
         .filter(|line| !line.is_empty() && !line.starts_with(['#', '*']))
 }
 
+/// Returns the path at the start of each line of `reply`, the output of `show ssl crt-list`.
 fn listed_paths(reply: &str) -> Vec<String> {
     let lines = reply.lines().filter(|line| !line.starts_with('#'));
     let words = lines.filter_map(|line| line.split_whitespace().next());

@@ -130,7 +130,7 @@ impl Home {
         settings_in(self.path())
     }
 
-    /// Opens a `Proxy` as a starting agent does. It adopts an HAProxy that is already running.
+    /// Opens a `Proxy` as the agent does at startup. If HAProxy is already running, the `Proxy` adopts that process.
     pub(crate) async fn open(&self) -> Proxy {
         Proxy::open(self.settings()).await.unwrap()
     }
@@ -199,7 +199,8 @@ pub(crate) fn revision(sequence: u64) -> Revision {
     Revision::new(Term(1), sequence)
 }
 
-/// Polls `condition` for up to 20 s. The timeout is long because connecting takes 3 s if the SYN is dropped twice.
+/// Polls `condition` for up to 20 s. The timeout is long because a condition may open a TCP connection, which takes 3 s
+/// if the SYN is dropped twice.
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !condition().await {

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use crate::harness::{Home, revision, sandboxed};
 use crate::web::{served_by, spawn_app};
 
-/// The number of generated parts to apply. Parts that the merge rejects do not count.
+/// The number of generated parts to apply. A part is *accepted* if [`Fixture::merge`] succeeds. Others are skipped.
 const ACCEPTED_PARTS: u64 = 24;
 const WEB: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 
@@ -118,7 +118,8 @@ fn server(port: u16) -> Value {
     json!({"name": format!("s{port}"), "address": "127.0.0.1", "port": port})
 }
 
-/// Generates a rule by adding a host and a path prefix to one of `actions`. The host may be [`FOREIGN`] or missing.
+/// Generates a rule by adding a host and an optional path prefix to one of `actions`. The host is usually [`GRANTED`],
+/// but may be [`FOREIGN`] or missing.
 fn any_rule(actions: Vec<Value>) -> impl Strategy<Value = Value> {
     let host = prop_oneof![
         6 => select(GRANTED.to_vec()).prop_map(Some),
@@ -190,7 +191,8 @@ async fn foreign_responses() -> Vec<(String, String)> {
             requests.push(format!("GET {path} HTTP/1.1\r\nHost: {host}"));
             requests.push(format!("GET http://{host}{path} HTTP/1.1\r\nHost: {host}"));
         }
-        // The authority of an absolute URL takes precedence over the `Host` header (RFC 9112, section 3.2.2).
+        // These two requests mention the shop's host, but are for the blog. In the first, the host in the absolute URL
+        // takes precedence over the `Host` header (RFC 9112, section 3.2.2).
         requests.push(format!(
             "GET http://blog.example.com{path} HTTP/1.1\r\nHost: shop.example.com"
         ));
@@ -228,7 +230,7 @@ fn accepted_part_changes_no_response_outside_its_grant() {
         for name in ["shop.example.com", "a.shop.example.com"] {
             home.write_certificate(&format!("shop@{name}"), name);
         }
-        // Set an account thumbprint, so that HAProxy responds to the ACME challenge path in `PATHS`.
+        // Set an ACME account thumbprint, so that HAProxy itself responds to the challenge path in `PATHS`.
         let inspector = proxy.inspector();
         inspector.certificates().set_acme_thumbprint(Some("THUMB"));
         // Record the baseline without any part of the team `shop`.
@@ -243,7 +245,7 @@ fn accepted_part_changes_no_response_outside_its_grant() {
             tree.unwrap().current()
         });
         let accepted = parts.filter_map(|part| Some((fixture.merge(Some(&part)).ok()?, part)));
-        let mut own_responses = BTreeSet::new();
+        let mut granted_responses = BTreeSet::new();
         for (sequence, (merged, part)) in (2..2 + ACCEPTED_PARTS).zip(accepted) {
             apply(&mut proxy, &merged, sequence).await;
             for (actual, expected) in foreign_responses().await.iter().zip(&expected) {
@@ -254,13 +256,13 @@ fn accepted_part_changes_no_response_outside_its_grant() {
                 default_certificate,
                 "{part}"
             );
-            // Request the team's own hosts. Even there, a part cannot bypass the admin's password rule for `/private`.
+            // Request the granted hosts. Even for those, a part cannot bypass the admin's password rule for `/private`.
             for host in [
                 "shop.example.com",
                 "A.shop.example.com.:8080",
                 "www.shop.example.com",
             ] {
-                own_responses.insert(served_by(WEB, host, "/api/v1").await);
+                granted_responses.insert(served_by(WEB, host, "/api/v1").await);
                 let private = served_by(WEB, host, "/private").await;
                 let is_protected = ["302", "401", "403"].contains(&private.as_str());
                 assert!(
@@ -273,9 +275,12 @@ fn accepted_part_changes_no_response_outside_its_grant() {
             let response = served_by(WEB, host, "/api/v1").await;
             assert_eq!(response, "400", "{host} evades the blog's access rule");
         }
-        // Confirm that the test is not vacuous: the parts changed the responses for the granted hosts.
+        // Confirm that the parts did affect the granted hosts. Each entry is a server's name or an HTTP status code.
         for response in ["shop", "302", "401", "403"] {
-            assert!(own_responses.contains(response), "{own_responses:?}");
+            assert!(
+                granted_responses.contains(response),
+                "{granted_responses:?}"
+            );
         }
     });
 }

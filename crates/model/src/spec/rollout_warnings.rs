@@ -12,8 +12,9 @@ const PERSISTENCE_DIRECTIVES: [&str; 4] = ["cookie", "hash-type", "stick", "stic
 /// Warns about two kinds of changes from `before` to `after`:
 ///
 /// - Changes to session persistence. These changes can break sessions, and the traffic analysis cannot detect that.
-/// - New restrictions on requests. The analysis may mistake the rejected requests for a regression. Frontends in
-///   `accepted_frontends` get no warning, because the user has confirmed their restrictions with `--accept`.
+/// - Changes that make a frontend reject more requests. The analysis may mistake those rejections for a regression.
+///   The user can confirm such a change with `--accept`. The frontend is then in `accepted_frontends`, and gets no
+///   warning.
 pub fn canary_warnings(
     before: &Spec,
     after: &Spec,
@@ -66,7 +67,7 @@ fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
     warnings.collect()
 }
 
-/// Returns the path of the first raw line that configures persistence in `before` but is missing from `after`.
+/// Returns the field path of the first raw line that configures persistence in `before` but is missing from `after`.
 fn first_lost_persistence_line(before: &Spec, after: &Spec) -> Option<String> {
     let lines_after: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
     let (path, _) = raw_lines(before)
@@ -195,7 +196,8 @@ fn count_removed_routes(before: &Frontend, after: &Frontend) -> usize {
         .count()
 }
 
-/// Returns the key by which routes are indexed. A linear search would be too slow for thousands of routes.
+/// Returns the key under which `count_removed_routes` indexes a route. Without an index, comparing thousands of routes
+/// would be too slow.
 fn route_key(route: &Route) -> (Option<&str>, Option<&str>) {
     (route.host.as_deref(), route.path_prefix.as_deref())
 }

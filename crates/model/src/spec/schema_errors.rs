@@ -24,9 +24,9 @@ const MAX_VALUES_FOR_RECOVERY: usize = 50_000;
 
 pub(super) type PathError = serde_path_to_error::Error<serde_json::Error>;
 
-/// Returns the errors in the YAML tree `root` in source order, given the `first` error from deserializing it.
+/// Returns the errors in the YAML tree `root`, in source order. `first` is the error at which deserialization stopped.
 pub(super) fn collect_errors<T: DocumentSchema>(root: &Node, first: PathError) -> Vec<Diagnostic> {
-    // Pass no source lines. They serve only to locate a line inside a multi-line string, which is not needed here.
+    // The empty slice omits the spec's source text. `positions` needs it only for errors inside multi-line strings.
     let positions = root.positions(&[]);
     let mut diagnostics = Vec::new();
     let mut value = root.to_value();
@@ -70,7 +70,7 @@ struct Repairs {
     removed_fields: BTreeSet<String>,
     /// The top-level items that contain a repair, such as `frontends[0]`.
     changed_items: BTreeSet<String>,
-    /// Whether a repair may have broken references from other items.
+    /// Whether a repair may have broken references between items, such as a frontend's reference to a backend.
     affects_references: bool,
 }
 
@@ -220,7 +220,7 @@ fn value_at<'v>(value: &'v mut Value, path: &[Segment]) -> Option<&'v mut Value>
     })
 }
 
-/// Calls `change` with the mapping that contains `path`. Returns `false` if the parent is not a mapping.
+/// Calls `change` with the parent of the field at `path`. Returns `false` if that parent is not a mapping.
 fn with_parent(
     value: &mut Value,
     path: &[Segment],
@@ -559,7 +559,7 @@ mod tests {
 
     #[test]
     fn field_examples_are_valid() {
-        // Embeds each example in the smallest spec that has its parent section.
+        // Embed each example in the smallest spec that has the example's parent section.
         for (section, example) in FIELD_EXAMPLES {
             let spec = match section {
                 "" if example.starts_with("frontends") => {

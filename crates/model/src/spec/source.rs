@@ -12,7 +12,7 @@ use super::{KubernetesSource, ServerLimit, ServerTls, TimeSpan};
 use crate::ParseValueError;
 
 /// A service discovery source for a backend's servers. The leader queries the source and replicates the result to every
-/// node. Docker sources are the exception.
+/// node. Only Docker sources are queried by each node instead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {

@@ -76,7 +76,8 @@ impl Check {
         answer.missing.clone_from(&gathered.missing);
         if let Some(reason) = gathered.missing_nodes_error(allow_missing) {
             let status = answer.standing().worst(CheckStatus::Unknown);
-            // A CRITICAL result keeps its summary, because data from the missing nodes could not improve the result.
+            // The reason replaces the summary, unless the result is CRITICAL. That summary stays true whatever the
+            // missing nodes would report, so the reason is only appended.
             if status == CheckStatus::Unknown {
                 answer.summary = reason;
             } else {
@@ -116,8 +117,8 @@ fn from_verdicts(
     }
 }
 
-/// Applies `evaluate` to each node's server counts for `backend`. If no node has the backend, the error is an UNKNOWN
-/// result.
+/// Returns one verdict per node, by applying `evaluate` to the node's server counts for `backend`. If no node has the
+/// backend, returns `Err` with an UNKNOWN result for the whole check.
 fn backend_verdicts(
     gathered: &GatheredParts,
     backend: &str,
@@ -142,7 +143,8 @@ fn backend_verdicts(
     Ok(gathered.parts.iter().map(verdict).collect())
 }
 
-/// Suggests a name similar to `backend`. A node that lacks the requested backend sends a sample of its backend names.
+/// Suggests a name similar to `backend`. The names come from the nodes, which list some of their backends if they lack
+/// the requested backend.
 fn unknown_backend_hint(gathered: &GatheredParts, backend: &str) -> String {
     let mut names: Vec<_> = gathered
         .parts

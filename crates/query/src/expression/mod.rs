@@ -34,7 +34,8 @@ pub const MAX_BYTES: usize = 4_096;
 /// The maximum nesting depth of parentheses, lists and conditionals.
 const MAX_DEPTH: u16 = 48;
 /// The stack size for the parser and evaluator. Both recurse once per operator in a chain such as `a + b + c`. This
-/// size is enough for the longest allowed expression, even in an unoptimised build. Untouched pages use no memory.
+/// size is enough for the longest allowed expression, even in an unoptimised build. The size is only reserved: pages
+/// that the stack never reaches use no memory.
 const STACK_BYTES: usize = 256 * 1024 * 1024;
 
 /// A syntax or type error.
@@ -124,7 +125,7 @@ impl Expression {
     }
 
     /// Evaluates the expression over the nodes' parts (the reduce step). The outcome is an error if more than
-    /// `allow_missing` nodes are missing, or if the evaluation fails.
+    /// `allow_missing` nodes sent no usable part, or if the evaluation fails.
     pub fn answer(&self, gathered: &GatheredParts, allow_missing: u32) -> Evaluation {
         let missing = gathered.missing.clone();
         let outcome = match gathered.missing_nodes_error(allow_missing) {
@@ -140,7 +141,7 @@ impl Expression {
 
     fn evaluate(&self, gathered: &GatheredParts) -> Result<Value, String> {
         let mut budget = Budget::for_rows(gathered.row_count());
-        // The `?` propagates a failure of the thread. The evaluation's own result is returned unchanged.
+        // There are two nested results. The `?` unwraps that of the thread, which leaves that of the evaluation.
         with_large_stack(|| {
             evaluate::evaluate(&self.root, &self.dependencies, gathered, &mut budget)
         })?

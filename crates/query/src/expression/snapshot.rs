@@ -146,7 +146,7 @@ fn backend_list(
 fn server_record(row: Row<'_>) -> Value {
     let mut fields = row_fields(row, row.service());
     put(&mut fields, "backend", string_value(row.proxy()));
-    // `state` is derived from the column `status`. Nodes send that column only if the expression needs it.
+    // hafleet's field `state` is derived from HAProxy's column `status`, which nodes send only if it is needed.
     if row.field("status").is_some() {
         put(
             &mut fields,
@@ -175,10 +175,11 @@ fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<It
     [(key(name), value)].into_iter().chain(alias)
 }
 
-/// Converts a value from HAProxy to an integer if possible, and otherwise to a string.
+/// Converts a field's value from HAProxy to an integer or a string, depending on `is_number`:
 ///
-/// `is_number` is `Some(false)` for a known text field, which always stays a string. It is `Some(true)` for a known
-/// numeric field, in which an overflow becomes `i64::MAX`. It is `None` for an unknown field.
+/// - `Some(false)`, a known text field: always a string.
+/// - `Some(true)`, a known numeric field: an integer if possible. A number that is too large becomes `i64::MAX`.
+/// - `None`, an unknown field: an integer if the value parses as an `i64`.
 fn parse_value(value: &str, is_number: Option<bool>) -> Value {
     match (is_number, value.parse::<i64>()) {
         (Some(true) | None, Ok(number)) => Value::Int(number),

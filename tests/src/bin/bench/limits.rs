@@ -1,6 +1,7 @@
 //! Measures how long `hafleet spec check` takes to reject an invalid spec, depending on the length of each list in it.
 //!
-//! The lists come from the spec's JSON Schema, so a new list is measured without a change here.
+//! The benchmark finds the lists in the spec's JSON Schema, so it covers a new list automatically. In this file, a map
+//! also counts as a list.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -41,7 +42,8 @@ pub(crate) fn measure(path_filter: &str) -> Vec<Measurement> {
 
 /// Adds an invalid backend to `spec`, and runs `hafleet spec check` on it [`RUNS`] times. Returns the shortest time.
 fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
-    // Only the last validation step rejects this cookie setting, so all earlier steps process the list's items.
+    // `PHPSESSID` is not allowed as a cookie name. Only the last validation step checks that, so all earlier steps
+    // still process the long list.
     let backend = json!({"name": "rejected", "cookie": {"name": "PHPSESSID"}});
     match spec["backends"].as_array_mut() {
         Some(backends) => backends.push(backend),
@@ -101,7 +103,7 @@ impl Schema {
         }
     }
 
-    /// Resolves references, and returns the alternatives of `subschema`.
+    /// Returns the `anyOf` or `oneOf` alternatives of `subschema`, or else `subschema` itself. Resolves each `$ref`.
     fn variants<'a>(&'a self, subschema: &'a Value) -> Vec<&'a Value> {
         if let Some(reference) = subschema["$ref"].as_str() {
             let target = self.0.pointer(reference.trim_start_matches('#'));
@@ -129,8 +131,8 @@ impl Schema {
         spec
     }
 
-    /// Returns a value whose list at `path` has `items` items, or `None` if `subschema` has no such path.
-    /// In `path`, `*` means a list item.
+    /// Returns a value that matches `subschema`, and whose list at `path` has the length `items`. Returns `None` if
+    /// `subschema` has no such path. In `path`, `*` means an item of an enclosing list.
     fn value_with_list(&self, subschema: &Value, path: &[&str], items: usize) -> Option<Value> {
         self.variants(subschema)
             .into_iter()
@@ -174,7 +176,7 @@ impl Schema {
             _ => {}
         }
         let subschema = self.variants(subschema)[0];
-        // `type` is a name or a list of names, as for a nullable field.
+        // `type` is either a string or an array, such as `["integer", "null"]` for a nullable field.
         let kind = subschema["type"]
             .as_str()
             .or_else(|| subschema["type"][0].as_str());

@@ -1,8 +1,10 @@
 //! Runs hafleet's benchmarks, prints a table, and writes `bench-results.json`.
 //!
-//! Each benchmark group is a module whose `measure` function returns [`Measurement`]s. Most groups take a closure,
-//! `scale`, that divides their number of rounds by `--divide`. If a result misses its limit, the run continues and
-//! finally exits with status 1. `docs/contributing/benchmarks.md` describes the groups and lists current results.
+//! Each benchmark group is a module whose `measure` function returns [`Measurement`]s. Most of these functions take a
+//! closure, `scale`, that divides a number of rounds by the value of `--divide`.
+//!
+//! If a result misses its limit, the remaining benchmarks still run, but the exit status is 1.
+//! `docs/contributing/benchmarks.md` describes the groups and lists current results.
 
 #![allow(
     clippy::expect_used,
@@ -156,7 +158,7 @@ impl Group {
             Self::Reach => reach::measure(scale),
             Self::Addresses => {
                 let mut results = addresses::measure(scale, &arguments.part);
-                // The leader failover benchmarks run if the value of `--part` is a substring of their name, "leader".
+                // `--part` selects benchmarks by a substring of their name. These benchmarks are named "leader".
                 let is_leader_part_selected = "leader".contains(&*arguments.part);
                 if is_leader_part_selected {
                     results.extend(leader::measure(scale, arguments.alarms));

@@ -3,11 +3,12 @@
 //! 1. [`inspection`] examines HAProxy without changing it. It selects the process ([`selection`]), runs the
 //!    [`preflight`] checks, reads the [`server_states`], and chooses a directory that HAProxy can read ([`files_dir`]).
 //! 2. The configuration files are backed up, and a [`record`] of the adoption is saved for [`undo`].
-//! 3. HAProxy is reloaded once, with hafleet's runtime socket and with extended [`defaults`] sections.
+//! 3. hafleet's runtime socket is added to the configuration, and directives for hitless reloads are added to the
+//!    [`defaults`] sections. HAProxy is then reloaded once.
 //! 4. The [`agent_config`] is updated, and the agent is started.
 //!
 //! The node then runs the adopted haproxy.cfg as its *local configuration*, instead of the fleet's spec. A later
-//! `hafleet adopt --merge` combines the nodes' local configurations into that spec.
+//! `hafleet adopt --merge` combines the nodes' local configurations into the fleet's spec.
 
 mod agent_config;
 pub(crate) mod args;
@@ -251,7 +252,8 @@ fn author() -> String {
     format!("{} via `hafleet adopt`", user.unwrap_or("root".to_owned()))
 }
 
-/// Grants the agent's systemd unit the privileges to manage the adopted HAProxy, then starts the unit.
+/// Installs and starts the agent's systemd unit. A hardened unit first gets a drop-in with the privileges that it needs
+/// to manage the adopted HAProxy.
 async fn start_agent(inspection: &Inspection, record: &mut AdoptionRecord) -> Result<(), Failure> {
     if !systemd::is_booted() {
         print::note(
@@ -334,7 +336,7 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
 /// Formats the lines that the adoption would add. `rendered` is the new haproxy.cfg.
 fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
     let mut text = "hafleet would back up the configuration, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
-    // Show the lines that hafleet adds at the top, up to the first blank line, without their indented comments.
+    // The lines that hafleet adds at the top of the file end at the first blank line. Omit their indented comments.
     let is_indented_comment =
         |line: &str| line.trim_start().starts_with("# ") && !line.starts_with('#');
     let header = rendered

@@ -2,7 +2,10 @@
 //! (CRLs). A CRL revokes certificates by serial number or by holder: a node, a user or a node's intermediate CA.
 //!
 //! For compatibility, arguments and API fields call a user `person`, an intermediate CA `issuer`, and the root CA
-//! `authority`. An *admission* is the fleet's record of a certificate that it has issued.
+//! `authority`.
+//!
+//! Issued certificates are recorded in two places. The [`ledger`] is the root CA's local record. An *admission* is the
+//! fleet's record of a certificate.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -38,7 +41,7 @@ struct CrlOutput {
     holders: Vec<RevokedHolder>,
 }
 
-/// A revocation by holder name. It covers every certificate of the holder whose validity starts before `before`.
+/// A revocation by holder name. It covers each of the holder's certificates that became valid earlier than `before`.
 #[derive(Serialize)]
 struct RevokedHolder {
     holder: String,
@@ -61,7 +64,7 @@ impl CrlOutput {
     }
 }
 
-/// Creates the root CA's next CRL. With `--publish`, the new CRL also includes the fleet's CRLs, and is published.
+/// Creates the root CA's next CRL. With `--publish`, also merges in the fleet's current CRLs and publishes the result.
 pub(super) async fn revoke(
     args: &RevokeArgs,
     target: &Target,
@@ -138,8 +141,8 @@ async fn revoke_in_fleet(
     args.consent.confirm(impact, printer)?;
     let (published, summary) =
         merge_and_publish(root_ca, ca_dir, &local_crls, &request, &mut client).await?;
-    // Cancel the revoked users' unused join tokens. Omit the report's warning about unknown user names, because
-    // `build_request` has already checked the names.
+    // Cancel the revoked users' unused join tokens. The resulting report would warn about unknown user names. Omit that
+    // warning, because `build_request` has already checked the names.
     let report = client
         .cancel_tokens_and_report(&args.person)
         .await
@@ -150,8 +153,11 @@ async fn revoke_in_fleet(
     report_published(&published, &summary, &report, &mut client, printer).await
 }
 
-/// Merges the fleet's CRLs, `local_crls` and `request` into a new CRL, and publishes it. Retries if the fleet keeps
-/// another admin's CRL that lacks these revocations. Returns the fleet's response and a summary of the new CRL.
+/// Merges the fleet's CRLs, `local_crls` and `request` into a new CRL, and publishes it. Returns the fleet's response
+/// and a summary of the new CRL.
+///
+/// Another admin may publish concurrently, and the fleet may keep that admin's CRL instead. If that CRL lacks any of
+/// the new CRL's revocations, this function retries.
 pub(super) async fn merge_and_publish(
     root_ca: &RootCa,
     ca_dir: &Path,
@@ -202,7 +208,7 @@ fn create_crl(
 }
 
 /// Builds the revocation request for `args`. Older agents cannot revoke by holder, so the request also lists each
-/// holder's serial numbers. These come from the [`ledger`], the root CA's local record of issued certificates.
+/// holder's serial numbers from the [`ledger`].
 ///
 /// Without `--force`, every holder must be in the ledger or, if `client` is given, in the fleet's records.
 async fn build_request(
@@ -316,7 +322,8 @@ pub(super) async fn publish(
     }
     let mut client = PkiClient::connect(target).await?;
     let (caller, _) = load_credentials(target.identity.as_deref())?;
-    // Prompt only if the CRL adds revocations. If it cannot be verified locally, let the fleet reject it.
+    // Prompt only if the CRL adds revocations. A CRL that fails local verification is sent without a prompt, and the
+    // fleet then rejects it.
     if let Ok(list) = caller.verify_crl(&crl_bytes)
         && adds_revocations(&caller, &list, &mut client).await
     {
@@ -381,6 +388,7 @@ async fn fetch_active_crls(
     Ok(active.collect())
 }
 
+/// Returns whether one of the fleet's `active` CRLs revokes everything that `list` revokes.
 fn is_covered(list: &RevocationList, active: &[RevocationList]) -> bool {
     active.iter().any(|crl| crl.covers(list))
 }

@@ -1,7 +1,8 @@
 //! Publishes DNS-01 challenge records.
 //!
-//! A CA looks for a domain's record at `_acme-challenge.<domain>`, and follows CNAMEs from there. The record is written
-//! wherever that chain ends, which must be in one of the zones that the spec makes writable.
+//! An ACME CA looks for a domain's record at `_acme-challenge.<domain>`, and follows CNAMEs from there. The record is
+//! written at the end of that CNAME chain. The chain must end in a *writable* zone, which is a zone that the spec
+//! allows the fleet to write to.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,8 +25,8 @@ use tokio::time::{sleep, timeout};
 /// How long to wait for challenge records to reach all name servers.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of orders that may concurrently write to one zone and wait for propagation. All Route 53 zones count as
-/// one zone here. Route 53 has one request rate limit per account, and DNS failover needs part of it.
+/// The number of orders that may concurrently write to one zone and wait for propagation. All Route 53 zones share this
+/// limit, because Route 53 limits the request rate per account, and DNS failover needs part of that rate.
 const MAX_CONCURRENT_WRITERS: usize = 4;
 const MAX_CNAME_DEPTH: usize = 8;
 
@@ -45,12 +46,12 @@ type RecordsByApex = BTreeMap<String, (Arc<OpenZone>, ChallengeDigests)>;
 pub(super) struct ChallengeZones {
     lookup: Arc<dyn ZoneLookup>,
     owner: ChallengeOwner,
-    /// The open zones, keyed by the `Debug` text of their `WritableZone`. Each zone has its own cell, so that opening
-    /// an unreachable zone does not delay the others.
+    /// The open zones, keyed by the `Debug` text of their `WritableZone`. Each zone has its own `OnceCell`, so that
+    /// opening an unreachable zone does not delay the others.
     open: Mutex<HashMap<String, Arc<OnceCell<Arc<OpenZone>>>>>,
-    /// Ensures that each zone is *swept* (cleared of earlier leaders' records) only once. A second sweep would delete
-    /// the records of running orders. Keyed by the provider's zone ID, because a spec can refer to one zone both by
-    /// name and by ID.
+    /// The zones that have been *swept*, which means cleared of earlier leaders' challenge records. Each zone must be
+    /// swept only once, because a second sweep would delete the records of running orders. The key is the provider's
+    /// zone ID, because a spec can refer to one zone both by name and by ID.
     swept: Mutex<HashMap<String, Arc<OnceCell<()>>>>,
     route53_writers: Arc<Semaphore>,
     /// The records of each certificate that [`Self::remove`] has yet to delete.
@@ -103,15 +104,15 @@ impl ChallengeZones {
         if !failures.is_empty() {
             return PreflightOutcome::from_failures(&failures);
         }
-        // Check that public DNS has an NS delegation for each zone. A missing delegation is not a failure, because the
-        // zone may be new, or this node's resolver may not see the delegation.
+        // Check that public DNS has an NS delegation for each zone. A missing delegation only makes the outcome
+        // inconclusive, because the zone may be new, or this node's resolver may not see the delegation.
         let resolver = Resolver::system();
         let lookups = resolver
             .iter()
             .flat_map(|resolver| apexes.iter().map(|apex| resolver.is_delegated(apex)));
         match join_all(lookups).await.contains(&false) {
             true => PreflightOutcome::Inconclusive {
-                // Any constant works. The scheduler only compares digests, to detect that the outcome has changed.
+                // This digest only identifies the outcome, so that the ACME scheduler can detect when it changes.
                 digest: "undelegated".to_owned(),
             },
             false => PreflightOutcome::Confirmed,
@@ -131,15 +132,15 @@ impl ChallengeZones {
             let values = digests.entry(record_name(&record.domain)).or_default();
             values.insert(record.value.clone());
         }
-        // Report a name outside the writable zones as `ChallengeFailed`. The scheduler then retries as soon as the
-        // preflight check finds that the DNS setup has been fixed.
+        // `group_by_zone` fails if a name is outside the writable zones. Report that as `ChallengeFailed`, so that the
+        // ACME scheduler retries as soon as `preflight` finds that the DNS setup has been fixed.
         let by_zone = self.group_by_zone(digests, writable).await;
         let by_zone =
             by_zone.map_err(|reason| AcmeError::new(AcmeErrorKind::ChallengeFailed, reason))?;
         {
             let mut published = self.published.lock();
             let recorded = published.entry(certificate.clone()).or_default();
-            // A slow order publishes the same records each time it is resumed, so avoid duplicates.
+            // A slow order is suspended and later resumed, and then publishes the same records again. Avoid duplicates.
             recorded.retain(|(_, old)| !by_zone.iter().any(|(_, new)| new == old));
             recorded.extend(by_zone.iter().cloned());
         }
@@ -232,7 +233,8 @@ impl ChallengeZones {
         Ok(by_apex)
     }
 
-    /// Follows public CNAME records from `name` until a `writable` zone contains the name. Returns that zone and name.
+    /// Follows public CNAME records from `name` until it reaches a name in a `writable` zone. Returns that zone and the
+    /// name that it reached.
     async fn follow_to_zone(
         &self,
         mut name: String,
@@ -263,7 +265,7 @@ impl ChallengeZones {
         name: &str,
         writable: &[WritableZone],
     ) -> Result<Option<Arc<OpenZone>>, String> {
-        // If the spec gives a zone by ID, its name is unknown until it is opened. Such a zone may contain any name.
+        // If the spec gives a zone by ID, the zone's apex is unknown until it is opened, so it might contain `name`.
         let possible_zones = writable
             .iter()
             .filter(|zone| zone.name().is_none_or(|apex| is_in_zone(name, &apex)));

@@ -1,5 +1,8 @@
-//! Tests of the emulated lb-agent HTTP API against a mock agent. Clients use that API to replace `haproxy.cfg` and to
-//! read server states.
+//! Tests of the emulated lb-agent HTTP API against a mock agent. Clients use that API to read server states, and to
+//! *reload*, which here means to post a new `haproxy.cfg`.
+//!
+//! A caller on loopback needs no token if the API is configured with a *loopback identity*. The caller then acts as
+//! that hafleet user, or as the node. An *account* is the Unix account that the caller runs under.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
@@ -98,7 +101,7 @@ struct Fixture {
     gate: Gate,
     settings: Settings,
     files: tempfile::TempDir,
-    /// The UID of the loopback caller.
+    /// The UID of the loopback caller's account, or `None` if it is unknown.
     uid: Option<u32>,
 }
 
@@ -311,7 +314,7 @@ async fn invalid_body_is_rejected_with_reason() {
     }
     assert_eq!(fixture.accepted_configs(), []);
 
-    // The form request above lost its newlines, as with `curl --data`. A form request with newlines is accepted.
+    // The rejected form request had no newlines, because `curl --data` strips them. With newlines, it is accepted.
     let body = form_request("global\n  maxconn 5\n").unwrap();
     assert_eq!(
         fixture
@@ -349,7 +352,7 @@ async fn token_has_role_of_its_user() {
         "{response}"
     );
 
-    // A viewer may read. The name of the authentication scheme is case-insensitive.
+    // A viewer may read. The lowercase `bearer` also checks that the authentication scheme is case-insensitive.
     let get_backends =
         Request::get("/getBackends").header("authorization", format!("bearer {TOKEN}"));
     let (status, _) = fixture
@@ -472,7 +475,7 @@ async fn caller_acting_as_node_can_change_only_local_config() {
 }
 
 #[tokio::test]
-async fn only_root_and_listed_users_can_reload_without_token() {
+async fn only_root_and_listed_accounts_can_reload_without_token() {
     let mut fixture = Fixture::new(MockAgent {
         stats_by_node: vec![("lb1", "app,BACKEND,1,UP,1,,\napp,i-1,2,UP,1,,\n")],
         ..MockAgent::default()
@@ -482,8 +485,8 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         users: LocalUsers::resolve(&["deploy".to_owned()], &accounts).0,
         ..fixture.loopback_auth(Role::Admin)
     };
-    // Three callers are denied: an unlisted user, a user from another user namespace (seen as UID 65534), and a caller
-    // whose UID is unknown.
+    // `users` lists only the account `deploy`. Three callers are denied: an unlisted account, a process in another user
+    // namespace (seen as UID 65534), and a caller whose UID is unknown.
     for (uid, expected_message) in [
         (
             Some(1002),
@@ -516,7 +519,7 @@ async fn only_root_and_listed_users_can_reload_without_token() {
     }
     assert_eq!(fixture.accepted_configs(), []);
 
-    // The listed user may reload.
+    // The listed account may reload.
     fixture.uid = Some(1001);
     let response = fixture
         .send(auth_config(&fixture), post("/reload", "global\n"))
@@ -524,12 +527,12 @@ async fn only_root_and_listed_users_can_reload_without_token() {
     assert_eq!(response, (StatusCode::OK, reload_success_body()));
     let audit = fixture.audit.0.lock().unwrap();
     let audited_users: Vec<_> = audit.iter().map(|record| record.user.as_str()).collect();
-    // The three rejected requests are recorded without a local user.
+    // The `user` field names the caller's account. It is empty for the three rejected requests.
     assert_eq!(audited_users, ["", "", "", "deploy, uid 1001"]);
 }
 
 #[tokio::test]
-async fn web_pages_cannot_call_loopback() {
+async fn loopback_request_with_origin_or_foreign_host_is_rejected() {
     let fixture = Fixture::new(MockAgent::default());
     let request = || Request::post("/reload");
     let cases = [

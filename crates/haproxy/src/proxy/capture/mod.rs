@@ -2,6 +2,8 @@
 //!
 //! While there is a subscriber, a `collector` task runs one `tap` task per HAProxy process. HAProxy writes a *record*
 //! for each captured request to a ring buffer. The tap reads that ring, and renews the lease that enables capturing.
+//! The collector sends the records to the subscribers in *batches*.
+//!
 //! A slow or dead agent cannot slow HAProxy down: a full ring drops records, and an expired lease stops the capture.
 
 mod collector;
@@ -82,7 +84,7 @@ impl fmt::Display for CaptureState {
 #[derive(Debug, Clone)]
 struct Update {
     batch: CaptureBatch,
-    /// The totals of all earlier batches. A subscriber whose own totals are lower has missed batches.
+    /// The totals of all earlier batches. A subscriber detects missed batches by comparing these totals with its own.
     before: Totals,
 }
 
@@ -138,7 +140,7 @@ impl Inspector {
             })
         });
         let updates = channels.updates.subscribe();
-        // Notify the collector even if the count stays the same, so that it publishes its status for the new subscriber.
+        // `send_modify` wakes the collector even if `added` is 0, so that the new subscriber receives the status.
         let added = usize::from(sampling == Sampling::All);
         channels.unsampled.send_modify(|count| *count += added);
         if is_new {
@@ -157,9 +159,11 @@ impl Inspector {
 }
 
 impl CaptureSubscription {
-    /// Waits for the next batch. A batch arrives as soon as there are records, and at least once per second.
-    /// Cancel-safe. A batch reports [`CaptureState::Active`] only after HAProxy has started capturing, so the capture
-    /// covers the requests that follow such a batch.
+    /// Waits for the next batch. A batch arrives as soon as there are records, and at least once per second. This
+    /// method is cancel-safe.
+    ///
+    /// When a batch reports [`CaptureState::Active`], HAProxy is already capturing. A request that is sent after such a
+    /// batch is therefore subject to capture.
     pub async fn next(&mut self) -> CaptureBatch {
         loop {
             // `self.channels` keeps the channel open, so an error can only mean that this subscriber missed batches.

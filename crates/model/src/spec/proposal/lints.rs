@@ -123,6 +123,7 @@ fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
     })
 }
 
+/// The URL that a redirect sends clients to. The methods check whether a request for this URL matches the redirect.
 struct RedirectTarget<'a> {
     url: &'a str,
     scheme: Option<&'a str>,
@@ -133,7 +134,7 @@ struct RedirectTarget<'a> {
 
 impl<'a> RedirectTarget<'a> {
     fn parse(redirect: &'a Redirect) -> Option<Self> {
-        // HAProxy appends the request's path to `prefix`. Loop detection treats the other two fields as fixed URLs.
+        // HAProxy appends the request's path to `prefix`. `location` and `replace_prefix` are treated as fixed URLs.
         let url = redirect
             .prefix
             .as_deref()
@@ -162,8 +163,8 @@ impl<'a> RedirectTarget<'a> {
         };
         match &redirect.host {
             Some(rule_host) => host.eq_ignore_ascii_case(rule_host),
-            // The redirect matches any host. Assume that the client returns to this frontend if the frontend has a
-            // route for the target host.
+            // The redirect matches any host, so it loops if the client returns to this frontend. Assume that the client
+            // returns if the frontend has a route for the target host.
             None => served.hosts.contains(&host.to_ascii_lowercase()),
         }
     }
@@ -201,6 +202,7 @@ fn is_at_or_below(path: &str, prefix: &str) -> bool {
     format!("{}/", path.trim_end_matches('/')).starts_with(&prefix)
 }
 
+/// The hosts and schemes that one frontend serves.
 struct ServedUrls {
     /// The hosts of the frontend's routes, in lowercase.
     hosts: BTreeSet<String>,
