@@ -1,4 +1,4 @@
-//! Runs the `hafleet` CLI in any namespace and with any identity.
+//! Runs the `hafleet` CLI in any network namespace and with any client certificate (*identity*).
 
 use std::fmt;
 use std::fs::{self, File};
@@ -32,7 +32,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct CliClient<'a> {
     /// The namespace to run in, or `None` for the host's network.
     pub namespace: Option<&'a Namespace>,
-    /// The agents to try, in order.
+    /// The addresses of the agents to try, in order.
     pub endpoints: Vec<String>,
     /// The directory of the caller's certificate.
     pub identity: Option<PathBuf>,
@@ -68,7 +68,8 @@ impl CliClient<'_> {
         self.run_with_timeout(command, PROGRAM_TIMEOUT)
     }
 
-    /// Runs `command`, and kills it after `timeout`. Its output goes to files, because a full pipe would block it.
+    /// Runs `command`, and kills it after `timeout`. The output goes to files, because a full pipe would block the
+    /// command.
     fn run_with_timeout(&self, mut command: Command, timeout: Duration) -> CommandOutput {
         let (stdout_path, stderr_path) = (
             self.scratch.new_path("stdout"),

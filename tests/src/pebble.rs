@@ -42,7 +42,8 @@ struct PebbleOptions<'a> {
 }
 
 impl Pebble {
-    /// Starts Pebble at `address` in `namespace`, with the variables in `environment`, and waits until it listens.
+    /// Starts Pebble at `address` in `namespace`, and waits until it listens. `environment` lists additional
+    /// environment variables.
     ///
     /// # Panics
     /// Panics if Pebble is not installed (`make test-tools`) or fails to start.
@@ -165,13 +166,14 @@ impl Pebble {
         &self.ca_pem
     }
 
-    /// Returns an entry for a certificate's `issuers` in a spec. The spec also needs [`Self::files_entry`].
+    /// Returns the YAML that names Pebble as the ACME CA in a certificate's `issuers` list. The spec must also include
+    /// [`Self::files_entry`].
     pub fn issuers_entry(&self) -> String {
         let directory = self.directory_url();
         format!("{{name: pebble, directory: '{directory}', ca: pebble.pem}}")
     }
 
-    /// Returns the entry for a spec's `files` that contains [`Self::ca_pem`].
+    /// Returns an entry for a spec's `files` section. It defines the file `pebble.pem` as [`Self::ca_pem`].
     pub fn files_entry(&self) -> String {
         format!("pebble.pem: {:?}", self.ca_pem)
     }

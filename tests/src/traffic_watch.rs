@@ -100,7 +100,8 @@ impl Watcher {
         });
     }
 
-    /// Waits until `top --output json` prints a ranking that satisfies `accept` while all nodes are capturing.
+    /// Waits until the last line from `top --output json` has a ranking that satisfies `accept`. That line must also
+    /// show that all nodes are capturing.
     #[track_caller]
     pub fn wait_ranking(&self, accept: impl Fn(&v1::TrafficRanking) -> bool) -> v1::TrafficRanking {
         wait_for("the expected ranking", FLEET_TIMEOUT, || {

@@ -36,7 +36,7 @@ pub(crate) fn table(
     let Some(width) = width else {
         return render_trimmed(&table);
     };
-    // Allow one extra character, because `render_trimmed` removes the space that pads the last column.
+    // The table may be one character wider than `width`, because `render_trimmed` removes the trailing space.
     let available = usize::from(width) + 1;
     let default_padding = 2 * header.len();
     let content_width: usize = column_widths(header, rows, char_count).iter().sum();
@@ -123,7 +123,7 @@ pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
     for word in words {
         let length = char_count(&word);
         let overflows = column + 1 + length > width;
-        // A new line starts at column `indent`, so it only helps if the current line is already past that column.
+        // A continuation line starts at column `indent`. A break therefore helps only if `column` is past `indent`.
         let gains_room = column > indent;
         if overflows && gains_room {
             text.push('\n');
@@ -208,7 +208,7 @@ mod tests {
             "expected a table: {}",
             render(46)
         );
-        // At 32 columns the longest words no longer fit side by side, so the rows become lists.
+        // At a width of 32, the longest words no longer fit side by side, so each row becomes a key-value list.
         let lists = render(32);
         assert!(
             lists.starts_with(" NODE     lb1\n ADDRESS  192."),

@@ -109,7 +109,8 @@ pub struct Cluster {
     shared: Arc<Shared>,
 }
 
-/// The state behind a [`Cluster`]. The background tasks do not keep it alive, so dropping it can cancel them.
+/// The state behind a [`Cluster`]. Dropping this state cancels the background tasks. The tasks hold no reference to it,
+/// so it is dropped together with the last `Cluster`.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) documents: Arc<Documents>,
@@ -173,7 +174,8 @@ impl Cluster {
         self.shared.view.clone()
     }
 
-    /// Returns the startup check for revocation lists. The node accepts no documents until this check has finished.
+    /// Returns the startup check, in which this node fetches certificate revocation lists from its peers. The node
+    /// accepts no documents until this check has finished.
     pub fn revocation_check(&self) -> &StartupRevocationCheck {
         self.shared.documents.revocation_check()
     }
@@ -208,7 +210,8 @@ impl Cluster {
         });
     }
 
-    /// Makes this node ineligible to lead, typically before it leaves. A `reason` of `None` makes it eligible again.
+    /// With `Some(reason)`, makes this node ineligible to lead, typically before it leaves the fleet. With `None`,
+    /// makes the node eligible again.
     pub fn resign(&self, reason: Option<&str>) {
         self.shared.local_report.resign(reason.map(str::to_owned));
     }
@@ -293,11 +296,11 @@ impl Cluster {
         }
     }
 
-    /// Tries to commit `newest`. Returns the resulting revision and its replication status, which may be uncommitted.
+    /// Tries to commit `newest`. Returns the resulting revision, and a status that says whether it is committed.
     ///
-    /// A revision from an earlier term does not become committed merely by reaching a quorum now. Either all members
-    /// must store that revision, or the leader must commit a descendant in the current term. If `newest` is not known
-    /// to be committed, this method writes such a descendant, with the same body and the given `author`.
+    /// If `newest` is not known to be committed, this method writes the same body again as a new revision by `author`.
+    /// Committing the new revision also commits `newest`. Copying `newest` itself to a quorum would not be enough: an
+    /// uncommitted revision from an earlier term would have to reach all members.
     pub async fn ensure_committed(
         &self,
         newest: &Document,
@@ -339,7 +342,8 @@ impl Cluster {
         }
     }
 
-    /// Assigns the random fleet ID (invariant I14) by rewriting the newest spec as `author`.
+    /// Gives the fleet its random fleet ID (invariant I14). If the newest spec has no ID, writes that spec again as
+    /// `author`, which generates the ID. If the spec already has an ID, persists that ID once the spec is committed.
     ///
     /// Does nothing unless a spec exists, this node is the leader, and [`View::can_generate_fleet_id`] returns `true`.
     ///
@@ -468,8 +472,8 @@ impl Cluster {
     ) -> Result<EraseSummary, StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         let erase = move || {
-            // Check for missing bodies first. A body that arrives after the erasure then still counts as pending, so
-            // the caller knows that it must erase again.
+            // Check for bodies that are not fetched yet before erasing. If such a body arrives between the two steps or
+            // later, `is_backfill_pending` is then true, and the caller knows that it must erase again.
             let is_backfill_pending = !documents.missing(kind)?.is_empty();
             let bodies = documents.erase_bodies(kind, should_erase)?;
             Ok(EraseSummary {
@@ -532,7 +536,7 @@ impl Cluster {
     pub async fn shutdown(&self) {
         let is_leader = self.shared.view.borrow().leadership.is_leader();
         if is_leader {
-            // The handover needs a timeout, because a hung disk would block the writes and view updates that it awaits.
+            // `hand_over` waits for running writes and for view updates. A hung disk blocks both, so use a timeout.
             let _ = timeout(2 * HANDOVER_TIMEOUT, self.hand_over()).await;
         }
         self.shared.local_report.update(|facts| {

@@ -1,7 +1,10 @@
 //! The control loop that applies the spec, endpoints and overrides to the local HAProxy, and reports the result.
 //!
-//! A change or a timer starts a *round* of the loop. A round selects and renders the spec, makes a plan and executes
-//! the plan. Most timer rounds only check HAProxy's health.
+//! A change or a timer starts a *round* of the loop. A full round selects and renders the spec, makes a plan and
+//! executes the plan. A round that the timer starts usually only checks HAProxy's health.
+//!
+//! If the latest endpoints cause an apply to fail, they are marked as *rejected*, and the same round tries again with
+//! earlier endpoints.
 //!
 //! A *substitute* is a spec that runs instead of the fleet's spec. It is either a rollout's candidate or a *local
 //! configuration*, which an operator has set for this node only.
@@ -37,7 +40,8 @@ use crate::shared_limits::SharedLimits;
 /// The interval between HAProxy health checks, and the backoff for retrying a rejected spec.
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(15_000, 300_000);
 
-/// The interval between full comparisons with HAProxy's running state, which detect *drift*: changes made outside hafleet.
+/// The interval between checks for *drift*: changes that were made to HAProxy outside hafleet. Each check is a full
+/// comparison with HAProxy's running state.
 const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long to wait for an encryption key from another node before reporting it as missing.
@@ -73,6 +77,7 @@ pub struct DataPlaneLoop {
     shared_limits: SharedLimits,
     /// Since when the key that decrypts the secrets has been missing.
     key_missing_since: Option<Instant>,
+    /// Combines the documents, and renders them as the desired HAProxy configuration.
     composer: Composer,
     /// The result of the last apply, as reported through gossip.
     apply_state: ApplyState,
@@ -85,10 +90,10 @@ pub struct DataPlaneLoop {
     stopwatch: Stopwatch,
     /// The header of a new revision whose step timings have not been recorded in `traces` yet.
     pending_trace: Option<Header>,
-    /// The total number of reload requests. A reload is due while it exceeds `handled_reload_requests`.
+    /// The total number of explicitly requested reloads. A reload is due if this exceeds `handled_reload_requests`.
     reload_requests: watch::Receiver<u64>,
     handled_reload_requests: u64,
-    /// Publishes details for this node's API that gossip does not carry, such as drift.
+    /// Passes details such as drift to this node's API. Gossip does not carry these details.
     observation: watch::Sender<ProxyObservation>,
     last_drift_check: Option<Instant>,
     last_health_check: Option<Instant>,
@@ -96,7 +101,7 @@ pub struct DataPlaneLoop {
     observed_process: Option<ProcessId>,
     /// Whether `observed_process` was serving at the last health check.
     was_serving: bool,
-    /// Set by `changed` if it wakes the loop because `observed_process` has exited, hung or recovered.
+    /// Whether the loop woke up because `observed_process` has exited, hung or recovered.
     has_health_changed: bool,
 }
 
@@ -166,13 +171,13 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Applies `document` with the latest usable endpoints. If `skip_drift_check` is set, the planner assumes that
-    /// HAProxy still runs the last applied configuration, and avoids querying HAProxy where possible.
+    /// Applies the spec in `document`, with the latest endpoints that were not rejected. If `skip_drift_check` is set,
+    /// the planner assumes that HAProxy has no drift, and avoids querying HAProxy where possible.
     async fn apply_document(&mut self, document: &Document, skip_drift_check: bool) -> Outcome {
         if !skip_drift_check {
             self.last_drift_check = Some(Instant::now());
         }
-        // If HAProxy is down, first restart it with the last configuration, because the new one may fail.
+        // If HAProxy is down, first restart it with the last configuration. The new configuration might fail.
         self.restart_if_stopped().await;
         // If an operator drained or disabled servers before the agent took over HAProxy, keep them in that state.
         self.proxy.sync_manual_states().await;
@@ -193,8 +198,10 @@ impl DataPlaneLoop {
         self.record_restart(at_ms, restored, "HAProxy was not running");
     }
 
-    /// Restores the complete last configuration if its missing resources, such as files, have become available. A
-    /// restart omits missing resources. A successful apply also restores them, so this is needed only after a failure.
+    /// Reloads HAProxy with the resources that its last restart omitted, once they are available.
+    ///
+    /// If a resource such as a file is missing during a restart, HAProxy starts without it. The next successful apply
+    /// adds the resource again, so this method is needed only after a failed apply.
     async fn restore_omitted_resources(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let completed = self.proxy.restore_omitted().await;
@@ -291,7 +298,8 @@ impl DataPlaneLoop {
 
     /// Returns the earliest time for a reload that applies `document`, or `None` if it may start now.
     fn reload_deferred_until(&self, document: &Document) -> Option<Instant> {
-        // A reload that replaces a running candidate may be a rollback, so it gets a shorter delay.
+        // Reloads must be a minimum interval apart. The interval is shorter for a reload that replaces a running
+        // candidate, because that reload may be a rollback.
         let replaces_candidate = self
             .running_candidate
             .is_some_and(|running| running != document.revision_id().digest);
@@ -372,7 +380,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Defers the apply for up to `KEY_TIMEOUT`, and then fails it. A newly joined node may not have the key yet.
+    /// Handles an apply that lacks the key to decrypt the secrets. A newly joined node may not have received that key
+    /// yet, so the apply is deferred for up to `KEY_TIMEOUT` before it fails.
     fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
         let since = *self.key_missing_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_TIMEOUT {
@@ -444,7 +453,7 @@ impl DataPlaneLoop {
         self.cluster.update_report(|report| report.apply = reported);
     }
 
-    /// Reports the local configuration or candidate that replaces the fleet's spec, with any error from applying it.
+    /// Gossips which substitute this node should run, if any, together with any error from applying it.
     fn publish_substitute(&mut self, substitute: Option<&SpecSubstitute>, outcome: &Outcome) {
         if *outcome == Outcome::Done {
             self.running_candidate = match substitute {
@@ -458,7 +467,7 @@ impl DataPlaneLoop {
         }
         let reported =
             substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
-        // A canary sets `local_config` as well as `canary`, because older agents do not know the `canary` field.
+        // Older agents do not know the `canary` field, so a canary also reports its candidate as `local_config`.
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
             report.local_config = local_config;
@@ -595,8 +604,8 @@ impl Reconcile for DataPlaneLoop {
         if activation == Activation::Timer || has_health_changed {
             let is_up = self.check_health().await.health == DataPlaneHealth::Up;
             if is_up && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL) {
-                // Return without marking any watch channel as seen. If an input has just changed too, that change
-                // will start the next round.
+                // HAProxy is healthy, and no drift check is due. If an input has just changed too, its watch channel is
+                // still marked as changed and starts the next round.
                 return Outcome::Done;
             }
         }
@@ -650,8 +659,9 @@ impl Reconcile for DataPlaneLoop {
 
 /// Waits until HAProxy stops or resumes serving.
 ///
-/// The backoff after a failed apply can last minutes, and no timer round checks HAProxy's health during that time.
-/// This function fills that gap. It sleeps for two timer intervals, so a normal timer round cancels it before it polls.
+/// Normally the loop's timer checks HAProxy's health. After a failed apply, however, the loop can back off for minutes.
+/// This function polls HAProxy during that backoff. At other times it never polls: it first sleeps for two timer
+/// intervals, and the next round cancels it after one.
 async fn serving_changed(haproxy: Inspector, was_serving: bool) {
     loop {
         tokio::time::sleep(2 * SCHEDULE.interval).await;

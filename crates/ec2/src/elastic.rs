@@ -1,5 +1,5 @@
-//! The EC2 calls that inspect and move Elastic IPs. A move disassociates the address, and then associates it with its
-//! new target.
+//! The EC2 calls that inspect and move Elastic IPs. A move first disassociates the Elastic IP. It then associates the
+//! Elastic IP with a private address of the target instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -121,7 +121,7 @@ impl ElasticIpApi for Ec2Client {
         {
             return Err(convert_error(&client, ASSOCIATE, &error));
         }
-        // Moving an address that is in use also needs the permission to disassociate it.
+        // If the Elastic IP is currently associated, the move also needs the permission to disassociate it.
         let Some(association) = &address.association else {
             return Ok(());
         };
@@ -172,7 +172,7 @@ impl ElasticIpApi for Ec2Client {
                 id,
                 instance: Some(to.instance.clone()),
             })),
-            // Another client associated the address first. `allow_reassociation(false)` preserves that association.
+            // Another client associated the Elastic IP first. `allow_reassociation(false)` keeps that association.
             Err(error) if error_code(&error) == Some(ALREADY_ASSOCIATED) => Ok(None),
             Err(error) => Err(convert_error(&client, ASSOCIATE, &error)),
         }
@@ -221,7 +221,8 @@ where
     }
 }
 
-/// Converts an SDK address. Returns `None` if the allocation ID or IP is missing, which never happens in a VPC.
+/// Converts an Elastic IP from the SDK's type. Returns `None` if the allocation ID or the public IP is missing, which
+/// never happens in a VPC.
 fn convert_address(address: &Address, region: &str) -> Option<ElasticIp> {
     let instance = address.instance_id().filter(|id| !id.is_empty());
     let association = address.association_id().map(|id| Association {

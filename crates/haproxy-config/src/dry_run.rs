@@ -1,10 +1,10 @@
-//! Rewrites a configuration for a *dry run*, in which HAProxy reports how it routes test requests without a network.
+//! Rewrites a configuration for a *dry run*: an HAProxy without network access reports how it routes test requests.
 //!
 //! HAProxy itself evaluates all the rules, but it listens on inherited sockets and cannot reach any server.
 //!
 //! Before each rule, the rewrite inserts a line that stores the rule's line number in a variable. The request log
-//! prints that variable, so it shows the last rule that HAProxy evaluated. That rule decided how the request was
-//! handled.
+//! prints that variable. The log therefore identifies the last rule that HAProxy evaluated, which is the rule that
+//! decided how the request was handled.
 //!
 //! If the rewrite removes something that can affect routing, it records a [`DryRunDifference`].
 
@@ -111,7 +111,7 @@ pub struct DryRun {
     pub lines: Vec<usize>,
     /// The binds, indexed by the number of their inherited socket.
     pub binds: Vec<DryRunBind>,
-    /// The line of each frontend's `default_backend`.
+    /// The 1-based line of each frontend's `default_backend` in the original, by frontend name.
     default_backend_lines: BTreeMap<String, usize>,
     differences: Differences,
 }
@@ -178,8 +178,8 @@ impl DryRun {
         self.default_backend_lines.get(frontend).copied()
     }
 
-    /// Returns the differences from production that can affect the request that `path` describes. Each difference comes
-    /// with its 1-based line number.
+    /// Returns the differences from the original configuration that can affect one request. `path` is the route that
+    /// the request took through the configuration. Each difference comes with its 1-based line number.
     pub fn differences(&self, path: &RequestPath<'_>) -> Vec<(usize, DryRunDifference)> {
         self.differences.on_path(path)
     }

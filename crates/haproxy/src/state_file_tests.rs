@@ -1,5 +1,7 @@
-//! Tests for carrying server state across reloads. A `reply` is the old process's output of `show servers state`.
-//! `EMPTY` is the two-line header with which replies and state files start.
+//! Tests how server state is carried across a reload, in a *state file* that the new process loads.
+//!
+//! A `reply` is the old process's output of `show servers state`. Replies and state files have the same format: the
+//! two-line header `EMPTY`, followed by one row per server.
 use hafleet_model::spec::load;
 
 use super::*;
@@ -17,7 +19,8 @@ const SPEC: &str = "- {name: app, health_check: {type: http, path: /h}, servers:
 /// initial weights (both 7), and the seconds since the last state change (99).
 const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0";
 
-/// Returns the state file for a reload from the backends `before` to `after`, given the old process's `reply`.
+/// Returns the state file for a reload, given the old process's `reply`. `before` and `after` are the `backends` lists
+/// of the old and new specs.
 fn carried_state(reply: &str, before: &str, after: &str) -> String {
     let (applied, desired) = (AppliedConfig::new(&rendered(before)), rendered(after));
     let (text, slow_starts) = carry_over(
@@ -87,14 +90,15 @@ fn malformed_reply_carries_no_state() {
 fn slow_start_continues_as_weight_ramp() {
     let spec = SPEC.replace("path: /h", "path: /h, slow_start: 200s");
     let (applied, desired) = (AppliedConfig::new(&rendered(&spec)), rendered(&spec));
-    // The server is 50 s into a slow start of 200 s (`srv_op_state` 1). The new row must show it as running
-    // (`srv_op_state` 2), with a quarter of its weight of 100.
+    // The server is 50 s into a slow start of 200 s (`srv_op_state` 1). The agent continues the slow start by raising
+    // the weight itself. The new row therefore shows the server as running (`srv_op_state` 2), with weight 25 of 100.
     let row = ROW.replace(".1 0 0 7 7 99", ".1 1 0 100 100 50");
     let reply = format!("{EMPTY}{row}\n");
     let now = Instant::now();
     let (text, slow_starts) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), now);
     assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
-    // After a second reload 50 s later, the weight is 50. HAProxy's own timer has restarted, and shows only 1 s.
+    // A second reload follows 50 s later. HAProxy reports only 1 s since the last state change, but the agent
+    // remembers when the slow start began. Half of the 200 s have passed, so the weight is 50.
     let later = now + Duration::from_secs(50);
     let reply = text.replace(" 50 8 ", " 1 8 ");
     let (text, mut slow_starts) = carry_over(&reply, &applied, &desired, &slow_starts, later);
@@ -127,7 +131,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn host_name_gets_its_current_address() {
+fn stored_address_of_a_host_name_is_updated_from_dns() {
     let named_row = ROW.replace(" - 80 -", " db.internal 80 -");
     let srv_row = ROW.replace(" - 80 -", " db.internal 80 _db._tcp.internal");
     let state = format!("{EMPTY}{ROW}\n{named_row}\n{srv_row}\n");
@@ -154,8 +158,9 @@ fn new_server_starts_down_if_another_is_up() {
     let second_server = ", {name: b, address: 192.0.2.2, port: 81}]";
     let with_two_servers = rendered(&SPEC.replacen(']', second_server, 1));
     let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
-    // `state` is passed as both the reply and the carried-over state. It lists only server `a`, so `b` is new.
-    // `pending_server_rows` returns the rows that make new servers start as down, and a list of those servers.
+    // The old process knows only server `a`, so `b` is new. A new server is *pending* if it must start as down, until
+    // its first health check passes. `pending_server_rows` returns the rows for the pending servers, and their names.
+    // Its first two arguments are the reply and the state file, which are identical here.
     let pending_rows = |row: &str| {
         let state = format!("{EMPTY}{row}\n");
         pending_server_rows(&state, &state, &with_two_servers)

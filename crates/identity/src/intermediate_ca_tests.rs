@@ -1,5 +1,7 @@
-//! Tests of per-node intermediate CAs, which may certify nodes but not users. `shop` is the fleet's root CA, and `ada`
-//! is an admin user. Node lb1 has the intermediate CA, and uses it to certify the joining node lb9.
+//! Tests of per-node intermediate CAs, which may certify nodes but not users.
+//!
+//! The variable `shop` is the root CA of the fleet "shop", and `ada` is an admin user. Node lb1 has the intermediate
+//! CA, and uses it to certify the joining node lb9. A `SigningRequest` holds a private key and a CSR for that key.
 
 use super::*;
 use crate::credentials::{Credentials, IdentityFiles};
@@ -161,7 +163,7 @@ fn sign_csr_caps_the_lifetime_and_rejects_invalid_requests() {
     let chain = intermediate.sign_csr(key.csr(), &long_lived, now).unwrap();
     let details = certificate::parse_pem(&chain).unwrap();
     assert!(details.not_after <= intermediate.details().not_after);
-    // Rejected: a request for a user, a request after the CA expired (90 days), and two malformed CSRs.
+    // The CA rejects a request for a user, a request after its own lifetime of 90 days, and two malformed CSRs.
     for (csr, request, signing_time) in [
         (key.csr(), IssueRequest::new(ada()), now),
         (key.csr(), lb9_request(), now + 100 * DAY),

@@ -81,7 +81,7 @@ impl Permits {
                 self.work
             ))
         };
-        // Each queued request holds a reference to the caller's semaphore.
+        // Each queued request holds an `Arc` of the caller's semaphore, so the count approximates the queue's length.
         if Arc::strong_count(&per_caller) > MAX_WAITING {
             return Err(busy());
         }
@@ -98,8 +98,8 @@ impl Permits {
         permit.ok_or_else(busy)
     }
 
-    /// Waits for a permit to validate a spec. Returns `None` immediately if the caller may apply specs. Only callers
-    /// with the preview permission are limited.
+    /// Waits for a permit to validate a spec. Only callers who may preview but not apply specs need a permit. For an
+    /// admin, this returns `None` immediately.
     pub async fn acquire_for_validation(&self, caller: &Caller) -> Result<Option<Permit>, Failure> {
         match access::spec_permission(caller) {
             SpecPermission::Apply => Ok(None),

@@ -32,7 +32,7 @@ pub struct Replicated<T> {
 }
 
 struct Cache<T> {
-    /// The newest revision that was loaded, even if it was unreadable.
+    /// The last revision that was passed to [`Content::load`], even if that revision was unreadable.
     revision_id: Option<RevisionId>,
     /// The content of the newest readable revision.
     content: T,
@@ -146,7 +146,8 @@ impl<T: Content> Replicated<T> {
         self.update_lock.lock().await
     }
 
-    /// Writes the draft that `change` derives from the newest revision, and retries after a concurrent write.
+    /// Calls `change` with the newest revision, and writes the draft that it returns. If a concurrent write gets there
+    /// first, calls `change` again with the new revision.
     ///
     /// Returns `None` without writing if `change` returns `None`.
     pub async fn update<E, F>(

@@ -1,6 +1,7 @@
 //! Tests of sealing (encrypting the secrets with a key that all nodes share), key sharing and key rotation.
 //!
-//! The shared key is itself encrypted to each node's public key. Such a node is a *recipient*.
+//! The sealed document includes the shared key, encrypted separately to the public key of each *recipient* node.
+//! `Vault::recipient` returns a node's public key. A node that is not a recipient must get the shared key from a peer.
 
 use std::collections::BTreeMap;
 
@@ -129,7 +130,7 @@ fn sealing_waits_until_all_live_nodes_support_it() {
     let plaintext = document(&plaintext.text);
     assert_eq!(vault.read(Some(&plaintext)).unwrap(), secrets());
 
-    // Secrets with an intermediate CA are sealed even though `n2` does not support sealing.
+    // There is one exception: secrets that include an intermediate CA's key are sealed despite `n2`.
     let mut with_intermediate_ca = secrets();
     let intermediate_ca = IntermediateCaKey {
         certificate: String::new(),
@@ -182,7 +183,7 @@ fn joining_node_gets_the_key_from_a_peer() {
     let error = joining.read(Some(&document)).unwrap_err();
     assert!(error.is_missing_key(), "{error}");
 
-    // A peer shares nothing if the key ID is unknown or the recipient is invalid.
+    // A peer shares nothing if the key ID is unknown or the recipient's public key is malformed.
     let unknown_key = "0000000000000000";
     assert_eq!(
         existing.share(unknown_key, &joining.recipient().to_string()),
@@ -191,7 +192,7 @@ fn joining_node_gets_the_key_from_a_peer() {
     let invalid_recipient = "?";
     assert_eq!(existing.share(&key.to_string(), invalid_recipient), None);
 
-    // A node can share only the keys in its keyring. Reading the document adds the document's key to the keyring.
+    // A node can share only the keys that it has stored. Reading the document makes `existing` store the shared key.
     existing.read(Some(&document)).unwrap();
     let share = existing.share(&key.to_string(), &joining.recipient().to_string());
     let keys_received = joining.watch_keys();

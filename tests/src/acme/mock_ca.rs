@@ -2,6 +2,8 @@
 //!
 //! The CA issues real certificates, but does not contact the fleet: validation succeeds unless the name is in
 //! [`CaState::invalid_names`]. Like Let's Encrypt, the CA reuses an unfinished order if the same names are ordered.
+//!
+//! A `resource` is the first segment of a request's path, such as `new-order` or `finalize`.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -55,7 +57,7 @@ pub struct CaState {
     pub failed_validations: Vec<(String, Timestamp)>,
     base_url: String,
     issuer: CertifiedIssuer<'static, KeyPair>,
-    /// The public keys of the accounts. In this list and the following ones, the index is the ID in URLs.
+    /// The public keys of the accounts. URLs identify an account, order or authorization by its index in these lists.
     accounts: Vec<Value>,
     orders: Vec<Order>,
     authorizations: Vec<Authorization>,
@@ -327,7 +329,7 @@ impl CaState {
         // Convert from jiff's timestamps to rcgen's time type.
         [csr.params.not_before, csr.params.not_after] = [not_before, not_after]
             .map(|at| date_time_ymd(1970, 1, 1) + at.as_duration().unsigned_abs());
-        // The leading 1 keeps the serial number's encoding at a fixed length.
+        // DER strips leading zero bytes from an integer. Start with 1, so that the certificate has exactly these bytes.
         let serial = [&[1], &self.issued.len().to_be_bytes()[..]].concat();
         csr.params.serial_number = Some(serial.clone().into());
         csr.params.use_authority_key_identifier_extension = true;

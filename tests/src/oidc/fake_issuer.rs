@@ -26,7 +26,8 @@ pub struct IssuerState {
     pub key: SigningKey,
     /// Additional JWKs. The `/keys` response lists them first, followed by the JWK of `key`.
     pub other_keys: Vec<Value>,
-    /// The claims of the tokens that the browser flow, the device flow and GitHub Actions jobs receive.
+    /// The claims for all tokens that are served over HTTP: in the browser flow, in the device flow and to GitHub
+    /// Actions jobs.
     pub claims: Value,
     /// If true, every request fails with status 503.
     pub is_down: bool,
@@ -105,7 +106,7 @@ impl FakeIssuer {
 }
 
 impl IssuerState {
-    /// Returns `claims` with valid defaults for `iss`, `sub`, `iat` and `exp`. A claim that is set to null is omitted.
+    /// Adds valid defaults for `iss`, `sub`, `iat` and `exp` to `claims`. To omit a claim, set it to null in `claims`.
     pub fn complete(&self, claims: Value) -> Value {
         let now = Timestamp::now().as_second();
         let expiry = now + TOKEN_LIFETIME_SECS;
@@ -173,8 +174,8 @@ impl IssuerState {
 
     /// Approves an authorization request by redirecting to the client.
     ///
-    /// The authorization code is the request's nonce. The client later sends the code to the token endpoint, so that
-    /// endpoint can put the nonce into the ID token without storing any state.
+    /// The ID token must repeat the request's nonce. To avoid storing the nonce, this method uses it as the
+    /// authorization code. The client sends that code to the token endpoint, which copies it into the ID token.
     fn redirect_to_client<'a>(&self, parameter: impl Fn(&str) -> Option<&'a str>) -> String {
         let required = |name| parameter(name).unwrap_or_else(|| panic!("{name} is missing"));
         // Mimic Keycloak, which adds the optional parameters `session_state` and `iss`.

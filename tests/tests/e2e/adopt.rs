@@ -3,6 +3,9 @@
 //!
 //! A [`Site`] is a network with two backend servers. Its `boot_*` methods return `None` if the host cannot boot
 //! systemd, and the test is then skipped.
+//!
+//! The site's HAProxy configuration has timeouts of 50000 ms. Tests replace that number to make a harmless change. The
+//! load is 300 requests per second.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -70,7 +73,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     init_fleet(&machine);
     machine.run("sh", &["-c", issue_certificate]).expect_code(0);
 
-    // `adopt` rejects a file with edits that HAProxy has not loaded yet. The edit changes the 50000 ms timeouts.
+    // `adopt` rejects a file with edits that HAProxy has not loaded yet.
     machine
         .systemd
         .write(CONFIG, &text.replace("50000", "40000"));
@@ -149,7 +152,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
         .expect_code(EXIT_REFUSED)
         .expect_output(&["was already adopted on", "--undo"]);
 
-    // The adopted configuration becomes the fleet's spec and accepts ordinary commands.
+    // `--merge` makes the adopted configuration the fleet's spec. Commands such as `server ready` work with that spec.
     let merged = machine
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
@@ -159,7 +162,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     ready
         .expect_code(0)
         .expect_output(&["is back in service; no change was needed"]);
-    // The merged spec is still raw `haproxy.cfg` text. `server add` needs the structured spec from `spec import`.
+    // `server add` fails, because the spec is still raw `haproxy.cfg` text. `spec import` would have to convert it.
     let added = machine.hafleet(&["server", "add", "site/site3", "192.0.2.3:80"]);
     added
         .expect_code(EXIT_INVALID)
@@ -259,8 +262,8 @@ fn red_hat_haproxy_with_several_config_files_is_adopted_under_load() {
     assert_eq!(owner.text.trim(), "root:haproxy 640");
     assert_upgrade_grants_capabilities(&machine, &spec);
 
-    // `--undo` restores both configuration files. It shows the changes that it discards, such as the 30000 ms timeouts
-    // that `assert_upgrade_grants_capabilities` applied.
+    // `--undo` restores both configuration files, and prints the changes that it discards. One of these changes is the
+    // timeout of 30000 ms, which `assert_upgrade_grants_capabilities` applied.
     machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0)
@@ -272,8 +275,10 @@ fn red_hat_haproxy_with_several_config_files_is_adopted_under_load() {
     site.wait_served(&machine);
 }
 
-/// Installs the systemd drop-in of an old `adopt` version, which lacks some Linux capabilities. Checks that a package
-/// upgrade adds them. Applying `spec` with 30000 ms timeouts must fail before the upgrade and succeed afterwards.
+/// Checks that a package upgrade gives the agent the Linux capabilities that an old version of `adopt` did not grant.
+///
+/// This installs the old version's systemd drop-in, and changes the timeouts in `spec` to 30000 ms. Applying that spec
+/// must fail before the upgrade, and succeed afterwards.
 fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
     const DROP_IN: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
     let old_drop_in = "[Service]\nUser=root\nGroup=root\n\
@@ -397,7 +402,8 @@ fn containerized_haproxy_is_adopted_under_load() {
     site.wait_served(&machine);
 }
 
-/// A two-node fleet loses its quorum when one node fails. A witness, which runs no HAProxy, provides the third vote.
+/// A *witness* is a node that runs no HAProxy but counts towards the quorum. It lets a fleet with two load balancers
+/// keep its quorum when one of them fails.
 #[test]
 #[ignore = "needs root"]
 fn witness_joins_with_one_command() {

@@ -98,8 +98,8 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
 /// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.
 fn store_spec_request(term: u64, body: &str) -> Vec<u8> {
     let digest = Digest::of(body.as_bytes()).to_string();
-    // Builds the messages of peer.proto from the inside out: Stamp (a revision ID), Header, Document and
-    // StoreDocumentRequest. The literal numbers are protobuf field numbers.
+    // Build the messages of peer.proto from the inside out: `Stamp` (a revision ID), `Header`, `Document` and
+    // `StoreDocumentRequest`. The first argument of each `*_field` call is the protobuf field number.
     let sequence = 1;
     let revision_id = [
         varint_field(1, term),
@@ -139,7 +139,8 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
     .expect_code(0);
     fleet.kill_agent(3);
 
-    // The new node starts without a revocation list, and at first only the revoked node can reach it.
+    // The new node n4 starts without a revocation list, and at first only the revoked node n3 can reach it. n3 poses as
+    // the leader of the next term and sends a spec. n4 must not accept that spec while it lacks the list.
     let new_node = fleet.node(4);
     assert!(
         !new_node
@@ -200,7 +201,8 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
 #[ignore = "needs root"]
 fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
     let (fleet, revision) = Fleet::start_serving();
-    // The revoked node is n9. It runs no agent: the test sends its requests from the machine of node 3.
+    // Node 2 is down while n9 is revoked, so it misses the revocation. n9 runs no agent: the test uses n9's certificate
+    // to send requests from the machine of node 3.
     let sender_machine = fleet.node(3);
     let identity = fleet
         .ca()

@@ -1,4 +1,5 @@
-//! Spec directories: `plan DIR`, `apply DIR`, `spec get --into DIR` and `--with-parts`.
+//! Tests `plan DIR`, `apply DIR`, `spec get --into DIR` and `--with-parts`. `DIR` is a *spec directory*, which contains
+//! `spec.yaml`, the files that the spec refers to, and the teams' parts in `parts/`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -13,7 +14,8 @@ use crate::{EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_REFUSED};
 
 /// A Git checkout with a spec, a map file, and the parts `shop/cart` and `blog/posts`, whose servers use port 8101.
 ///
-/// The map sets the *marker*: a response header value by which [`Fleet::wait_served`] recognises the running spec.
+/// The spec copies the map's value, such as `first`, into a response header. [`Fleet::wait_served`] waits for that
+/// value, so a test can tell which version of the map is live.
 struct Checkout(PathBuf);
 
 impl Checkout {
@@ -88,8 +90,9 @@ fn applying_a_directory_changes_parts_only_if_requested() {
     posts().wait_served(&fleet, 8101);
     run("plan", &["--with-parts", "--exit-code"]).expect_code(0);
 
-    // A team changes its part. Without `--with-parts`, that change survives an apply of the stale checkout, an apply
-    // with a broken part file, and a rollback. A rollback with `--with-parts` then reverts the change.
+    // A team changes its part, so the checkout's copy is stale. Commands without `--with-parts` must keep the team's
+    // change. The test applies the checkout, applies it again with a broken part file, and rolls back. Finally, a
+    // rollback with `--with-parts` reverts the team's change.
     let change = cart().part(&fleet, 8102);
     fleet.member_of("shop").apply(&change, &[]).expect_code(0);
     run("plan", &["--with-parts", "--exit-code"]).expect_code(EXIT_HAS_CHANGES);
@@ -139,8 +142,8 @@ fn applying_a_directory_changes_parts_only_if_requested() {
     let preview = admin.run(&["rollback", "--dry-run"]).expect_code(0);
     preview.expect_stderr(&["pass --with-parts"]);
 
-    // Removing all parts requires both an empty `parts` directory and `--yes`. A missing directory suggests an
-    // incomplete checkout, so it is rejected even with `--yes`.
+    // Removing all parts requires both an empty `parts` directory and `--yes`. If the directory is missing, the
+    // checkout is probably incomplete, so the command fails even with `--yes`.
     fs::remove_dir_all(checkout.0.join("parts")).expect("the directory is removed");
     run("apply", &["--with-parts", "--yes"]).expect_failure(EXIT_REFUSED, &["shop/cart"]);
     checkout.write("parts/.gitkeep", "");

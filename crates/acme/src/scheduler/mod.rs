@@ -8,7 +8,8 @@
 //! 4. [`Scheduler::write_to`] adds new certificates, backoffs and pending orders to the secrets. The next leader starts
 //!    from that state.
 //!
-//! A certificate that is due passes through these steps:
+//! A certificate is *due* if it has not been issued yet, or if it is time to renew it. It then passes through these
+//! steps:
 //!
 //! ```text
 //! preflight check ─▶ place and validate ─▶ store order and key ─▶ finalize and download ─▶ store certificate
@@ -17,8 +18,12 @@
 //! The *preflight check* tests locally whether the CA's validation is likely to succeed. An order is *pending* from
 //! when the CA accepts it until its certificate is stored.
 //!
-//! The key is stored before finalization, so the next leader can download the certificate if this leader crashes.
-//! Each attempt uses one CA. After a failure, the certificate backs off from that CA and tries the next listed CA.
+//! The certificate's private key is stored before finalization. If this leader crashes, the next leader can therefore
+//! download and use the certificate.
+//!
+//! Each attempt uses one CA. After a failure, the certificate backs off from that CA and tries its next listed CA.
+//!
+//! A field or variable named `order` holds the certificate's entry in the spec. It is not an ACME order.
 
 mod certificate;
 mod checks;
@@ -43,12 +48,13 @@ pub use connections::Ca;
 pub use status::CertificateStatus;
 pub use task::{OrderOutcome, OrderStep, OrderTask, Task, TaskResult};
 
-/// The limit on concurrent order tasks. A task stops counting after [`SLOW_ORDER_AGE`], so that orders that wait for
-/// DNS or for the CA do not hold up the others.
+/// The limit on concurrent order tasks. Only tasks younger than [`SLOW_ORDER_AGE`] count towards the limit. An older
+/// task is probably waiting for DNS or for the CA, and should not delay other orders.
 const MAX_ACTIVE_ORDERS: usize = 8;
 const SLOW_ORDER_AGE: SignedDuration = SignedDuration::from_secs(5);
 /// The limit on the total number of domain names in running preflight checks. Each name needs a few sockets.
 const MAX_PREFLIGHT_NAMES: usize = 128;
+/// The limit on concurrent ACME Renewal Information (ARI) queries, which ask a CA when to renew a certificate.
 const MAX_RENEWAL_INFO_QUERIES: usize = 4;
 
 /// The ACME state of one leadership term.
@@ -63,12 +69,13 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// Updates the scheduler from `spec` and `secrets`. Does nothing until the fleet has an account key.
+    /// Updates the scheduler from `spec` and `secrets`. Does nothing until the fleet has an ACME account key.
     pub fn sync(&mut self, spec: &Spec, secrets: &Secrets, now: Timestamp) {
         let Some(account) = secrets.acme() else {
             return;
         };
-        // If `in_secrets` differs from `self.saved`, another leader has changed it. That change takes precedence.
+        // Where `in_secrets` differs from `self.saved`, another leader has written to the secrets. That leader's values
+        // then replace the values in memory.
         let in_secrets = &account.progress;
         if in_secrets.ca_backoffs != self.saved.ca_backoffs {
             self.connections
@@ -191,7 +198,8 @@ impl Scheduler {
         tasks
     }
 
-    /// Starts order tasks: first for pending orders, then for urgent renewals, and otherwise first come, first served.
+    /// Starts order tasks. Pending orders go first, then urgent renewals, and then the rest in the order of arrival. A
+    /// renewal is *urgent* once at most a third of the certificate's lifetime is left.
     fn start_orders(&mut self, now: Timestamp) -> Vec<Task> {
         let free_slots = self.free_order_slots(now);
         let mut claims = NameClaims::default();
@@ -255,14 +263,15 @@ impl Scheduler {
     }
 }
 
-/// The domain names for which orders are in progress. Another order may have to wait for them:
+/// The domain names for which orders are in progress. There are two reasons why another order may have to wait:
 ///
 /// - A CA shares authorizations between an account's orders, so two running tasks must not have a name in common.
-/// - A CA reuses a pending order for the same set of names, so a new order for that set must wait for it to finish.
+/// - A CA returns its pending order instead of a new order if the set of names is the same. The new order must
+///   therefore wait until the pending order has finished.
 #[derive(Default)]
 struct NameClaims {
     in_running_tasks: BTreeSet<String>,
-    /// The directory URL and the names of each pending order.
+    /// The CA's directory URL and the domain names of each pending order.
     pending: BTreeSet<(String, BTreeSet<String>)>,
 }
 

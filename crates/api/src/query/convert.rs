@@ -1,4 +1,6 @@
-//! Validates `Query` requests and converts them to domain types. `QuestionTerms` is the wire form of `QueryOptions`.
+//! Validates fleet-wide queries, and converts their protobuf messages to domain types.
+//!
+//! The protobuf message for `QueryOptions` is called `QuestionTerms`, and requests carry it in their `terms` field.
 
 use std::time::Duration;
 
@@ -104,7 +106,8 @@ pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
     Ok(check)
 }
 
-/// Limits the number of servers, because looking up one server scans all rows of HAProxy's statistics.
+/// Limits the number of servers that a request names. The limit is needed because each server's lookup scans all rows
+/// of HAProxy's statistics.
 fn validate_server_count(field: &'static str, servers: &[String]) -> Result<(), Failure> {
     match servers.len() {
         0..=MAX_SERVERS => Ok(()),
@@ -160,7 +163,7 @@ pub fn parse_part_request(message: v1::GetPartRequest) -> Result<PartRequest, Fa
     Ok(PartRequest {
         backend: (!message.backend.is_empty()).then_some(message.backend),
         servers: message.servers,
-        // Despite its wire name, `connections` requests all traffic counters.
+        // Despite its name, the protobuf field `connections` requests all traffic counters.
         counters: message.connections,
         certificates_until: until.transpose()?,
         problems: message.problems,

@@ -1,7 +1,8 @@
 //! Restores an earlier revision of the spec.
 //!
-//! A *feed* is a job that replaces one file regularly, with `hafleet file put --feed`. Its revisions are not an
-//! operator's changes, so a rollback keeps the newest content of each feed. It likewise keeps the teams' newest parts.
+//! A *feed* is a job that replaces one file regularly, with `hafleet file put --feed`. Each update creates a spec
+//! revision, but is not an operator's change. By default, a rollback therefore keeps the newest content of each feed.
+//! It likewise keeps the teams' newest parts.
 //!
 //! A stored spec consists of the admin's text and the digest of the teams' parts. `split_parts` separates the two, and
 //! `join_parts` combines them.
@@ -25,7 +26,8 @@ use crate::edit::files::{parse_entries, with_digests, with_entry};
 pub(crate) struct RollbackOptions {
     /// The revision to restore.
     pub(crate) revision: Revision,
-    /// The revision that the caller believes is current. The rollback fails if it would undo a revision after this one.
+    /// The revision that the caller believes is current. Later revisions are tolerated only if the rollback keeps
+    /// their changes, as it does for feed updates.
     pub(crate) expected: Option<Revision>,
     /// Whether the feeds and the parts are rolled back too, instead of keeping their newest content.
     pub(crate) scope: RollbackScope,
@@ -48,8 +50,8 @@ impl SpecWriter {
         let history = spec_history(&self.fleet)?;
         let current = self.fleet.revision(None)?;
         let expect = match precondition(&history, &options) {
-            // `parts_guard` is set if the fleet has teams. An unconditional write is then unsafe: a new leader may
-            // fetch newer parts during the write, and the rollback would overwrite them.
+            // If the fleet has teams (`parts_guard` is set), always make the write conditional. A newly elected leader
+            // may fetch a revision with newer parts during its first write. The rollback must not overwrite them.
             Expect::Any if parts_guard.is_some() => Expect::Revision(current.revision()),
             expect => expect,
         };
@@ -105,8 +107,10 @@ fn spec_history(fleet: &Fleet) -> Result<Vec<v1::RevisionInfo>, Failure> {
     Ok(history.into_iter().map(Into::into).collect())
 }
 
-/// Returns the write's precondition. Feed updates and part changes may have followed `options.expected`. Changes that
-/// the rollback keeps must not make it fail, so the precondition expects the last of those changes instead.
+/// Returns the revision that must still be the newest when the rollback is written.
+///
+/// This starts at `options.expected`, and skips the following revisions whose changes the rollback keeps. For example,
+/// if the caller expects 1.5 and a feed then wrote 1.6 and 1.7, the result is 1.7.
 fn precondition(history: &[v1::RevisionInfo], options: &RollbackOptions) -> Expect {
     let Some(mut expected) = options.expected else {
         return Expect::Any;
@@ -120,8 +124,8 @@ fn precondition(history: &[v1::RevisionInfo], options: &RollbackOptions) -> Expe
     Expect::Revision(expected)
 }
 
-/// Returns the admin's text of `earlier`, with the digests of the feed files updated. `plan.kept` lists the revisions
-/// whose feed content the rollback keeps.
+/// Returns the admin's text of `earlier`, changed to refer to the newest content of each feed. `plan.kept` lists the
+/// newest update of each feed.
 fn with_feed_updates(
     fleet: &Fleet,
     earlier: &Document,

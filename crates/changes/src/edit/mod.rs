@@ -4,8 +4,8 @@
 //! edited spec.
 //!
 //! The [`text`] module changes one value of the text. It finds the value in a [`syntax`] tree, and computes the
-//! replacement with [`splice`] and [`format`](mod@format). [`aliases`] keeps the change from spreading to other places
-//! through YAML aliases.
+//! replacement with [`splice`] and [`format`](mod@format). If YAML aliases refer to the changed value, the [`aliases`]
+//! module gives them a copy of the old value.
 
 mod aliases;
 pub(crate) mod files;
@@ -67,7 +67,7 @@ fn try_apply_edits(
 ) -> Result<Option<String>, Failure> {
     let mut desired = spec.clone();
     let mut patched = SpecText::new(text);
-    // Edits of files are skipped here, because `crate::files` applies them afterwards.
+    // Skip the edits of the spec's `files` section. The module `crate::files` applies those edits afterwards.
     for edit in edits.iter().filter(|edit| edit.file.is_empty()) {
         apply_edit(edit, &mut desired, &mut patched, scope)?;
     }
@@ -122,7 +122,8 @@ struct Excerpt {
 
 impl Excerpt {
     /// Extracts the item `name` and a neighbour. If `name` is not in the list, extracts the last two items, because a
-    /// new item is appended there. `find_lines` maps item indices to line numbers.
+    /// new item goes at the end of the list. `find_lines` maps a range of item indices to a range of lines in `text`.
+    ///
     /// Returns `None` if the list has fewer than two items, or if their lines cannot be found.
     fn extract<T: NamedItem>(
         text: &str,
@@ -134,13 +135,13 @@ impl Excerpt {
             return None;
         }
         let first_index = match list.iter().position(|item| item.name() == name) {
-            // The neighbour is the previous item. The list's first item uses the next item instead.
+            // The neighbour is normally the previous item. If `index` is 0, the neighbour is the next item.
             Some(index) => index.saturating_sub(1),
             None => list.len() - 2,
         };
         let lines = find_lines(text, first_index..first_index + 2)?;
-        // Convert the zero-based line numbers to byte offsets. `start` is the end of the line before the items. The
-        // iterator then advances by the items' line count to reach `end`.
+        // Convert the zero-based line numbers to byte offsets. The first `nth` finds the end of the line before the two
+        // items. The second `nth` continues from there, and finds the end of the items' last line.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = line_ends.nth(lines.start.checked_sub(1)?)?;
         let end = line_ends.nth(lines.len().checked_sub(1)?)?;
@@ -201,8 +202,8 @@ impl NamedItem for Arc<Server> {
     }
 }
 
-/// Rejects an edit of `backend` if the spec defines its backends only in raw HAProxy text. That text is either
-/// `haproxy_cfg`, or a template that does not use the `backends` list.
+/// Rejects an edit of `backend` if the spec defines its backends only in HAProxy configuration text. That text is
+/// either `haproxy_cfg`, or a `template` that never refers to the spec's `backends` list.
 fn require_structured_backends(spec: &Spec, backend: &str) -> Result<(), Failure> {
     let ignores_list = |template: &String| !template.contains(Backend::LIST);
     let is_haproxy_text =
@@ -308,7 +309,7 @@ impl<'a> ItemEdit<'a> {
     }
 
     /// Applies the edit to `list` and to `text`. `parent` is the path of the mapping that contains the list in `text`.
-    /// If `text` is an excerpt, it starts at item `first_index` of `list`. Otherwise `first_index` is 0.
+    /// `first_index` is the index in `list` of the first item that `text` contains. It is 0 for the whole text.
     fn apply<T: NamedItem>(
         self,
         list: &mut Vec<T>,
@@ -324,7 +325,7 @@ impl<'a> ItemEdit<'a> {
             (Action::Remove, None) | (Action::Unspecified, _) => Ok(()),
             (Action::Remove, Some((index, _))) => {
                 list.remove(index);
-                // After the last item is removed, the `load_balancers` key is deleted, but any other list becomes `[]`.
+                // If the list is now empty, write it as `[]`. The exception is `load_balancers`, whose key is deleted.
                 if !list.is_empty() {
                     text.patch(&list_path, Operation::Remove(index - first_index))
                 } else if T::LIST == LoadBalancer::LIST {
@@ -339,7 +340,7 @@ impl<'a> ItemEdit<'a> {
                 let fields = self.fields.into_iter();
                 item.extend(fields.filter(|(_, value)| !value.is_null()));
                 list.push(from_fields(item.clone())?);
-                // A list that was empty may have no key in the text. For the first item, therefore set the whole list.
+                // If the list was empty, its key may be missing from the text. In that case, write the whole list.
                 match list.len() {
                     1 => text.patch(parent, Operation::Set(T::LIST, &json!([item]))),
                     _ => text.patch(&list_path, Operation::Append(&Value::Object(item))),

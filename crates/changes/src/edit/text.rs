@@ -1,8 +1,8 @@
 //! Changes one value in the text of a spec. YAML keeps its comments and formatting, and JSON is serialised again.
 //!
 //! A YAML value cannot be edited in place if it comes from an *alias* (`*name`) or a *merge* (`<<: *name`). An edit
-//! may therefore take several *passes* over the text. Each preparatory pass *expands* one alias or merge, by inserting
-//! a copy of the value that it refers to. The last pass makes the edit.
+//! may therefore take several *passes* over the text. A preparatory pass *expands* one alias or merge by inserting a
+//! copy of its value, or adds missing braces to one mapping. The last pass makes the edit.
 
 use hafleet_api::Failure;
 use serde_json::Value;
@@ -59,8 +59,8 @@ impl SpecText {
         }
     }
 
-    /// Applies `operation` to the collection at `path`. All other values stay the same, even those that are
-    /// aliases of that collection.
+    /// Applies `operation` to the mapping or list at `path`. All other values stay the same. In particular, an alias of
+    /// that mapping or list keeps the old value.
     pub(super) fn patch(
         &mut self,
         path: &[Segment<'_>],
@@ -71,7 +71,7 @@ impl SpecText {
             Self::Yaml(text) => text,
         };
         let start = text.len() - text.trim_start_matches(BYTE_ORDER_MARK).len();
-        // The loop terminates, because each preparatory pass removes one obstacle from the path, such as an alias.
+        // The loop terminates, because each preparatory pass removes one alias, merge or braceless mapping on `path`.
         loop {
             let (patched, progress) = patch_yaml(&text[start..], path, operation)?;
             text.replace_range(start.., &patched);
@@ -136,7 +136,8 @@ fn patch_yaml(
 struct Pass<'n> {
     source: Source<'n>,
     anchors: Anchors<'n>,
-    /// The collections that contain the edit, starting with the root. Their aliases must keep the old value.
+    /// The mappings and lists that contain the edited value, starting with the root. The edit changes all of them, so
+    /// any alias of one of them needs a copy of its old value.
     ancestors: Vec<Ancestor<'n>>,
 }
 

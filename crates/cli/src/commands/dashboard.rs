@@ -92,7 +92,8 @@ impl Connector for FleetConnector {
         Ok(connection(client.channel))
     }
 
-    /// Reloads the client certificate on each call. It may expire or be replaced while the dashboard runs.
+    /// Returns the reason if the user's client certificate is no longer usable. Each call loads the certificate again,
+    /// because it may expire or be replaced while the dashboard runs.
     fn denial_reason(&self) -> Option<String> {
         let failure = load_credentials(self.0.identity.as_deref()).err()?;
         Some(failure.to_string())
@@ -170,8 +171,10 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Opens `url` through a private HTML redirect file. This keeps the secret in `url` off the browser's command line,
-/// which other users can read. Returns the file's directory, which is deleted when dropped.
+/// Opens `url` in a browser, through a private HTML file that redirects to `url`. The URL contains a secret, so it must
+/// not appear on the browser's command line, where other users could read it.
+///
+/// Returns the file's directory, which is deleted when dropped.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     builder

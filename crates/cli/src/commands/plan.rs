@@ -33,8 +33,8 @@ pub(crate) async fn run(
 
 /// Reads the files in `args`, and requests a plan for them from the fleet.
 ///
-/// Only an admin may submit certain content to HAProxy for validation, such as changed `raw` text. For other users,
-/// such content fails the request, unless `allow_unvalidated` is set.
+/// The fleet validates some content, such as changed `raw` text, only for an admin. If another user submits such
+/// content, the request fails. With `allow_unvalidated`, that user gets a plan that HAProxy has not validated instead.
 pub(super) async fn request_plan(
     args: &PlanArgs,
     target: &Target,
@@ -50,7 +50,8 @@ pub(super) async fn request_plan(
     let files = file.read_referenced_files(&loaded)?;
     let mut client = Client::connect(target).await?;
     if file.inherit_fleet_settings(&mut client).await?.is_some() {
-        // The file is a haproxy.cfg, and its text now includes settings from the fleet's spec. Parse the text again.
+        // The file is a haproxy.cfg, which cannot express all settings of a spec. `inherit_fleet_settings` has copied
+        // those settings from the fleet's spec into `file`, so parse it again.
         loaded = file.load()?;
     }
     let parts_warning = directory_parts::compare(&mut client, &mut file).await?;
@@ -69,7 +70,8 @@ pub(super) async fn request_plan(
         .map_err(|status| file.rpc_failure(&status))?
         .into_inner();
 
-    // The CLI adds two kinds of warnings: about local part files, and about configuration that the new spec discards.
+    // The CLI adds its own warnings: if the local parts differ from the fleet's parts, and if the new spec discards
+    // configuration that the current spec has.
     plan.warnings.extend(parts_warning.map(whole_spec_warning));
     if let Some(base) = fetch_parsed_spec(&mut client, &plan.base_revision).await {
         let warnings = discarded::warnings(&base, &proposed).into_iter();

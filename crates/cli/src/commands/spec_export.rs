@@ -1,5 +1,5 @@
-//! `hafleet spec get --into`: writes a revision as a *spec directory*, which `hafleet apply` reads back unchanged. That
-//! directory contains `spec.yaml`, the files that the spec refers to, and a `parts` directory with the teams' parts.
+//! `hafleet spec get --into`: writes a revision as a *spec directory*. That directory contains `spec.yaml`, the files
+//! that the spec refers to, and a `parts` directory with the teams' parts. `hafleet apply` can read it as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -97,10 +97,12 @@ async fn fetch_attachments(
     Ok(contents)
 }
 
-/// Chooses where to write the attachment `name`: at `file.from` if a file exists there, and otherwise at `root/name`.
+/// Chooses where to write the attachment `name`.
 ///
-/// `file.from` is preferred because `hafleet apply` reads the attachment from that path. However, the path comes from
-/// the fleet and is untrusted. It is never used if it leads out of `root` or to a hidden file.
+/// `file.from` is the path from which `hafleet apply` reads the attachment. If a file exists at that path, the
+/// attachment replaces it. Otherwise the attachment goes to `root/name`.
+///
+/// `file.from` comes from the fleet and is untrusted. It is never used if it leads out of `root` or to a hidden file.
 fn attachment_path(root: &Path, name: &str, file: &v1::SpecFileInfo) -> PathBuf {
     let is_safe = |component| match component {
         Component::Normal(name) => !name.as_encoded_bytes().starts_with(b"."),
@@ -139,7 +141,8 @@ fn assign_part_files(
     let mut existing_paths = Vec::new();
     for path in directory::part_paths(root)? {
         match PartFile::read(&path) {
-            // Ignore the content of a file at a part's default path. Such a file is always overwritten or removed.
+            // A file at a part's default path belongs to that part, whatever its content. It is overwritten, or removed
+            // if another existing file defines the part.
             _ if default_paths.contains(&path) => {}
             Ok(file) => {
                 if let Some(target) = path_by_part.get_mut(file.loaded.id().as_str()) {

@@ -38,8 +38,8 @@ pub enum WriteStep {
     /// Fail the write. Nothing was stored.
     Reject {
         error: WriteError,
-        /// A later term that a peer reported. The caller must record it, so that this node claims an even later term.
-        /// The peers then accept this node's writes again.
+        /// A term that a peer reported, and that is later than this node's term. The caller must record it. This node
+        /// then claims a new term above it, and the peers accept this node's writes again.
         later_term: Option<Term>,
     },
 }
@@ -54,14 +54,14 @@ pub struct PendingWrite {
     request: WriteRequest,
     term: Term,
     skips_quorum: bool,
-    /// The view at the start of the write.
+    /// This node's view of the members and the leader at the start of the write.
     view: Arc<View>,
     now_ms: i64,
 }
 
 impl PendingWrite {
-    /// Starts a write at the Unix time `now_ms`. `prepared_term` is the term in which an earlier write of this document
-    /// already collected promises.
+    /// Starts a write at the Unix time `now_ms`. `prepared_term` is the last term that this node has prepared for this
+    /// document, if any.
     ///
     /// # Errors
     /// Fails if the request is too large, this node is not the leader, or the write needs a quorum and there is none.
@@ -104,8 +104,8 @@ impl PendingWrite {
     /// Returns whether the term counts as prepared once this write reaches [`WriteStep::Append`]. Later writes in a
     /// prepared term skip [`WriteStep::RequestHeads`].
     ///
-    /// A forced write does not prepare the term, because without a quorum it may have missed a committed revision. A
-    /// write of the endpoints always prepares the term, because the endpoints never need a quorum.
+    /// A write prepares the term if it needs a quorum. So does any write of the endpoints, although the endpoints never
+    /// need a quorum. A forced write of another document does not, because it may have missed a committed revision.
     pub fn prepares_term(&self) -> bool {
         self.needs_quorum() || self.kind().is_observed()
     }
@@ -166,8 +166,8 @@ impl PendingWrite {
 
     /// Appends the new revision to the local history.
     ///
-    /// `still_leads` is called under the document's lock, because this node may have lost its term since the write
-    /// started. `entropy` is a random number for the fleet ID, in case this write generates it.
+    /// This node may have lost its leadership since the write started. `still_leads` checks that, and is called under
+    /// the document's lock. `entropy` is a random number, which is used only if this write generates the fleet ID.
     ///
     /// # Errors
     /// Fails if the term was superseded, the precondition does not hold, or the store fails.
@@ -191,7 +191,8 @@ impl PendingWrite {
                 self.build_revision(newest, fleet_id)
             })
         };
-        // This node must give the same promise as its peers. That fails if it has since promised to another leader.
+        // This node counts towards the quorum, so it must promise the term too. The promise fails if this node has
+        // promised to another leader since the write started.
         match documents.with_promise((&self.local_id, self.term), append)? {
             Ok(appended) => appended,
             Err(later_term) => {
@@ -202,8 +203,8 @@ impl PendingWrite {
         }
     }
 
-    /// Returns whether this write may generate the fleet ID. The ID must reach a quorum, so that a later leader finds
-    /// the ID and does not generate another. Therefore only a spec write that is not forced qualifies.
+    /// Returns whether this write may generate the fleet ID. Only a spec write may do so, and it must not be forced.
+    /// The ID has to reach a quorum, so that a later leader finds the ID and does not generate another.
     fn can_generate_fleet_id(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
         is_spec && !self.request.force && self.view.can_generate_fleet_id()
@@ -267,8 +268,8 @@ impl PendingWrite {
         }
     }
 
-    /// Persists the written spec's fleet ID as this node's own. Does nothing if this node already has a fleet ID, if
-    /// the write was forced, or if no quorum stored the write.
+    /// Adopts the fleet ID of the written spec as this node's fleet ID, and persists it. This happens only if a quorum
+    /// has stored the spec, the write was not forced, and this node has no fleet ID yet.
     ///
     /// # Errors
     /// Fails if the store cannot be written. The next spec write retries.
@@ -318,7 +319,8 @@ impl PendingWrite {
     }
 }
 
-/// The push of one revision to one peer. The full ancestry is sent only if a short ancestry is not enough for the peer.
+/// The push of one revision to one peer. The first attempt sends only the newest ancestor IDs. If the peer is further
+/// behind, a second attempt sends the full ancestry.
 #[derive(Debug, Clone)]
 pub struct Push {
     ancestry: Arc<[RevisionId]>,

@@ -59,7 +59,8 @@ fn encode_server(server: DiscoveredServer) -> v1::FoundServer {
     }
 }
 
-/// The outer error means that the report is malformed. The inner error means that the Docker engine of `node` failed.
+/// Decodes the report from `node`. Returns `Err` if the report is malformed. Returns `Ok(Err(_))` if the report says
+/// that the node could not query its Docker engine.
 pub fn decode_report(
     report: Said,
     node: &str,

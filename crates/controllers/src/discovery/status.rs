@@ -1,7 +1,9 @@
 //! Converts the discovery engine's status to API messages and to *conditions*, the faults that a node reports.
 //!
-//! Discovery *defers* an implausible removal of servers until enough polls confirm it. The API calls a deferred removal
-//! `HeldBack`. The API field `left_out` is unrelated: it lists the items that a source skipped.
+//! Discovery polls *sources*, such as EC2 or Docker, for servers. If a poll would remove implausibly many servers,
+//! discovery *defers* the removal until more polls confirm it.
+//!
+//! The API uses other names. `HeldBack` is a deferred removal, and `left_out` lists the items that a source skipped.
 
 use std::collections::BTreeMap;
 
@@ -120,6 +122,7 @@ fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
+/// Returns the conditions for failing sources and for deferred removals, each with its message.
 pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, String> {
     let mut conditions = BTreeMap::new();
     if let Some(message) = describe_failing_sources(status) {
@@ -155,7 +158,8 @@ fn describe_deferred_removals(status: &Status) -> Option<String> {
     Some(format!("{names}: {removals} would be removed at once"))
 }
 
-/// Returns the conditions that report discovered servers and ELB instances with a rejected or loopback address.
+/// Returns the conditions for servers whose address was rejected or is a loopback address, each with its message. This
+/// covers the discovered servers in `status`, and the `invalid_instances` that were registered through the ELB API.
 pub(crate) fn address_conditions(
     status: &Status,
     invalid_instances: &[InvalidInstance],

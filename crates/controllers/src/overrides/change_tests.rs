@@ -1,4 +1,7 @@
 //! Tests how requests change the overrides document.
+//!
+//! Two requests remove a node from the fleet: an operator *forgets* a dead node, or a node *leaves* on its own request.
+//! An operator *dismisses* a conflict so that `hafleet status` no longer shows it.
 use hafleet_model::{Digest, RevisionId, Term};
 
 use super::*;
@@ -41,7 +44,7 @@ fn weight_request(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> Ove
     request(change, "")
 }
 
-/// Applies `write` to `active` in a fleet that has the nodes n1 and n2, and no known servers.
+/// Applies `write` to the overrides `active`, with [`targets`]. Returns `Ok(None)` if nothing changes.
 fn apply(active: &Overrides, write: &OverrideWrite) -> Result<Option<OverridesUpdate>, Failure> {
     rewrite(active.clone(), write, &targets(), NOW_MS)
 }
@@ -50,7 +53,8 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// Returns the objects that a request may name: the live node n1, the dead node n2, and the conflict spec revision 3.7.
+/// Returns the objects that a request may name: the live node n1, the dead node n2, and one conflict, which is spec
+/// revision 3.7. There are no known servers.
 fn targets() -> OverrideTargets {
     let node = |(id, is_live)| KnownNode {
         id: NodeId::new(id).unwrap(),
@@ -185,7 +189,7 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
     let error = apply(&Overrides::default(), &request(drain, "")).unwrap_err();
     assert!(error.to_string().contains("known nodes: n1, n2"), "{error}");
     let ready = state_request("app/s1", AdminState::Ready, None);
-    // The server is unknown too, so the request succeeds only if there is an override to clear.
+    // `app/s1` is an unknown server. Setting it to `ready` succeeds only if the server has an override to clear.
     assert!(apply(&Overrides::default(), &ready).is_err());
     let cleared = apply(&draining("app/s1", None), &ready).unwrap().unwrap();
     assert_eq!(cleared.overrides, Overrides::default());
@@ -195,7 +199,8 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
 fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
     let drained = draining("app/s1", until_ms);
-    // A weight with its own TTL is rejected. A weight without a TTL inherits the drain's expiry time and comment.
+    // The drain already has an expiry time, so a weight request with its own TTL is rejected. A weight request without
+    // a TTL inherits the drain's expiry time and comment.
     assert!(apply(&drained, &weight_request("app/s1", Some(3), Some(9))).is_err());
     let both = apply(&drained, &weight_request("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;

@@ -86,7 +86,7 @@ async fn render(
                 (error_list(draft))
                 div.editor { div {
                     (line_overlay(draft))
-                    // Browsers drop a text area's leading newline. Add an extra newline to keep the draft intact.
+                    // Browsers drop a text area's first newline. Add one, so that the draft's text is unchanged.
                     textarea name="spec" rows=(draft.text.lines().count() + SPARE_ROWS) cols=(editor_width(&draft.text)) spellcheck="false" autocapitalize="off"
                         aria-label="Spec editor" aria-describedby="findings" readonly[!may_write] { "\n" (draft.text) }
                 } }
@@ -116,7 +116,7 @@ async fn render(
     Ok((title, body))
 }
 
-/// Renders a link to the panel that shows the diff since `revision` and confirms the rollback.
+/// Renders the link for rolling back to `revision`. It opens a panel that shows the diff and asks for confirmation.
 fn rollback_link(revision: &str) -> Markup {
     html! { a.button href={ "spec?from=" (url_encode(revision)) } { "Roll back to " (revision) "…" } }
 }
@@ -293,7 +293,8 @@ fn apply_panel(draft: &Draft) -> Markup {
     }
 }
 
-/// Handles `POST /spec`. The field `do` selects whether to `check` the posted spec, `apply` it, or `try` it on a canary.
+/// Handles `POST /spec`. The form field `do` selects the action: `check` validates the posted spec, `apply` applies it,
+/// and `try` starts a canary.
 pub(crate) async fn submit(
     Extension(browser): Extension<Arc<BrowserSession>>,
     body: Bytes,
@@ -307,7 +308,8 @@ pub(crate) async fn submit(
         match write_draft(&draft, action, session).await {
             Ok(notice) => {
                 session.fleet.invalidate_snapshot().await;
-                // A notice without a revision means that a canary has started. Canaries are shown on the Fleet page.
+                // A notice is the message that the next page shows. It has a revision if the spec was applied.
+                // Otherwise a canary has started, so go to the Fleet page, which shows canaries.
                 let page = match notice.revision {
                     Some(_) => "spec",
                     None => "fleet",
@@ -331,7 +333,7 @@ pub(crate) async fn submit(
     }
     // Nothing was written, so show the draft again.
     session.fleet.invalidate_snapshot().await;
-    // The page displays the stored notice whose ID is in the query parameter `done`.
+    // To show a notice, store it in the session, and pass its ID to the page in the query parameter `done`.
     let query = match conflict_notice {
         Some(notice) => format!("done={}", session.notices.put(notice)),
         None => String::new(),
@@ -351,8 +353,9 @@ async fn write_draft(
     action: &str,
     session: &Session,
 ) -> Result<Notice, RequestError> {
-    // The leader detects concurrent edits by the draft's base revision. That revision is empty if the fleet had no spec
-    // when editing started. In that case, detect the conflict here: the plan has a base revision if a spec exists now.
+    // The draft's base revision is the revision at which editing started. The leader normally uses it to detect a
+    // concurrent edit. If the fleet had no spec then, the base revision is empty, so this function must do the check.
+    // `plan.base_revision` is the fleet's current revision. If it is set, another user has written the first spec.
     if draft.base_revision.is_empty()
         && let Some(plan) = &draft.plan
         && !plan.base_revision.is_empty()

@@ -69,8 +69,9 @@ impl Connection {
         if response.id != self.id {
             return Err(ConnectionError::IdMismatch);
         }
-        // A server that rejects the request's signature cannot always sign its `NOTAUTH` response (RFC 8945 section
-        // 5.3.2). Skipping verification is safe here, because a forged `NOTAUTH` can only make this request fail.
+        // Verify the signature of every response except `NOTAUTH`. A server sends `NOTAUTH` if it rejects the request's
+        // signature, and cannot always sign that response (RFC 8945 section 5.3.2). The exception is safe, because a
+        // forged `NOTAUTH` can only make this request fail.
         if let Some(verifier) = &mut self.verifier
             && response.response_code != ResponseCode::NotAuth
         {

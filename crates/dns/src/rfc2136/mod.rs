@@ -1,9 +1,11 @@
 //! The provider for name servers that support dynamic updates (RFC 2136) and zone transfers (RFC 5936), with TSIG
 //! authentication (RFC 8945).
 //!
-//! The provider reads the whole zone with a zone transfer, so it also finds names that are no longer in the spec. The
-//! server checks an update's prerequisites and applies the update atomically (RFC 2136 section 3.7). Each update is
-//! therefore a compare-and-swap, which stops a replaced leader from writing (see `fence`). All messages use TCP.
+//! The provider reads the whole zone with a zone transfer, so it also finds names that are no longer in the spec. All
+//! messages use TCP.
+//!
+//! The server checks an update's prerequisites and applies the update atomically (RFC 2136 section 3.7). Each update is
+//! therefore a compare-and-swap. The `fence` module relies on this to stop a replaced leader from writing.
 
 mod axfr;
 mod connection;
@@ -96,8 +98,8 @@ impl NameServer {
         }
     }
 
-    /// Converts the response code to an error (RFC 2136 section 2.2). After `SERVFAIL` or an unexpected code, the
-    /// update may have been applied. All other codes mean that it was not applied.
+    /// Converts the response code to an error (RFC 2136 section 2.2). Most codes mean that the update was not applied.
+    /// After `SERVFAIL` or an unexpected code, the outcome is unknown.
     fn response_error(&self, response: &Message) -> ProviderError {
         use ResponseCode as C;
         let what = self.id.clone();
@@ -109,7 +111,8 @@ impl NameServer {
             C::NXDomain | C::YXDomain | C::YXRRSet | C::NXRRSet | C::FormErr => {
                 ProviderError::Rejected { what, reason }
             }
-            // `NOTAUTH` means either "not authorised" (RFC 8945) or "not authoritative for the zone" (RFC 2136).
+            // `NOTAUTH` means either "not authorised" (RFC 8945) or "not authoritative for the zone" (RFC 2136). A TSIG
+            // error in the response indicates the first meaning.
             C::NotAuth => match response
                 .signature()
                 .and_then(|signature| signature.data.error)
@@ -248,7 +251,7 @@ impl Provider for NameServer {
         MAX_CHARACTERS
     }
 
-    /// Allows one record set per name and type. Standard DNS has no routing policies that could select among several.
+    /// Allows one record set per name and type. Unlike Route 53, standard DNS cannot select among several sets.
     fn capacity(&self) -> NameCapacity {
         NameCapacity {
             max_sets: 1,

@@ -86,8 +86,10 @@ pub(super) fn validate(balancers: &[LoadBalancer]) -> Result<(), ElbError> {
     })
 }
 
-/// Rejects the fleet's first use of `except_instances`, `except_zones` or `except_subnets` if a live agent is too old
-/// to know these fields. Such an agent would reject this spec and all later ones.
+/// Rejects a change that adds the spec's first *exclusion* while a live agent is too old to support exclusions. Such an
+/// agent would reject the new spec and all later specs.
+///
+/// An exclusion is an entry in a load balancer's `except_instances`, `except_zones` or `except_subnets`.
 pub(super) fn check_agent_support(
     fleet: &FleetSnapshot,
     changed: &[LoadBalancer],
@@ -159,6 +161,7 @@ pub(super) fn remove_all(list: &mut Vec<String>, items: &[String]) {
     list.retain(|item| !items.contains(item));
 }
 
+/// Returns the emulated AWS account limit `name`, such as `classic-listeners`, or 0 if the name is unknown.
 pub(super) fn account_limit(name: &str) -> usize {
     let mut limits = LIMITS.iter();
     limits
@@ -198,7 +201,8 @@ fn create_balancer(
     }
     let response = json!({"DNSName": fleet.dns_name(&balancer)});
     if let Some(existing) = balancers.iter().find(|existing| existing.name == name) {
-        // Repeating the request succeeds, even if more listeners have been added to the load balancer since.
+        // Creation is idempotent. It succeeds if the existing load balancer has the same scheme and all requested
+        // listeners. That load balancer may also have other listeners.
         let has_listener = |requested: &Listener| {
             existing
                 .listeners
@@ -393,7 +397,8 @@ fn remove_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError>
     Ok(())
 }
 
-/// If `key` is a reserved `hafleet:` tag, sets the matching field of `balancer`. An empty `value` clears the field.
+/// If `key` is [`GROUP_TAG`] or [`HOSTS_TAG`], copies `value` to the matching field of `balancer`. An empty `value`
+/// clears the field.
 fn apply_reserved_tag(balancer: &mut LoadBalancer, key: &str, value: &str) {
     match key {
         GROUP_TAG => {

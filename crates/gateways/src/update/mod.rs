@@ -119,8 +119,8 @@ impl Updater {
         let binary = binary.map_err(UpdateError::invalid)?;
         let target = Target::lock(&settings.config_file)?;
 
-        // The `.regions` file lists the regions that supplied servers in the last update. If such a region cannot be
-        // queried now, the update fails rather than remove that region's servers.
+        // The `.regions` file, next to the configuration file, lists the regions that had servers in the last update.
+        // If one of those regions cannot be queried now, the update fails, so that the region's servers are kept.
         let recorded_regions = target.read_regions()?;
         let previous_regions = recorded_regions.clone().unwrap_or_default();
         let inventory = self.query_ec2(&previous_regions).await?;
@@ -139,7 +139,8 @@ impl Updater {
             return Ok(outcome(inventory, &target, changed, ProcessChange::Kept));
         }
 
-        // The configuration changed, or an earlier reload is still pending. Run all checks before replacing the file.
+        // The configuration has changed, or an earlier update wrote the file but did not reload HAProxy. Validate the
+        // new text in a temporary file, and find the HAProxy process, before replacing the real file.
         let staged_file = if changed {
             let staged_file = target.stage(&text)?;
             staged_file.check(&binary.path, target.path()).await?;
@@ -175,7 +176,8 @@ impl Updater {
     }
 }
 
-/// Records which regions supplied servers. Creates the `.regions` file only if the update queried all AWS regions.
+/// Writes the regions that have servers to the `.regions` file. An existing file is updated if the regions have
+/// changed. A missing file is created only if the update queried all AWS regions.
 fn update_regions_file(
     target: &Target,
     recorded_regions: Option<&BTreeSet<String>>,

@@ -1,7 +1,8 @@
-//! The *reload signature*: per-section digests of the parts of a configuration that only a reload can change.
+//! The *reload signature* of a configuration has one digest per section. Each digest covers only the settings that
+//! need a reload to change.
 //!
-//! Agents store the signature in `applied.json`, so its computation should not change between releases. If it did, the
-//! first configuration change after an upgrade would cause a reload, even if the Runtime API could apply that change.
+//! Keep the computation the same between releases, because agents store the signature in `applied.json`. If an upgraded
+//! agent computes a different signature, its next change reloads HAProxy, even if the Runtime API would be enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -18,7 +19,8 @@ const BACKEND_PREFIX: &str = "backend ";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReloadSignature {
-    /// The header (such as `backend app`) and digest of each section, then the name and digest of each added file.
+    /// The header (such as `backend app`) and digest of each section. `add_files` appends one more entry per file, with
+    /// the file's name as the header.
     sections: Vec<(String, Digest)>,
 }
 
@@ -87,8 +89,10 @@ impl ReloadSignature {
         Some(description)
     }
 
-    /// Returns all sections except the backends, whose order normally does not matter. Returns `None` if a `defaults`
-    /// section follows a backend, because a backend's position then determines which settings it inherits.
+    /// Returns the sections whose order matters. Normally, these are all sections except the backends.
+    ///
+    /// Returns `None` if the order of the backends matters too. That happens if a `defaults` section follows a backend,
+    /// because each backend inherits from the last `defaults` section before it.
     fn order_sensitive_sections(&self) -> Option<Vec<&(String, Digest)>> {
         let is_backend = |(header, _): &&(String, Digest)| header.starts_with(BACKEND_PREFIX);
         let mut from_first_backend = self
@@ -123,8 +127,8 @@ impl ReloadSignature {
         }
     }
 
-    /// Returns whether sections called `name` exist, and are the same as in `earlier`. The section type is ignored:
-    /// `app` selects both `backend app` and `listen app`.
+    /// Returns whether `self` and `earlier` have identical sections called `name`. Returns `false` if there are no such
+    /// sections. The section type is ignored: `app` selects both `backend app` and `listen app`.
     pub fn has_same_sections(&self, earlier: &Self, name: &str) -> bool {
         let named_sections = |signature: &Self| -> Vec<(String, Digest)> {
             let sections = signature.sections.iter();

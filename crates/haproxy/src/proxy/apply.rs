@@ -4,7 +4,9 @@
 //! chooses between them. It also maintains the configuration file and the applied state (`applied.json`) for both.
 //!
 //! The *current* (or *active*) process accepts new connections, and *old* processes only drain. A `RenderedConfig` is a
-//! complete configuration. An `AppliedConfig` is the summary of it that is stored in the applied state.
+//! complete configuration. An `AppliedConfig` is its summary, which is stored in the applied state.
+//!
+//! *Drift* means manual changes to the running HAProxy, which make it differ from the applied configuration.
 
 use hafleet_model::with_causes;
 use std::collections::BTreeMap;
@@ -34,7 +36,7 @@ pub struct ApplyOutcome {
     pub change: ApplyMethod,
     pub plan: Plan,
     pub duration: Duration,
-    /// The strategy for passing the ports to the new process, and the reason for it. `None` if nothing was replaced.
+    /// How the ports were passed to the new process, and why. `None` if no running process was replaced.
     pub handover: Option<String>,
     pub pid: u32,
 }
@@ -50,7 +52,8 @@ impl Proxy {
         Ok(plan.map_err(PlanError)?)
     }
 
-    /// Plans from the state that HAProxy reports, but does not check the spec's maps and lists for manual changes.
+    /// Plans from the state that HAProxy reports. Unlike [`Self::plan`], does not look for drift in the map and list
+    /// files of the spec.
     async fn plan_from_runtime_state(
         &mut self,
         rendered: &RenderedConfig,
@@ -64,14 +67,15 @@ impl Proxy {
         Ok(self.inspector.plan(rendered).await?)
     }
 
-    /// Like [`Self::plan`], but avoids querying HAProxy if the steps follow from the applied configuration. Manual
-    /// changes to HAProxy (*drift*) then go unnoticed, so the caller must still call [`Self::plan`] periodically.
+    /// Like [`Self::plan`], but where possible compares `rendered` with the last applied configuration instead of
+    /// querying HAProxy. That comparison misses drift, so the caller must still call [`Self::plan`] periodically.
     ///
     /// # Errors
     /// See [`Self::plan`].
     pub async fn plan_fast(&mut self, rendered: &RenderedConfig) -> Result<Plan, ApplyError> {
         let map_ids = self.map_ids(rendered).await;
-        // The incremental plan does not cover changes to the node-local files that the configuration refers to.
+        // The configuration may refer to *external* files on this node, which hafleet does not write. The incremental
+        // plan ignores those files, so use the plan only if they are unchanged.
         if let Some((plan, applied)) = self.incremental_plan(rendered, &map_ids)
             && let ChangedFiles::Unchanged = self
                 .inspector
@@ -87,7 +91,7 @@ impl Proxy {
     async fn map_ids(&self, rendered: &RenderedConfig) -> BTreeMap<String, u32> {
         let have_maps_changed = match &*self.inspector.shared.last_applied.lock() {
             Some((_, previous)) => previous.maps() != rendered.maps(),
-            // The IDs are needed only for an incremental plan, which requires a previous `RenderedConfig`.
+            // Only `incremental_plan` needs the IDs, and it cannot run without a previous configuration.
             None => false,
         };
         if !have_maps_changed {
@@ -111,8 +115,8 @@ impl Proxy {
         let current = self.inspector.live_process()?;
         let last_applied = self.inspector.shared.last_applied.lock();
         let (last_applied_to, previous) = last_applied.as_ref()?;
-        // The process must also be queried if it has pending removals or unfinished slow starts, or if it was started
-        // with some of its configuration omitted.
+        // The process is known to match `previous` only if it has no unfinished work. It must have no servers that
+        // await deletion or are in a slow start, and it must have started with its complete configuration.
         let is_state_known = self.is_in_sync
             && !self.needs_recovery
             && current.process == *last_applied_to
@@ -153,7 +157,7 @@ impl Proxy {
         rendered: &RenderedConfig,
         revision: Revision,
     ) -> Result<ApplyOutcome, ApplyError> {
-        // The flag stays set if the apply fails or is cancelled.
+        // If the apply fails or is cancelled, this flag stays set and makes the next apply clean up.
         self.needs_recovery = true;
         let outcome = self.execute_and_clean_up(plan, rendered, revision).await?;
         self.needs_recovery = false;
@@ -213,7 +217,7 @@ impl Proxy {
         // Clear the state file even after a failure, so that a later start loads no stale state.
         self.clear_server_state();
         let handover = replace_result?;
-        // The new process does not have the servers whose removal was pending.
+        // The old process may have had removed servers that still awaited deletion. The new process does not have them.
         self.pending_removals = PendingRemovals::default();
         self.pending_servers.track(carried_state.pending_servers);
         self.current.send_modify(|current| {
@@ -247,7 +251,8 @@ impl Proxy {
         }
     }
 
-    /// Returns the complete configuration file for a process whose runtime socket is `socket`.
+    /// Returns the complete configuration file for a process whose runtime socket is `socket`. The file consists of the
+    /// *prelude*, which holds the node-specific lines, followed by `rendered`.
     pub(super) fn config_text(
         &self,
         rendered: &RenderedConfig,
@@ -302,8 +307,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Soft-stops *strays*: HAProxy processes that this agent tracks neither as active nor as old (draining). An agent
-    /// leaves a stray if it dies while starting a process. Does nothing if a service manager starts HAProxy.
+    /// Soft-stops *strays*: HAProxy processes that an agent started, but that are tracked as neither current nor old.
+    /// An agent leaves a stray if it dies while starting a process. Does nothing if a service manager starts HAProxy.
     pub(super) fn retire_strays(&mut self) {
         if self.inspector.settings().process.is_service() {
             return;
@@ -319,7 +324,7 @@ impl Proxy {
                 self.retire(managed.process, managed.generation);
             }
         }
-        // Reap exited daemons, except the current process, whose exit status `record_exit` collects.
+        // Reap the HAProxy daemons that have exited. Skip the current process, because `record_exit` needs its status.
         reap_daemons(current);
     }
 

@@ -119,6 +119,7 @@ impl OldProcesses {
         self.processes.iter().map(|old| old.generation)
     }
 
+    /// Waits up to `drain_timeout` for all old processes to exit, and then kills the remaining processes.
     pub(super) async fn shut_down(&mut self, drain_timeout: Duration) {
         if tokio::time::timeout(drain_timeout, self.wait_for_exit())
             .await
@@ -144,7 +145,8 @@ impl OldProcesses {
     }
 }
 
-/// Returns the signal to send to a process of `age` that should have exited after `limit`.
+/// Returns the signal to send to an old process, or `None` if the process may keep draining. `age` is the time since
+/// the soft stop, and `limit` is the process's `hard-stop-after`.
 fn overdue_signal(age: Duration, limit: Option<Duration>) -> Option<Signal> {
     let limit = limit?;
     if age > limit.saturating_add(2 * GRACE_PERIOD) {
@@ -193,7 +195,7 @@ mod tests {
     async fn old_processes_are_tracked_until_they_exit() {
         let mut old = OldProcesses::default();
         let mut children = Vec::new();
-        // Exceeding `WARNING_THRESHOLD` must not terminate any process.
+        // Twelve processes exceed `WARNING_THRESHOLD`. That only causes a warning, so all of them must keep running.
         for generation in 0..12 {
             let child = Command::new("sleep").arg("60").spawn().unwrap();
             old.add(ProcessId::of(child.id()).unwrap(), generation, None);

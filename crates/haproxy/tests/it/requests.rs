@@ -195,7 +195,8 @@ fn rate_limits_return_429_if_rejections_are_not_counted() {
     sandboxed(async || assert_rate_limits(count_rejected).await);
 }
 
-/// Checks limits by client, header and path. With `count_rejected`, rejected requests count towards the limits too.
+/// Checks rate limits per client address, per header value and per path. If `count_rejected` is true, rejected requests
+/// count towards the limits too.
 async fn assert_rate_limits(count_rejected: bool) {
     let (home, mut proxy) = Home::with_proxy().await;
     home.write_certificate("site.pem", "site.example");
@@ -277,7 +278,8 @@ fn client_over_limit_is_locked_out_only_if_rejections_count() {
                 *count += u32::from(get(path).await.status == 200);
             }
         }
-        // `/login` counts rejections, so it locks the client out. The other paths keep serving at their limits.
+        // The `/login` limit counts rejected requests, so the client stays over it and is served only at the start. The
+        // other limits admit 5 and 1 requests per second, or about 25 and 5 in total.
         assert!(matches!(served, [5..=10, 20..=30, 4..=6]), "{served:?}");
     });
 }
@@ -292,7 +294,8 @@ fn client_that_honours_retry_after_is_served() {
             - {requests: 2, per: 1s, path_prefix: /api/login}\n  \
             - {requests: 2, per: 1s, path_prefix: /form}";
         apply(&mut proxy, &spec(limits), 1).await;
-        // The `/api` limit does not count the requests that the `/api/login` limit rejects.
+        // These requests match both `/api` and `/api/login`. The `/api/login` limit admits 2 and rejects the rest. Only
+        // those 2 count towards the `/api` limit of 3, so one more request is served.
         for _ in 0..10 {
             get("/api/login").await;
         }
@@ -329,8 +332,9 @@ fn retry_after_covers_every_exceeded_limit() {
         for _ in 0..2 {
             assert_eq!(get("/").await.status, 200);
         }
-        // Both limits are exceeded, and the fleet-wide limit has the longer wait. That wait is 7200 s (twice `per`) for
-        // this node's counter to expire, plus 5 s for the other nodes' count to expire (`PEER_COUNT_EXPIRY`).
+        // Both limits are exceeded, so `Retry-After` is the longer wait, that of the fleet-wide limit. This node's
+        // counter expires after 7200 s (twice `per`). Its copy of the other nodes' count expires up to 5 s later
+        // (`PEER_COUNT_EXPIRY`).
         assert_eq!(header(&get("/").await, "retry-after"), "7205");
     });
 }
@@ -407,7 +411,7 @@ fn header_rules_compression_hsts_and_cors_apply() {
             "x-a, x-b"
         );
         assert!(header(&response, "access-control-allow-methods").contains("PUT"));
-        // A preflight from another origin reaches the backend, and gets no CORS headers.
+        // A preflight request from an origin that is not listed reaches the backend, and gets no CORS headers.
         let disallowed = preflight("Origin: https://evil.example");
         assert_eq!(
             (disallowed.status, allowed_origin(&disallowed).as_str()),

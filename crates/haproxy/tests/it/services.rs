@@ -23,7 +23,8 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Builds a spec with one server. A new client timeout forces a reload. `extra_binds` is empty or starts with a comma.
+/// Builds a spec with one server. Tests change `client_timeout_secs` to force a reload. `extra_binds` is appended to
+/// the list of binds, so it must be empty or start with a comma.
 fn spec(app_port: u16, client_timeout_secs: u64, extra_binds: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{extra_binds}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n\
@@ -69,7 +70,8 @@ const START_NOTIFY: &str = "python3 - \"$1\" <<'END'\n\
     \x20   pass\n\
     END";
 
-/// Installs a fake systemctl, or returns false if the fake cannot shadow the real systemctl.
+/// Installs a fake systemctl in `/usr/local/sbin`. Returns `false` if the fake would not come first in `PATH`, or if it
+/// cannot be installed.
 ///
 /// `systemctl start` runs the shell script `start`. `systemctl reload` does nothing while the file `dir/broken` exists.
 /// Every call is logged to the file `dir/calls`.
@@ -200,8 +202,8 @@ async fn assert_systemd_manages_master(start: &str) {
     })
     .await;
 
-    // A bind fails during a reload. The master reports this only in `show proc`, where the agent must detect it. The
-    // agent then restores `haproxy.cfg`.
+    // A bind fails during a reload, but `systemctl reload` succeeds. The agent must detect the failure in the output of
+    // the master's `show proc` command, and then restore `haproxy.cfg`.
     let before = std::fs::read_to_string(&config).unwrap();
     let failing = format!(
         "{}raw: |\n  frontend other\n    bind unix@/nowhere/at/all.sock\n    default_backend app\n",
@@ -294,7 +296,7 @@ async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
 
 #[test]
 #[ignore = "needs root"]
-fn an_init_script_starts_and_reloads() {
+fn init_script_starts_and_reloads_haproxy() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let (dir, config) = create_service_dir(&home);

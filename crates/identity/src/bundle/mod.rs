@@ -86,7 +86,7 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// Assembles a bundle from PEM texts in any order. Use [`Self::check_validity`] to check the validity period.
+    /// Assembles a bundle from PEM texts in any order. This does not check the dates; see [`Self::check_validity`].
     ///
     /// # Errors
     /// Fails if the leaf or key is missing or ambiguous, a PEM section is malformed, or the sections do not match.

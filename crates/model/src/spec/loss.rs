@@ -9,7 +9,8 @@ use crate::overrides::ServerPath;
 
 /// Describes the ports, backends and DNS names that `before` serves and `after` does not.
 ///
-/// Backends are not compared if either spec uses `template` or `haproxy_cfg`. The servers of such a spec are unknown.
+/// Backends are not compared if either spec uses `template` or `haproxy_cfg`. Those fields hold HAProxy configuration
+/// text, and this module does not parse the servers in that text.
 pub fn service_losses(before: &Spec, after: &Spec) -> Vec<String> {
     let mut lost = Vec::new();
     if let (Some(old_ports), Some(new_ports)) = (listening_ports(before), listening_ports(after)) {
@@ -53,8 +54,8 @@ fn dns_names(spec: &Spec) -> BTreeSet<&str> {
     names.collect()
 }
 
-/// Describes the backends that lose their traffic. A backend survives if it shares its name, a server address or a
-/// discovery source with any backend that `after` uses.
+/// Describes the backends of `before` that lose their traffic. A backend is not lost if a backend that `after` uses
+/// has the same name, or has a server address or a discovery source in common with it.
 fn lost_backends(before: &Spec, after: &Spec) -> Vec<String> {
     let has_unknown_servers = |spec: &Spec| spec.template.is_some() || spec.haproxy_cfg.is_some();
     if has_unknown_servers(before) || has_unknown_servers(after) {
@@ -113,16 +114,20 @@ fn has_servers(backend: &Backend) -> bool {
 
 /// Returns the address and port of each active server. A server is active if its weight is not 0.
 fn active_addresses(backend: &Backend) -> HashSet<(&str, u16)> {
-    let used = backend.servers.iter().filter(|server| server.weight > 0);
-    used.map(|server| server_address(server)).collect()
+    let active_servers = backend.servers.iter().filter(|server| server.weight > 0);
+    active_servers
+        .map(|server| server_address(server))
+        .collect()
 }
 
 fn server_address(server: &Server) -> (&str, u16) {
     (&server.address, server.port)
 }
 
-/// Returns the servers that `after` removes without replacement. Skips backends that lose all their servers, because
-/// [`service_losses`] covers those.
+/// Returns the servers that `after` removes without replacement. If a backend gains a new active address, all its
+/// removed servers count as replaced.
+///
+/// Skips a backend that has no active server left, because [`service_losses`] checks for lost backends.
 pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
     let new_backends: HashMap<_, _> = after
         .backends
@@ -135,16 +140,15 @@ pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
             continue;
         };
         let still_active = active_addresses(new_backend);
-        // Skip a backend that has no active server left. Also skip a backend that gains an address, because any new
-        // address counts as a replacement for all removed servers.
+        // Skip a backend that has no active server left, or that gains an active address.
         if still_active.is_empty() || !still_active.is_subset(&active_addresses(backend)) {
             continue;
         }
         let still_listed = new_backend.servers.iter();
         let still_listed: HashSet<_> = still_listed.map(|server| server_address(server)).collect();
         for server in &backend.servers {
-            // Setting a server's weight to 0 counts as a removal. A server that already has weight 0 is removed only if
-            // it is no longer listed.
+            // An active server counts as removed if `after` deletes it or sets its weight to 0. A server that already
+            // had weight 0 counts as removed only if `after` deletes it.
             let kept = if server.weight > 0 {
                 &still_active
             } else {

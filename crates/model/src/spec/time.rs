@@ -14,8 +14,10 @@ use crate::ParseValueError;
 const MAX_MS: u128 = i32::MAX as u128;
 
 /// A duration: an integer and one of the units `ms`, `s`, `m`, `h` and `d` (HAProxy's Configuration Manual, section
-/// 2.5, "Time format"). The unit is required, except for 0 and in fields that are conventionally in seconds. HAProxy
-/// would read a bare number as milliseconds, whereas users usually mean seconds.
+/// 2.5, "Time format").
+///
+/// The unit is required, because HAProxy reads a bare number as milliseconds, whereas users usually mean seconds. The
+/// exceptions are the value 0, and fields that are conventionally in seconds, such as DNS TTLs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema)]
 #[schemars(
     with = "String",

@@ -1,4 +1,6 @@
 //! Tests the compilation and evaluation of CEL expressions against fixed HAProxy statistics.
+//!
+//! Each evaluation has a *budget* of steps and bytes of memory, and is aborted if it exhausts that budget.
 
 #[path = "random_tests.rs"]
 mod random;
@@ -17,7 +19,8 @@ const STATS_CSV: &str = "# pxname,svname,scur,slim,status,weight,act,bck,type,qc
     app,s1,4,,UP,1,1,0,2,0,\napp,s2,2,,UP,1,1,0,2,1,\napp,s3,0,,DOWN,1,1,0,2,0,\napp,b1,0,,UP,1,0,1,2,0,\n\
     app,BACKEND,6,10,UP,2,2,1,1,1,\nsolo,s9,1,,no check,1,1,0,2,0,\nsolo,BACKEND,1,10,UP,1,1,0,1,0,\n";
 
-/// Returns all data that node `id` has read from its HAProxy. `Future` stands for a field of a later HAProxy version.
+/// Returns all data that node `id` has read from its HAProxy. The `show info` output includes the invented field
+/// `Future`, as if from a later HAProxy version.
 fn reading(id: &str) -> NodeReading {
     NodeReading {
         node: NodePart {
@@ -37,7 +40,7 @@ fn reading(id: &str) -> NodeReading {
     }
 }
 
-/// Simulates a query. Each node in `ids` returns a *part*, which contains the data that `expression` uses.
+/// Simulates a query of the nodes `ids`. Each node's response (its *part*) has only the data that `expression` uses.
 fn gather(expression: &Expression, ids: &[&str]) -> GatheredParts {
     let request = expression.part_request();
     GatheredParts {
@@ -355,8 +358,8 @@ fn ordinary_expressions_fit_a_small_budget() {
     let numbers = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
     let source = "lbs.all(lb, lb.servers.all(s, s.scur < 5 && s.state != 'maint'))";
     assert_eq!(eval_with_small_budget(source), Ok(json!(true)));
-    // The innermost loop builds a temporary list in each iteration. The expression fits only because the budget
-    // refunds that list's memory after each comparison.
+    // The innermost loop builds a temporary list in each iteration. Together, these lists would exceed the budget. The
+    // expression succeeds because each list's memory is returned to the budget after the comparison.
     let compared = format!(
         "{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,'up' in ['up','drain']))))"
     );
@@ -366,7 +369,8 @@ fn ordinary_expressions_fit_a_small_budget() {
 #[test]
 fn query_of_all_rows_and_columns_fits_the_per_row_budget() {
     use std::fmt::Write as _;
-    // Build statistics for 500 servers (`type` 2), with a value in every column.
+    // The budget grows with the number of rows. That allowance alone must be enough to return every column of every
+    // row. Build statistics for 500 servers (`type` 2), with a value in every column.
     let names: Vec<_> = columns::COLUMNS.iter().map(|column| column.name).collect();
     let mut csv = format!("# {},\n", names.join(","));
     let rows = 500;
@@ -408,7 +412,8 @@ fn query_of_all_rows_and_columns_fits_the_per_row_budget() {
 
 #[test]
 fn type_size_and_result_depth_are_bounded() {
-    // If a map could be a map key, each `.map(a,{a:a})` would double the size of the expression's type.
+    // Each step uses its input as both the key and the value of a map literal. That would double the size of the
+    // inferred type at each step. The compiler prevents this by requiring string keys.
     let source = format!("[1]{}", ".map(a,{a:a})".repeat(200));
     let error = Expression::compile(&source).unwrap_err();
     assert!(
@@ -447,6 +452,8 @@ fn longest_and_deepest_expressions_terminate() {
 
 #[test]
 fn record_fields_stay_accessible_through_dyn_values() {
+    // Each expression mixes a statistics row (a *record*) with a value of another type, so the result has CEL's dynamic
+    // type, `dyn`. The row's fields must remain readable.
     for source in [
         "[lbs[0].servers[0], 1][0].scur",
         "[lbs[0].servers, [dyn(1)]][0][0].scur",

@@ -1,8 +1,10 @@
 //! Drives the leader's write protocol: collect each peer's newest revisions (*heads*), append locally, and push to
 //! peers.
 //!
-//! `kind_index` identifies a document by its index in [`KINDS`]. Some inputs pass through the `injector`, which returns
-//! them unchanged unless the run injects a deliberate bug (see [`crate::flaw`]).
+//! `kind_index` identifies a document by its index in [`KINDS`].
+//!
+//! A simulation run can inject a deliberate bug, to verify that the invariant checks find it (see [`crate::flaw`]).
+//! The `injector` does this by altering an input or skipping a step. In a normal run, the injector has no effect.
 
 use std::sync::Arc;
 
@@ -70,7 +72,7 @@ impl NodeProcess {
         };
         if self.writes[kind_index].is_some() {
             self.log(|| format!("drops write {id}: another write is in progress"));
-            // A rollout command may have queued a spec write that depends on the dropped write. Discard it too.
+            // A rollout command may have queued a spec write to follow the dropped write. Discard that spec write too.
             self.discard_pending_spec(id);
             return;
         }
@@ -88,7 +90,8 @@ impl NodeProcess {
         let injector = self.config.injector;
         let term = self.view.leadership.term;
         let view = injector.view_for_write(&self.view);
-        // The *prepared* term is the last term in which this node brought the document up to date from a quorum.
+        // The first write of a document in each term collects the peers' heads. That term is then *prepared*, and later
+        // writes in the same term skip this step.
         let prepared_term = injector.prepared_term(self.prepared_terms[kind_index], term);
         let started = PendingWrite::begin(&self.id, request, &view, prepared_term, now_ms);
         match started {
@@ -205,7 +208,7 @@ impl NodeProcess {
         }
         let view = self.config.injector.view_for_write(&self.view);
         let still_leads = |term| view.leadership.role == Role::Leader(term);
-        // The entropy for a new fleet ID. It comes from the call counter, to keep the simulation deterministic.
+        // A new fleet ID needs a random number. Derive it from the RPC counter, to keep the simulation deterministic.
         let entropy = u128::from(self.next_call) << 64;
         let document = match active.write.append(&self.documents, entropy, still_leads) {
             Ok(document) => document,
@@ -297,7 +300,8 @@ impl NodeProcess {
                 }
             }
             PushStatus::NotStored { later_term: later } => later_term = later,
-            // A real agent may retry here. The simulation does not, because a retry behaves like a delayed first push.
+            // A real agent may retry here. The simulation does not need to: it already delays first pushes, and a
+            // retry has the same effect.
             PushStatus::Unavailable => {}
         }
         active.pending_replies -= 1;

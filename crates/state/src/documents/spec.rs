@@ -2,6 +2,9 @@
 //!
 //! A stored spec has *attachments*: the files that the spec uses, and one JSON file with all teams' parts. The spec's
 //! text refers to each attachment by digest. Loading a spec replaces file digests with contents, and merges the parts.
+//!
+//! The *admin's text* is the stored text without its reference to the parts. A *proposed* spec is a text that a caller
+//! has submitted, and that is not stored yet.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -25,7 +28,7 @@ type RecentSpecs = VecDeque<CachedSpec>;
 
 #[derive(Clone)]
 struct CachedSpec {
-    /// The spec with its parts merged. `loaded.text()` is the admin's text, without the reference to the parts.
+    /// The spec with its parts merged. `loaded.text()` is the admin's text.
     loaded: Arc<LoadedSpec>,
     /// The digest of the parts' attachment.
     parts: Option<Digest>,
@@ -73,7 +76,8 @@ impl SpecCache {
         })
     }
 
-    /// Lets specs refer to `attachments` by digest. Each file stays registered until its last `Arc` is dropped.
+    /// Registers `attachments`, so that a proposed spec can refer to these files by digest before they are stored. The
+    /// cache holds only weak references, so each file stays registered until its last `Arc` is dropped.
     pub fn register_files(&self, attachments: &Attachments) {
         let mut files = self.registered_files.lock();
         files.retain(|(_, text)| text.strong_count() > 0);
@@ -132,7 +136,7 @@ impl SpecCache {
             Some(entry) => Arc::clone(&entry.loaded),
             None => Arc::new(self.parse_and_merge(text, parts, attachments, &cached)?),
         };
-        // Resolve files even on a cache hit, because a file that was missing may have become available.
+        // Look up the files' contents even on a cache hit, because a missing file may have become available.
         let loaded = self.resolve_files(loaded, attachments);
         let mut recent = self.recent.lock();
         recent.retain(|entry| !Arc::ptr_eq(&entry.loaded, &loaded) && !is_match(entry));
@@ -162,7 +166,8 @@ impl SpecCache {
             let stored = parse_parts(content.or_else(|| self.file_content(digest)))?;
             loaded = merge(loaded, stored, cached)?;
         }
-        // ELB load balancers expand into frontends and backends. Check that those do not clash with the spec's own.
+        // Each entry in `load_balancers` (the ELB emulation) expands into frontends and backends. Check that these do
+        // not clash with the frontends and backends that the spec defines directly.
         elb::check_conflicts(&loaded)?;
         Ok(loaded)
     }

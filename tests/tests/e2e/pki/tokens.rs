@@ -42,9 +42,9 @@ fn add_intermediate_ca(settings: &mut AgentSettings, lifetime: &str) {
     ));
 }
 
-/// Prepares four nodes and starts the first three. `n1` has a long-lived intermediate CA, and `n2` has one that expires
-/// soon.
-fn fleet_with_pending_node() -> Fleet {
+/// Prepares the nodes `n1` to `n4`, and starts the first three. `n1` has a long-lived intermediate CA. The intermediate
+/// CA of `n2` expires after 140 s.
+fn fleet_without_node_4() -> Fleet {
     let fleet = Fleet::builder()
         .nodes(4)
         .settings(|settings| match settings.id.as_str() {
@@ -77,7 +77,7 @@ fn create_token(fleet: &Fleet, args: &[&str]) -> String {
     created.expect_code(0).stdout.trim().to_owned()
 }
 
-/// Runs `hafleet pki join` in the namespace of node 4, and writes the identity to `out`.
+/// Runs `hafleet pki join` in the network namespace of node 4. The command writes the new key and certificate to `out`.
 fn join(fleet: &Fleet, token: &str, out: &Path, args: &[&str]) -> hafleet_tests::CommandOutput {
     let file = fleet.scratch().file("token", token);
     let client = CliClient {
@@ -104,7 +104,7 @@ fn identity_dir(fleet: &Fleet, name: &str) -> PathBuf {
 #[test]
 #[ignore = "needs root"]
 fn node_joins_with_a_token_and_renews_automatically() {
-    let mut fleet = fleet_with_pending_node();
+    let mut fleet = fleet_without_node_4();
     let token = create_token(&fleet, &["--node", "n4", "--issuer", "n2"]);
     let identity = identity_dir(&fleet, "n4");
     let joined = join(&fleet, &token, &identity, &[]).expect_code(0);
@@ -123,8 +123,8 @@ fn node_joins_with_a_token_and_renews_automatically() {
     fleet.node(4).start_agent();
     fleet.wait_formed();
     fleet.apply_and_wait(4, &fleet.spec("joined"));
-    // n4's first certificate comes from n2's short-lived intermediate CA, so the status flags it as `ending` (expires
-    // soon). n1's intermediate CA then issues a long-lived replacement.
+    // n4's first certificate comes from n2's short-lived intermediate CA, so it expires soon. The status field `ending`
+    // is true for such a certificate. n4 must obtain a long-lived replacement from n1's intermediate CA.
     wait_until("the expiring certificate is renewed", FLEET_TIMEOUT, || {
         let certificate = wait_for_certificate(&fleet, 4);
         certificate.serial != first_serial && !certificate.ending && certificate.error.is_empty()
@@ -190,8 +190,9 @@ fn node_joins_with_a_token_and_renews_automatically() {
 /// Revokes the running node 4, whose identity is in `identity`, and lets it rejoin with a new certificate.
 fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
     let token_before_revocation = create_token(fleet, &["--node", "n4"]);
-    // Remove n4 from the root CA's ledger of issued certificates, so that a plain `pki revoke` finds nothing to revoke.
-    // With `--publish`, the command also queries the fleet, and finds n4's certificates there.
+    // The root CA's *ledger*, `issued.jsonl`, lists the certificates that the root CA has issued. Remove n4 from the
+    // ledger, so that `pki revoke` finds no certificate and fails. With `--publish`, the command also queries the
+    // fleet, and finds n4's certificates there.
     let ca_directory = fleet.ca().directory();
     let ledger =
         fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");
@@ -214,7 +215,8 @@ fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
         &[],
     )
     .expect_failure(EXIT_REFUSED, &["revoked after the token was created"]);
-    // Certificates issued after the revocation are valid immediately, and come with the revocation list.
+    // After the revocation, n4 can get a new certificate with a new token or with `pki issue`. Both commands also write
+    // the revocation list. n4 rejoins with the certificate from `pki issue`, which is valid immediately.
     let new_token = create_token(fleet, &["--node", "n4"]);
     let joined_identity = identity_dir(fleet, "by-token");
     join(fleet, &new_token, &joined_identity, &[]).expect_code(0);
@@ -246,7 +248,7 @@ fn without_lines_containing(text: &str, needle: &str) -> String {
 #[test]
 #[ignore = "needs root"]
 fn invalid_tokens_are_rejected_with_a_reason() {
-    let fleet = fleet_with_pending_node();
+    let fleet = fleet_without_node_4();
     let expired = create_token(&fleet, &["--node", "n4", "--for", "1s"]);
     let valid = create_token(&fleet, &["--node", "n4"]);
     let for_any_node = create_token(&fleet, &[]);
@@ -256,7 +258,7 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         assert!(!out.join("cert.pem").exists());
     };
 
-    // A malformed token, and requests that a token does not permit.
+    // The join fails if the token is malformed, or if it does not permit the requested node ID or address.
     expect_rejection("hafleet-join-1.x", &[], EXIT_INVALID, "not a join token");
     expect_rejection(&valid, &["--node", "n5"], EXIT_REFUSED, "is for node n4");
     expect_rejection(

@@ -1,5 +1,5 @@
-//! How `hafleet update` reloads an HAProxy that runs as a daemon, in master-worker mode or under systemd. The command
-//! renders a template with mock EC2 instances, and HAProxy responds with the IDs of those instances.
+//! Tests how `hafleet update` reloads an HAProxy that runs as a daemon, in master-worker mode or under systemd. The
+//! command renders a template with mock EC2 instances, and HAProxy responds with the IDs of those instances.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -20,6 +20,7 @@ use rustix::process::Signal;
 use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, bind_free_port, request_ids};
 use crate::{EXIT_FAILED, EXIT_REFUSED};
 
+// An arbitrary owner and group for the configuration file.
 const FILE_UID: u32 = 61_990;
 const FILE_GID: u32 = 61_991;
 
@@ -43,7 +44,7 @@ fn failed_reload_is_retried() {
     let port_holder = bind_free_port();
     let occupied_address = port_holder.local_addr().unwrap();
     fixture.write_template(&[&bind(address), &bind(occupied_address)]);
-    // The second update finds the file unchanged, but must still retry the reload.
+    // Both updates fail, because the port is in use. The second finds the file unchanged, but must retry the reload.
     for _ in 0..2 {
         fixture.expect_failure(
             &WEB_GROUP_ARGS,
@@ -132,7 +133,8 @@ fn reloads_a_master_but_not_a_foreground_process() {
     let master = SupervisedHaproxy::start(&fixture, "-W");
     let master_pid = master.0.id();
     let third_instance = fixture.cloud.launch_instance(&web_group, &[]);
-    // Iteration 1 reloads for the new instances. Iteration 2 reloads for a changed template, and checks the response.
+    // The first update reloads because of the new instances. The second reloads because the loop has changed the
+    // template. Only the second iteration checks which instances HAProxy serves.
     for added in [None, Some(third_instance)] {
         let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
         assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
@@ -300,12 +302,12 @@ fn systemd_service_is_reloaded_through_systemd() {
 #[test]
 #[ignore = "needs root"]
 fn detects_a_reload_that_fails_before_systemctl_returns() {
-    // A mock HAProxy master. Once it reads a line from stdin, it records a failed reload in its environment, as HAProxy
-    // 3.0 and older do.
+    // A mock HAProxy master, which simulates a failed reload when it reads a line from stdin. It records the failure in
+    // an environment variable, as HAProxy 3.0 and older do.
     const MASTER: &str = "read -r line
 exec env HAPROXY_MWORKER_WAIT_ONLY=1 'HAPROXY_PROCESSES=|type=m;failedreloads=1;' cat";
-    // A script that runs its arguments with a private /run and a mock `systemctl`. The mock's `reload` returns only
-    // after the master has recorded the failure.
+    // A script that runs its arguments with a private /run and a mock `systemctl`. The mock `systemctl reload` writes a
+    // line to the master's stdin, and returns only after the master has recorded the failure.
     const WITH_MOCK_SYSTEMD: &str = r#"
 mount -t tmpfs tmpfs /run
 mkdir -p /run/systemd/system /run/bin
@@ -343,7 +345,7 @@ exec "$@"
         };
     }
     let output = fixture.run(command);
-    // `wait` closes the master's stdin, which makes it exit.
+    // `wait` closes the master's stdin, and the master then exits.
     master.wait().unwrap();
     output.expect_failure(EXIT_FAILED, &["the new process failed to load it"]);
 }

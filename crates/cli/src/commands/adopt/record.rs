@@ -21,7 +21,8 @@ pub(super) struct AdoptionRecord {
     pub(super) at: i64,
     /// The display name of the HAProxy, such as `haproxy.service`.
     pub(super) name: String,
-    /// A `(path, backup path)` pair for each configuration file. hafleet manages the first file.
+    /// A `(path, backup path)` pair for each configuration file. Adoption joins all files into the first, and hafleet
+    /// then manages only that file.
     pub(super) files: Vec<(PathBuf, PathBuf)>,
     /// A `(path, link target)` pair for each configuration file that is a symlink.
     #[serde(rename = "links", default, skip_serializing_if = "Vec::is_empty")]
@@ -76,8 +77,8 @@ impl AdoptionRecord {
     /// Restores the original files, and keeps the backups. If a file was a symlink, only the symlink is recreated,
     /// because its target was never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
-        // Restore the first file first. After `join_files`, it also holds the content of the other files. Restoring
-        // another file earlier would duplicate that file's content, and HAProxy could load both copies.
+        // The order matters. After `join_files`, `self.files[0]` also holds the content of the other files. Restore it
+        // before the others, so that HAProxy can never load the same content twice.
         for (path, backup) in &self.files {
             let mut symlinks = self.config_symlinks.iter();
             if let Some((_, link_target)) = symlinks.find(|(symlink, _)| symlink == path) {

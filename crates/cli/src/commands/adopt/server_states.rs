@@ -1,5 +1,7 @@
-//! Reads server states from a running HAProxy, through a runtime socket or a stats page. `hafleet adopt` reloads
-//! HAProxy, and uses these states to keep drained servers drained and to verify that the reload changed no state.
+//! Reads server states from a running HAProxy, through a runtime socket or a stats page.
+//!
+//! `hafleet adopt` reloads an existing HAProxy to bring it under hafleet's management. The command reads the states
+//! first, so that drained servers stay drained. After the reload, it verifies that no state has changed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -89,7 +91,8 @@ impl ServerStates {
         servers.collect()
     }
 
-    /// Returns `(unchanged, total)` for the servers in `self`. A server is unchanged if `current` has the same state.
+    /// Compares the earlier states in `self` with `current`. Returns the number of servers whose state is unchanged,
+    /// and the total number of servers in `self`.
     pub(super) fn count_unchanged(&self, current: &Self) -> (usize, usize) {
         let unchanged = self.0.iter();
         let unchanged = unchanged.filter(|(server, state)| current.0.get(*server) == Some(state));
@@ -161,6 +164,7 @@ mod tests {
             ("d", "MAINT (via x/y)"),
             ("e", "no check"),
         ];
+        // A row with `type` 2 is a server.
         let header = "# pxname,svname,status,type,\n".to_owned();
         let page = server_statuses
             .iter()

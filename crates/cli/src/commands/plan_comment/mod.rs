@@ -21,13 +21,13 @@ const MAX_COMMENT_BYTES: usize = 64_000;
 /// The size limit of each section except for the diff, which gets the remaining space.
 const MAX_SECTION_BYTES: usize = 5_000;
 
-/// Prints the plan as a comment. A failure is also printed as a comment. Otherwise the pull request would keep showing
-/// the outdated plan of an earlier commit.
+/// Prints the plan as a comment. If planning fails, prints the failure as a comment instead, so that the CI job can
+/// replace the outdated plan of an earlier commit.
 pub(crate) async fn run(args: &PlanArgs, target: &Target) -> Result<ExitCode, Failure> {
     let paths = args.files.iter().map(|path| path.display().to_string());
     let subject = paths.collect::<Vec<_>>().join(" ");
-    // A CI job may have only the viewer role, and HAProxy never validates `raw` text that a viewer has changed. Accept
-    // an unvalidated plan, so that the comment still shows the diff.
+    // A CI job may have only the viewer role. If a viewer's spec changes `raw` text, the fleet does not validate that
+    // spec with HAProxy. Accept an unvalidated plan, so that the comment still shows the diff.
     let allow_unvalidated = true;
     match request_plan(args, target, allow_unvalidated).await {
         Ok((file, plan)) => {
@@ -42,8 +42,8 @@ pub(crate) async fn run(args: &PlanArgs, target: &Target) -> Result<ExitCode, Fa
     }
 }
 
-/// Returns a hidden HTML marker and the heading. `subject` is the list of file paths passed to `hafleet plan`. A CI job
-/// uses the marker to find its earlier comment about the same files.
+/// Returns the heading, preceded by an invisible HTML marker. A CI job uses the marker to find its earlier comment
+/// about the same files. `subject` is the list of file paths that were passed to `hafleet plan`.
 fn heading(subject: &str, outcome: &str) -> String {
     let (id, subject) = (Digest::of(subject.as_bytes()), code(subject));
     format!("<!-- hafleet plan {id} -->\n### Plan for {subject}: {outcome}")
@@ -66,8 +66,8 @@ fn format_plan(
 ) -> String {
     let format_finding = |finding: &v1::Finding| code(&format_diagnostic(&finding.clone().into()));
     let warnings = plan.warnings.iter();
-    // `plan.undoes` lists other users' changes that this spec would revert. `plan.warnings` repeats those entries, so
-    // remove the duplicates.
+    // `plan.undoes` lists other users' changes that this spec would revert. Those entries get their own section, so
+    // remove their duplicates from the warnings.
     let warnings = warnings.filter(|warning| !plan.undoes.contains(&warning.message));
     let sections = [
         heading(subject, outcome(plan)),
@@ -219,7 +219,8 @@ mod tests {
 
     #[test]
     fn comment_fits_the_size_limit() {
-        // Backticks need long delimiters, control characters need escapes, and CJK characters take several bytes.
+        // Each text takes extra space: backticks need a longer code fence, control characters are escaped, and CJK
+        // characters have several bytes.
         for text in ["`".repeat(5_000), "\u{1b}".repeat(100), "語".repeat(100)] {
             let comment = format(&plan_with(&text, 300));
             assert!(comment.len() <= MAX_COMMENT_BYTES, "{}", comment.len());

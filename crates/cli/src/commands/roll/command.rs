@@ -104,8 +104,8 @@ fn spawn(target: &CommandTarget, argv: &[String]) -> Result<Child, String> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // A separate process group shields the command from Ctrl-C. `terminate` can also signal the whole group, which
-        // includes the command's children.
+        // Use a separate process group, so that the terminal's Ctrl-C does not reach the command. The group also lets
+        // `terminate` signal the command together with its children.
         .process_group(0)
         .kill_on_drop(true);
     command

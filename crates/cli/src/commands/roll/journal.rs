@@ -56,8 +56,9 @@ pub(super) enum ResumeMode {
 }
 
 impl Journal {
-    /// Opens and locks the journal, but writes nothing until [`Self::update`]. `build_plan` receives the previous plan
-    /// if a roll is resumed, and otherwise `None`.
+    /// Opens and locks the journal, but writes nothing until [`Self::update`].
+    ///
+    /// `build_plan` returns the roll's settings. It receives the plan of the resumed roll, or `None` for a new roll.
     pub(super) fn open(
         fleet: &str,
         backend: &str,

@@ -1,5 +1,8 @@
 //! Tests that no secret reaches the support bundle. Every test secret contains the marker `geheim` (German for
 //! "secret") or is the number 4711.
+//!
+//! A `Redactor` replaces the secrets in a spec or an agent configuration, and remembers them. Its *scrubber* then
+//! removes those secrets from other text, such as logs.
 use std::collections::BTreeSet;
 
 use hafleet_model::Spec;
@@ -92,7 +95,7 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
         );
     }
 
-    // HAProxy may quote secrets in its errors. The scrubber removes the secrets that `redactor` has seen from any text.
+    // HAProxy's errors may quote secrets from the spec. The scrubber removes them, because `redactor` has seen them.
     let scrubber = redactor.scrubber().unwrap();
     let log = "'http-request set-header': unknown 'Basic geheim-basic', at geheim-bob: refused";
     let output = scrubber.scrub_text(log);
@@ -127,9 +130,10 @@ fn template_secrets_are_redacted() {
     assert!(output.contains("bind :80"), "{output}");
 }
 
+/// The spec fields that are maps with user-defined keys, and whose values need no redaction.
 const NON_SECRET_MAPS: [&str; 4] = ["tags", "filters", "additional", "claims"];
 
-/// Fails if the spec gains a map with user-defined keys that is in neither `SECRET_MAPS` nor `NON_SECRET_MAPS`.
+/// A map is *free-form* if users define its keys. Each such map must be in `SECRET_MAPS` or in `NON_SECRET_MAPS`.
 #[test]
 fn every_free_form_map_is_classified() {
     /// Adds to `maps` the name of each field or type under `schema` that accepts arbitrary keys.

@@ -19,7 +19,7 @@ use crate::{Digest, Revision};
 
 pub type PartRecords = BTreeMap<PartId, PartRecord>;
 
-/// The current version of a part.
+/// The digest of a part's current version, and who wrote that version and when.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartRecord {
     /// The digest of the part file.
@@ -27,8 +27,8 @@ pub struct PartRecord {
     /// The user who last changed the part; empty if unknown.
     pub changed_by: String,
     pub changed_at: Option<Timestamp>,
-    /// The spec revision just before the part's last change. To tell which of two changes is newer, compare this field
-    /// and not `changed_at`.
+    /// The spec revision just before the part's last change. Use this field to order changes. `changed_at` is a
+    /// wall-clock time, so it is unreliable for that purpose.
     pub previous: Option<Revision>,
 }
 
@@ -114,7 +114,7 @@ impl LoadedSpec {
         merged.add_rules(&mut self.spec);
         merged.add_certificates(&mut self.spec);
         self.merged = Some(Arc::new(merged));
-        // Certificates depend on the teams' ACME CAs and frontends, so they can be validated only after the merge.
+        // Validate the certificates after the merge, because the merge adds each team's ACME CAs and frontend to them.
         let errors = certificate_errors(&self.spec).into_iter();
         Diagnostics::check(errors.map(|error| self.locate(error)))?;
         Ok(self)
@@ -130,7 +130,8 @@ impl LoadedSpec {
         }
     }
 
-    /// Borrows the admin's spec. Unlike in [`Self::unmerged`], `files` may lack content loaded after the merge.
+    /// Like [`Self::unmerged`], but borrows the admin's spec. Its `files` are as they were at the time of the merge, so
+    /// the contents of attachments may be missing.
     pub(in crate::spec) fn own_spec(&self) -> &Spec {
         let merged = self.merged.as_ref();
         merged.map_or(&self.spec, |merged| &merged.unmerged)
@@ -237,8 +238,10 @@ impl MergedParts {
         }
     }
 
-    /// Adds each certificate once, even if several parts list it. HAProxy uses a bind's first certificate as the
-    /// default for unknown hosts, so the teams' certificates go after the admin's.
+    /// Adds the parts' certificates to the spec, and to the TLS binds of each team's frontend. A certificate is added
+    /// only once, even if several parts list it.
+    ///
+    /// The admin's certificates stay first, because HAProxy uses a bind's first certificate for unknown hosts.
     fn add_certificates(&mut self, spec: &mut Spec) {
         let mut orders = BTreeMap::new();
         for (certificate, origin) in
@@ -277,8 +280,8 @@ fn items_with_origins<'a, I: Iterator>(
     parts.iter().flat_map(with_origins).collect()
 }
 
-/// Returns a route's sort key. For the same host and path, the route with more conditions goes first. If the numbers of
-/// conditions are equal, a route with a `share` goes first.
+/// Returns a route's sort key. For the same host and path, the route with more conditions goes first. If that is also
+/// equal, a route that takes only a percentage of the traffic (`share`) goes first.
 fn route_order(route: &Route) -> impl Ord + use<> {
     // A list of methods counts as one condition.
     let conditions = route.headers.len() + route.query.len() + route.methods.len().min(1);

@@ -3,6 +3,8 @@
 //!
 //! Each measurement runs on two *topologies*: three active nodes, and an active/passive pair. Each fleet is a [`Shop`],
 //! which serves the benchmark's web sites. The fleets run in parallel, because they mostly wait.
+//!
+//! A request is *lost* if it fails or gets an unexpected status. *Quick mode* is a benchmark run with `--divide`.
 
 mod changes;
 mod clients;
@@ -46,7 +48,7 @@ struct Topology {
 /// list of substrings of these names. `scale` reduces counts and durations in quick mode.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
     let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
-    // Even quick mode applies every bad change once, because the results are reported for each `Impact` separately.
+    // `scale` returns at least 1, so even quick mode applies every bad change. Each `Impact` needs its own result.
     let bad_runs = scale(3) * BAD.len() as u32;
     let good_runs = scale(10);
     let replays = scale(4_000);
@@ -59,7 +61,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
             threads.push(scope.spawn(|| measure_bad_changes(bad_runs)));
         }
         if is_selected("good") {
-            // Use ten good changes per topology even in quick mode, because ten is already a small sample.
+            // Apply ten good changes per topology even in quick mode. A smaller sample would be meaningless.
             threads.push(scope.spawn(|| measure_good_changes(good_runs.max(10))));
         }
         if is_selected("replay") {
@@ -116,12 +118,12 @@ struct BadRun {
     impact: Impact,
     /// Whether `hafleet apply` exited with status 1, and clients were then served again.
     was_rolled_back: bool,
-    /// The longest time that any node ran the bad spec before the first rollback. If no node ran the bad spec, this is
-    /// the duration of `hafleet apply`.
+    /// The longest time that any node ran the bad spec before the first rollback. A rollout may retry the spec, but
+    /// those later periods do not count. If no node ran the bad spec, this is the duration of `hafleet apply`.
     exposure: Duration,
     /// Requests lost on all nodes.
     lost: u64,
-    /// Requests lost on nodes that never ran the spec.
+    /// Requests lost on nodes that never ran the bad spec.
     lost_elsewhere: u64,
 }
 
@@ -221,7 +223,8 @@ fn run_bad_change(
         clients.take_losses();
     }
 
-    // Each spec puts its marker in a response header. The recorded markers show when a node ran the bad spec.
+    // Each spec puts a unique *marker*, such as `bad3`, in a response header. `markers` records which marker each node
+    // serves over time, and so shows when a node ran the bad spec.
     let active_period = |number: usize| markers.first_run(number, &marker);
     let exposures = fleet.node_numbers().into_iter().filter_map(active_period);
     let exposure = exposures.map(|(start, end)| end - start).max();
@@ -276,7 +279,8 @@ fn measure_good_changes(run_count: u32) -> Vec<Measurement> {
                 .as_ref()
                 .map(Clients::take_losses)
                 .unwrap_or_default();
-            // The leader retries a candidate after a suspected regression. Older binaries print "until a retry".
+            // After a suspected regression, the leader rolls the candidate back and retries it. `hafleet apply` then
+            // prints "pending a retry", or "until a retry" in older versions.
             let was_retried = ["pending a retry", "until a retry"]
                 .iter()
                 .any(|text| applied.stderr.contains(text));
