@@ -27,7 +27,8 @@ pub const ZONES: [&str; 2] = ["example.com", "example.test"];
 pub struct Knot {
     child: Child,
     address: SocketAddr,
-    /// The configuration and zone data. Each start attempt creates a `Knot`, and all attempts share this directory.
+    /// The directory with the configuration and zone data. It is an `Arc` so that it survives a failed start attempt,
+    /// which drops its `Knot`.
     directory: Arc<TempDir>,
     options: StartOptions,
 }
@@ -63,7 +64,8 @@ impl Knot {
         Self::start_with(Ipv4Addr::LOCALHOST, &options)
     }
 
-    /// Starts a server at `address`. Must be called in a network namespace; removing the namespace kills the server.
+    /// Starts a server on a free port of `address`. Must be called in a network namespace. Removing the namespace kills
+    /// the server.
     ///
     /// TSIG requires the agent's and the server's clocks to match. If the agent runs with a fake clock, pass the
     /// environment variables that configure that clock in `environment`.
@@ -137,8 +139,10 @@ impl Knot {
         lines.map(str::to_owned).collect()
     }
 
-    /// Replaces the record sets of `owner`, a name relative to the zone. Each of `records` has the form `A 192.0.2.1`.
-    /// An entry with only a type, such as `A`, deletes the records of that type.
+    /// Sets the DNS records of `owner`, a name relative to the zone. Replaces only the types that occur in `records`.
+    ///
+    /// Each entry of `records` is a type and a value, such as `A 192.0.2.1`. An entry with only a type, such as `A`,
+    /// deletes the records of that type.
     pub fn set_records(&self, owner: &str, records: &[&str]) {
         self.set_records_in(ZONES[0], owner, records);
     }

@@ -1,8 +1,10 @@
 //! The fleet's member list, which merges the nodes that gossip reports with the members persisted in the store.
 //!
 //! A dead node stays a member, and counts towards the size of the quorum, until the overrides list it as *removed*.
-//! A *link* is this node's connection to a peer. *Alive* is the verdict of gossip's failure detector alone, whereas
-//! *live* also takes the link into account.
+//!
+//! - A *link* is this node's connection to a peer.
+//! - A peer is *alive* if gossip's failure detector says so.
+//! - Whether a peer is *live* depends on both the failure detector and the link.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -25,8 +27,8 @@ use crate::view::{LinkState, PeerObservation};
 /// How often a live member's last-seen time is persisted.
 const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How long refused connections override gossip, in gossip intervals. During this time, a peer that refuses connections
-/// counts as dead, even if gossip reports it as alive.
+/// A peer that starts to refuse connections counts as dead, even if gossip reports it as alive. This precedence over
+/// gossip lasts for this number of gossip intervals.
 ///
 /// Gossip notices a real failure in about five intervals. If gossip still reports the peer as alive after this limit,
 /// the peer is running and the refusals have another cause, such as a firewall.
@@ -51,8 +53,8 @@ pub struct GossipNode {
 }
 
 impl GossipState {
-    /// Adds a node. If several generations of a node are added, only the newest is kept (invariant I5). As an
-    /// exception, an expiring generation always loses to a generation that is not expiring.
+    /// Adds a node. If several generations of a node are added, only the newest is kept (invariant I5). There is one
+    /// exception: a generation with `is_expiring` set is dropped in favour of any generation without it.
     pub fn add(&mut self, node: GossipNode) {
         let existing = self.nodes.get(&node.facts.report.id);
         if existing.is_none_or(|existing| existing.rank() < node.rank()) {
@@ -69,7 +71,8 @@ impl GossipState {
         claims.max_by_key(|(id, term)| (*term, Reverse(*id)))
     }
 
-    /// Returns whether a leader that is alive gossips that it has admitted the new node `local_id` to the fleet.
+    /// Returns whether a leader has admitted the new node `local_id` to the fleet. Leaders announce that through
+    /// gossip, and only the announcement of an alive leader counts.
     pub(crate) fn has_admitted(&self, local_id: &NodeId) -> bool {
         let mut alive = self.nodes.values().filter(|node| node.is_alive);
         alive.any(|node| node.facts.admitted.contains(local_id))
@@ -82,7 +85,7 @@ impl GossipNode {
     }
 }
 
-/// The persisted members, which still count after gossip has forgotten them or this agent has restarted.
+/// The persisted members. They count towards the quorum size even after gossip forgets them or this agent restarts.
 #[derive(Debug)]
 pub(crate) struct Roster {
     storage: Arc<dyn Storage>,
@@ -92,7 +95,8 @@ pub(crate) struct Roster {
     /// See [`REFUSAL_PRECEDENCE_INTERVALS`].
     refusal_precedence: Duration,
     stored_members: BTreeMap<NodeId, KnownMember>,
-    /// The exact Unix time at which each member was last live. The time in `stored_members` is updated only rarely.
+    /// The exact Unix time at which each member was last live. The persisted `last_seen_ms` in `stored_members` is an
+    /// approximation of this time, and may lag by [`LAST_SEEN_PERSIST_INTERVAL`].
     last_live_at_ms: BTreeMap<NodeId, i64>,
     is_established: bool,
 }
@@ -130,8 +134,9 @@ impl Roster {
 
     /// Returns whether this node is *established*, which means that it has joined or founded a fleet.
     ///
-    /// Until then, each *seed* (a peer address in the configuration) that this node has never reached counts as a dead
-    /// member. Afterwards, only the stored members determine the quorum, and seeds serve only to find peers.
+    /// A *seed* is a peer address in the agent configuration. Before this node is established, each seed that it has
+    /// never reached counts as a dead member. Afterwards, only the stored members determine the quorum, and seeds serve
+    /// only to find peers.
     pub(crate) fn is_established(&self) -> bool {
         self.is_established
     }
@@ -235,8 +240,8 @@ impl Roster {
                 .map_or_else(|| self.clock.now_ms(), |member| member.last_seen_ms),
         };
         if observation.liveness().is_live() {
-            // For a live peer, use the stored `last_seen_ms`, which rarely changes. The exact time advances constantly,
-            // so every refresh would produce a different cluster view.
+            // A live peer keeps the stored `last_seen_ms`, which rarely changes. Using the exact time would make the
+            // cluster view change on every refresh.
             return observation;
         }
         // A dead peer gets the exact time at which it was last live, because that time no longer changes.
@@ -247,11 +252,13 @@ impl Roster {
         }
     }
 
-    /// Persists each live member that is new, has another address or generation, or has a stale last-seen time. Deletes
-    /// the `removed` members that have not been seen for `member_retention`.
+    /// Updates the stored members:
     ///
-    /// Only `removed` members are ever deleted. A node that forgot any other member would compute a smaller quorum than
-    /// its peers. The retention period lets this node reconnect to a removed member that returns.
+    /// - Writes each live member that is new, has a changed address or generation, or has a stale last-seen time.
+    /// - Deletes each `removed` member that has not been seen for `member_retention`.
+    ///
+    /// The retention period lets this node reconnect to a removed member that returns. Other members are never deleted,
+    /// because this node would then compute a smaller quorum than its peers.
     pub(crate) fn persist(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -341,8 +348,8 @@ pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> 
 
 /// The nodes that the fleet has removed, according to the newest overrides.
 ///
-/// If a revision of the overrides cannot be parsed, the previous set stays in effect. A guess could wrongly treat a
-/// node as removed, which would shrink the quorum.
+/// If a revision of the overrides cannot be parsed, the previous set stays in effect. This is the safe choice, because
+/// wrongly treating a node as removed would shrink the quorum.
 #[derive(Debug)]
 pub(crate) struct RemovedNodes {
     documents: Arc<Documents>,

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-/// The time allowed for applying a local configuration. It covers two reloads and the minimum interval between them.
+/// The timeout for applying a local configuration. It is long enough for two HAProxy reloads and the minimum interval
+/// between them.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 const FORMAT_VERSION: u32 = 1;
 
@@ -87,7 +88,7 @@ impl LocalConfig {
 pub enum LocalConfigError {
     #[error("{path}: {source}")]
     Persist { path: String, source: io::Error },
-    /// The apply failed, and the previous configuration was restored.
+    /// HAProxy could not apply the configuration. The store holds its previous content again.
     #[error("HAProxy failed to apply the configuration, and keeps running the previous one: {0}")]
     Rejected(String),
     /// The configuration is stored, but the result of applying it is not known yet.
@@ -97,7 +98,8 @@ pub enum LocalConfigError {
     TimedOut,
 }
 
-/// Persists the local configuration and passes it to the control loop. Clones share the same state.
+/// Persists the local configuration, and passes it to the data plane's control loop, which applies it to HAProxy.
+/// Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct LocalConfigStore {
     path: Arc<Path>,
@@ -111,8 +113,8 @@ impl LocalConfigStore {
     /// Opens the store at `path`. A missing file means that the node has no local configuration.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or parsed. Ignoring a broken file would silently switch the node to the fleet's
-    /// spec, which may handle traffic differently.
+    /// Fails if the file cannot be read or parsed. A broken file is not ignored, because the node would then silently
+    /// switch to the fleet's spec, which may handle traffic differently.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         let config = match std::fs::read(&path) {
             Ok(bytes) => {
@@ -167,7 +169,7 @@ impl LocalConfigStore {
         let received = timeout(APPLY_TIMEOUT, matching_outcome)
             .await
             .map_err(|_| LocalConfigError::TimedOut)?;
-        // The channel cannot close, because `self` owns the sender.
+        // `wait_for` fails only if the channel closes. That cannot happen, because `self` owns the sender.
         let received = received.ok().and_then(|outcome| outcome.clone());
         match received {
             Some((_, Err(reason))) => {
@@ -200,7 +202,7 @@ impl LocalConfigStore {
         Ok(previous)
     }
 
-    /// Records the result of applying the configuration with this digest, and wakes the waiting caller.
+    /// Records the control loop's result for the configuration with this digest. This wakes [`Self::apply`].
     pub fn record_outcome(&self, digest: Digest, outcome: Result<(), String>) {
         self.outcome.send_replace(Some((digest, outcome)));
     }

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use crate::files::FileFingerprint;
 
-/// The timeout for `haproxy -v` and for option probes.
+/// The timeout of each *probe*: a run of the binary that detects its version or its support for an option.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// No usable HAProxy binary is available. The error persists until an operator installs or configures one.
@@ -83,11 +83,12 @@ impl Binary {
     }
 }
 
-/// From this version on, every release supports all options that hafleet renders, so no probe is needed.
+/// The oldest version that is known to support all options that hafleet renders. Only older binaries are probed for
+/// individual options.
 const MIN_VERSION_WITH_ALL_OPTIONS: Version = Version::new(2, 6, 0);
 
-/// Checks whether the binary at `path` accepts `option` in a `defaults` section. Assumes that it does if the probe
-/// cannot be run.
+/// Returns whether the binary at `path` accepts `option` in a `defaults` section. Returns `true` if the probe fails to
+/// run or times out.
 async fn supports_option(path: &Path, option: &str) -> bool {
     let Ok(mut file) = tempfile::NamedTempFile::new() else {
         return true;
@@ -124,14 +125,14 @@ pub(crate) struct InstalledVersion {
 }
 
 impl InstalledVersion {
-    /// Returns the full version of the binary at `path`, such as `2.6.12-1+deb12u4`, or `None` if it reports none. The
-    /// binary is run again only if its file has changed.
+    /// Returns the full version of the binary at `path`, such as `2.6.12-1+deb12u4`, or `None` if the version cannot be
+    /// detected. Uses the cached version unless the file has changed.
     pub(crate) async fn version(&mut self, path: &Path) -> Option<String> {
         let fingerprint = FileFingerprint::from_metadata(&path.metadata().ok()?);
         let is_outdated = self
             .cached
             .as_ref()
-            .is_none_or(|(seen, _)| *seen != fingerprint);
+            .is_none_or(|(cached_fingerprint, _)| *cached_fingerprint != fingerprint);
         if is_outdated {
             let output = version_output(path).await.ok()?;
             self.cached = Some((fingerprint, extract_version(&output)?.to_owned()));
@@ -233,8 +234,9 @@ mod tests {
         };
         let other = script("other", "busybox");
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
-        // `find` probes a 2.4 binary for `IDLE_CLOSE`. These fake binaries print the version to stdout and the probe's
-        // result to stderr. The `'` characters in `output` inject the second `echo` command into the script.
+        // `find` probes a 2.4 binary for `IDLE_CLOSE`. Each fake binary below prints its version to stdout, and
+        // `check_result` to stderr. `script` normally writes a single `echo '...'` command. The text passed to it here
+        // closes that quote in order to add more commands.
         let version_without_all_options = "HAProxy version 2.4.8 2021/11/03";
         let [lacks_option, has_option] = ["unknown option", "valid"].map(|check_result| {
             script(

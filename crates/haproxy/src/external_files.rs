@@ -1,5 +1,6 @@
 //! Detects changes to *external files*: certificates, maps, lists, error pages and Lua scripts that users manage on the
-//! node and that the configuration refers to. HAProxy reads these files only at startup.
+//! node and that the configuration refers to. HAProxy reads these files only at startup. A later change takes effect
+//! only if the agent reloads HAProxy or sends the new content through the Runtime API.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,8 +23,8 @@ const MIN_FILE_AGE: Duration = Duration::from_secs(2);
 pub(crate) struct ExternalFiles(BTreeMap<PathBuf, FileFingerprint>);
 
 impl ExternalFiles {
-    /// Fingerprints the files that a process would load for `rendered`. Files below `managed_dir` are excluded, because
-    /// they belong to hafleet and never change.
+    /// Fingerprints the files that a process would load for `rendered`. Excludes the files below `managed_dir`, because
+    /// hafleet writes them itself and never modifies them.
     pub(crate) fn scan(rendered: &RenderedConfig, managed_dir: &Path) -> Self {
         let mut collector = FileCollector::new(rendered.body());
         for file in named_files(rendered.body()) {
@@ -38,8 +39,9 @@ impl ExternalFiles {
         Self(collector.fingerprints)
     }
 
-    /// Returns the files that have changed since they were loaded. The result is empty while any change is newer than
-    /// [`MIN_FILE_AGE`]. A deleted file does not count as changed.
+    /// Returns the files that have changed since they were loaded. A deleted file does not count as changed.
+    ///
+    /// Returns no files at all until the most recent change is [`MIN_FILE_AGE`] old.
     pub(crate) fn changed(&self) -> Self {
         let now = SystemTime::now();
         let mut changed = BTreeMap::new();
@@ -67,8 +69,10 @@ impl ExternalFiles {
         self.0.keys().map(|path| path.display().to_string())
     }
 
-    /// Updates the fingerprint of `name` after its content was sent through the Runtime API. A file newer than
-    /// [`MIN_FILE_AGE`] may have been only partly written. It keeps its old fingerprint, so it is reported again later.
+    /// Records that the content of the file `name` was sent through the Runtime API, by updating its fingerprint.
+    ///
+    /// A file that was modified within [`MIN_FILE_AGE`] may be incomplete. Such a file keeps its old fingerprint, so
+    /// that [`Self::changed`] reports it again later.
     pub(crate) fn mark_reloaded(&mut self, name: &str) {
         let path = Path::new(name);
         let Some(fingerprint) = self.0.get_mut(path) else {
@@ -88,7 +92,7 @@ impl ExternalFiles {
     }
 }
 
-/// Returns whether a file is newer than [`MIN_FILE_AGE`]. Returns `false` if its modification time is in the future.
+/// Returns whether a file was modified within [`MIN_FILE_AGE`]. A modification time in the future is not too recent.
 fn is_too_recent(metadata: &fs::Metadata, now: SystemTime) -> bool {
     let age = metadata
         .modified()
@@ -97,8 +101,9 @@ fn is_too_recent(metadata: &fs::Metadata, now: SystemTime) -> bool {
 }
 
 struct FileCollector {
-    /// The directory against which relative certificate paths are resolved. `ca_base` does the same for CA files.
+    /// The base directory of relative certificate paths.
     crt_base: Option<PathBuf>,
+    /// The base directory of relative CA file paths.
     ca_base: Option<PathBuf>,
     fingerprints: BTreeMap<PathBuf, FileFingerprint>,
 }
@@ -121,7 +126,8 @@ impl FileCollector {
         }
     }
 
-    /// Adds `name`, if it exists. If it is a `crt-list`, or a directory of certificates or CAs, also adds its entries.
+    /// Fingerprints the file `name`, if it exists. For a `crt-list`, or a directory of certificates or CAs, also
+    /// fingerprints each entry.
     fn add(&mut self, kind: FileKind, name: &str) {
         let base = match kind {
             FileKind::Certificate | FileKind::CertificateList => self.crt_base.as_ref(),

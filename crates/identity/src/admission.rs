@@ -1,4 +1,4 @@
-//! Admission control: limits on handshakes and connections, per address and per identity.
+//! Admission control: limits on TLS handshakes and connections, per source address and per *identity* (a node or user).
 //!
 //! Each handshake costs a signing operation, so unauthenticated clients could exhaust an agent's CPU. A client that
 //! connects too often or has too many pending handshakes is therefore rejected cheaply, before the handshake. Part of
@@ -24,14 +24,14 @@ const MAX_KNOWN_SOURCES: usize = 4_096;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Concurrent handshakes. A quarter of this limit is reserved for known addresses.
+    /// The maximum number of concurrent handshakes. Unknown addresses may use only three quarters of this limit.
     pub handshakes: usize,
     pub handshakes_per_address: usize,
-    /// New handshakes per second from one address. Bursts can be twice as large.
+    /// The maximum rate of new handshakes from one address. A burst may have twice this many handshakes.
     pub handshakes_per_second: NonZeroU32,
-    /// Open connections, including those still in the handshake.
+    /// The maximum number of open connections, including connections whose handshake is still in progress.
     pub connections: usize,
-    /// Open connections from one address. An IPv6 /64 counts as one address.
+    /// The maximum number of open connections from one address. An IPv6 /64 counts as one address.
     pub connections_per_address: usize,
     pub connections_per_identity: usize,
 }
@@ -201,7 +201,8 @@ pub(crate) struct ConnectionPermit {
 /// A connection's progress, which determines the counters that its permit releases.
 #[derive(Debug)]
 enum Stage {
-    /// The TLS handshake is in progress. If `is_unknown_source` is set, `State::unknown_handshakes` includes it.
+    /// The TLS handshake is in progress. If `is_unknown_source` is set, the handshake also counts towards
+    /// `State::unknown_handshakes`.
     Handshake { is_unknown_source: bool },
     /// The connection counts against the limit of `identity`.
     Authenticated { identity: Identity },
@@ -218,7 +219,8 @@ impl ConnectionPermit {
         let admission = Arc::clone(&self.admission);
         let mut state = admission.state.lock();
         state.end_handshake(self.source, &self.stage);
-        // An error below drops `self`. Change the stage first, so that `drop` does not release the handshake again.
+        // The error path below drops `self`. Leave the `Handshake` stage now, so that `Drop` does not release the
+        // handshake counters a second time.
         self.stage = Stage::Anonymous;
         state.mark_known(self.source);
         let count = state.by_identity.entry(identity.clone()).or_default();
@@ -236,7 +238,7 @@ impl ConnectionPermit {
         Ok(self)
     }
 
-    /// Releases the handshake counters for a client without a certificate. No per-identity limit applies to it.
+    /// Marks the handshake as finished for a client without a certificate. Such a client has no per-identity limit.
     pub(crate) fn into_anonymous(mut self) -> Self {
         let admission = Arc::clone(&self.admission);
         admission

@@ -16,7 +16,7 @@ fn digest(text: &str) -> Digest {
     Digest::of(text.as_bytes())
 }
 
-/// Returns overrides in which lb3 is a manually chosen canary for the change from `OLD` to `NEW`, until `until_ms`.
+/// Returns overrides with a manual rollout from `OLD` to `NEW`. Its only canary is lb3, and its deadline is `until_ms`.
 fn canary_until(until_ms: i64) -> Overrides {
     let provenance = Provenance {
         author: "ada (admin)".into(),
@@ -56,7 +56,7 @@ fn canary_runs_candidate_until_deadline() {
         desired_text("lb1", OLD, &overrides, BEFORE_DEADLINE_MS),
         OLD
     );
-    // A node's own configuration takes precedence over the candidate.
+    // A node can run a local configuration instead of the fleet's spec. Such a node ignores the candidate too.
     let has_local_config = true;
     assert_eq!(
         desired_config(
@@ -171,7 +171,7 @@ const OPERATIONS: [Operation; 5] = [
     Operation::Revert,
 ];
 
-/// The spec and the overrides after a write.
+/// The leader's spec and overrides after a write to either document.
 #[derive(Debug, Clone)]
 struct Snapshot {
     spec: String,
@@ -180,8 +180,11 @@ struct Snapshot {
     started_by: Option<usize>,
 }
 
-/// Performs `operation` as the leader would, and appends a snapshot to `history` after each write. `Start` adds the
-/// line `candidate {index}` to the text, and `Edit` adds `edit {index}`. The checks below search for these lines.
+/// Performs `operation` as the leader would, and appends a snapshot to `history` after each write.
+///
+/// `index` is the position of the operation in its sequence. `Start` creates a candidate by appending the line
+/// `candidate {index}` to the spec. `Edit` appends the line `edit {index}` to both the spec and the candidate. The
+/// `assert_*` functions below search for these lines.
 fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let mut snapshot = history.last().unwrap().clone();
     let spec_digest = digest(&snapshot.spec);
@@ -271,8 +274,8 @@ fn desired_config_is_correct_in_any_delivery_order() {
     }
 }
 
-/// Pairs each spec in `history` with the overrides of each snapshot. For every pair, the canary lb3 must run a text
-/// that has all of the spec's edits, and lb1 must run the spec itself.
+/// Combines every spec in `history` with every revision of the overrides. In each combination, the canary lb3 must run
+/// a text that has all of that spec's edits. lb1 is not a canary, so it must run the spec itself.
 fn assert_no_edit_is_lost(history: &[Snapshot], operations: &[Operation]) {
     for spec in history.iter().map(|snapshot| &snapshot.spec) {
         for snapshot in history {
@@ -289,7 +292,8 @@ fn assert_no_edit_is_lost(history: &[Snapshot], operations: &[Operation]) {
     }
 }
 
-/// Checks that an up-to-date canary runs the candidate if and only if the rollout is active.
+/// Checks a canary that has received both documents of a snapshot. That canary must run the candidate while the rollout
+/// is active, and the spec otherwise.
 fn assert_candidate_runs_only_during_rollout(history: &[Snapshot], operations: &[Operation]) {
     for snapshot in history {
         let text = desired_text(
@@ -299,7 +303,8 @@ fn assert_candidate_runs_only_during_rollout(history: &[Snapshot], operations: &
             BEFORE_DEADLINE_MS,
         );
         let last_candidate = text.lines().rfind(|line| line.starts_with("candidate "));
-        // A promotion leaves a `candidate` line in the spec, so that line alone does not prove that a candidate runs.
+        // After a promotion, the spec itself has a `candidate` line. The node runs a candidate only if its text differs
+        // from the spec.
         let running = if text == snapshot.spec {
             None
         } else {
@@ -319,12 +324,13 @@ fn automatic_rollout_can_be_renewed_and_promoted() {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
     };
-    // Without a plan, the rollout is a manual canary, which never counts as promoted.
+    // Only an automatic rollout has a plan. Without a plan, the rollout is manual and never counts as promoted.
     assert!(!rollout.is_promoted_to(revision_id(2, NEW)));
 
     rollout.plan = Some(RolloutPlan::new(RolloutRules::default()));
     rollout.renew(0);
-    // The deadline is the longest analysis of a wave (10 minutes by default) plus `DEADLINE_MARGIN`.
+    // Renewing at time 0 sets the deadline to 11 minutes: the maximum analysis time of a wave (10 minutes by default)
+    // plus `DEADLINE_MARGIN` (1 minute). The next renewal is due when half of that margin has elapsed.
     assert_eq!(rollout.provenance.until_ms, Some(660_000));
     assert!(!rollout.needs_renewal(1_000));
     assert!(rollout.needs_renewal(60_000));

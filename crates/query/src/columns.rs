@@ -21,7 +21,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("quic_streams_data_blocked_uni", "quic_streams_blocked_uni"),
 ];
 
-/// Returns the new name for a renamed column's old name, and vice versa.
+/// Returns the other name of a renamed column. `name` may be either its old or its new name.
 pub fn alias(name: &str) -> Option<&'static str> {
     find_alias(RENAMED, name)
 }

@@ -165,8 +165,8 @@ impl FlawInjector {
         Arc::new(view)
     }
 
-    /// Returns the term in which the leader last read the newest revisions from a quorum.
-    /// [`Flaw::NewestRevisionsNotRead`] returns the current `term`, which makes the leader skip that read.
+    /// Returns `prepared`, the term in which the leader last read the newest revisions from a quorum. With
+    /// [`Flaw::NewestRevisionsNotRead`], returns the current `term` instead, which makes the leader skip that read.
     pub(crate) fn prepared_term(self, prepared: Option<Term>, term: Term) -> Option<Term> {
         match self.injects(Flaw::NewestRevisionsNotRead) {
             true => Some(term),
@@ -174,7 +174,7 @@ impl FlawInjector {
         }
     }
 
-    /// Returns the ancestry to store with a fetched revision.
+    /// Returns the ancestry to store with a fetched revision. The *ancestry* lists the IDs of the revision's ancestors.
     pub(crate) fn ancestry(self, ancestry: &[RevisionId]) -> &[RevisionId] {
         match self.injects(Flaw::AncestryNotFetched) {
             true => &[],
@@ -182,13 +182,14 @@ impl FlawInjector {
         }
     }
 
-    /// Returns whether to skip fetching a missing revision. `is_gap` is true if the node's history has only its ID.
+    /// Returns whether to skip fetching a missing revision. `is_gap` means that the node's history lists the revision's
+    /// ID, but lacks its content.
     pub(crate) fn skips_repair(self, is_gap: bool) -> bool {
         self.injects(Flaw::NothingRepaired) || (is_gap && self.injects(Flaw::HistoryGapsNotFetched))
     }
 
-    /// Returns whether gossip may use a generation of a peer.
-    /// [`Flaw::OldestGenerationUsed`] accepts only the peer's oldest known generation.
+    /// Returns whether a node accepts gossip from one generation of a peer. `is_oldest` means that the node knows no
+    /// older generation of that peer. [`Flaw::OldestGenerationUsed`] rejects every other generation.
     pub(crate) fn accepts_generation(self, is_oldest: bool) -> bool {
         is_oldest || !self.injects(Flaw::OldestGenerationUsed)
     }
@@ -275,8 +276,8 @@ impl FlawInjector {
         !self.injects(Flaw::RolloutNotRemoved)
     }
 
-    /// Returns the `has_quorum` value for the DNS logic. [`Flaw::LeaseNotAwaited`] always claims a quorum, so the
-    /// leader does not wait for another leader's lease on a DNS name to expire.
+    /// Returns whether the leader's DNS logic assumes a quorum. Without a quorum, a leader must wait until another
+    /// leader's lease on a DNS name expires. [`Flaw::LeaseNotAwaited`] skips that wait by always assuming a quorum.
     pub(crate) fn assumes_quorum(self, has_quorum: bool) -> bool {
         has_quorum || self.injects(Flaw::LeaseNotAwaited)
     }
@@ -290,11 +291,11 @@ impl FlawInjector {
         !self.injects(Flaw::ElasticIpMovedWithoutQuorum)
     }
 
-    /// Returns the batch that is sent to Route 53. `current` holds the records that the leader has read.
+    /// Returns the batch of DNS changes that is sent to Route 53. `current` holds the records that the leader has read.
     pub(crate) fn batch(self, batch: Vec<Change>, current: &[RecordSet]) -> Vec<Change> {
         match self.0 {
-            // Deletions and creations fail if the zone has changed, which makes a batch a compare-and-swap. This flaw
-            // sends only upserts, which always succeed.
+            // A correct batch is a compare-and-swap, because its deletions and creations fail if another leader has
+            // changed those records. This flaw sends only upserts, which always succeed.
             Some(Flaw::DnsBatchUnconditional) => {
                 let unconditional = |change| match change {
                     Change::Delete(_) => None,

@@ -1,5 +1,7 @@
-//! `hafleet demo` serves traffic, prints how to use it, exits on request and cleans up. Its nodes listen on 127.0.0.11
-//! and up, and `Demo::assert_serves` identifies a node by the last octet of its address.
+//! Tests that `hafleet demo` serves traffic, prints usage instructions, exits on request and cleans up.
+//!
+//! The demo's nodes listen on 127.0.0.11, 127.0.0.12 and so on. `Demo::assert_serves` identifies a node by the last
+//! octet of its address.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -143,7 +145,7 @@ fn demo_reports_why_it_cannot_start() {
         scratch: &scratch,
     };
 
-    // The first demo already uses the address.
+    // A second demo cannot start, because the first demo already listens on 127.0.0.11.
     let dir = scratch.directory("second").display().to_string();
     let second = client
         .run(&["demo", "--nodes", "1", "--dir", &dir, "--for", "1s"])
@@ -201,7 +203,7 @@ fn documented_elb_example_works_on_all_demo_nodes() {
     let output = demo.output();
     assert!(output.contains("http://127.0.0.11:7442"), "{output}");
     let program = hafleet_binary();
-    // The example runs `hafleet` and the AWS CLI, which is installed beside Python.
+    // The example needs `hafleet` and the AWS CLI in `PATH`. The AWS CLI is in the same directory as Python.
     let path_entries = [program.parent(), python.parent()]
         .into_iter()
         .flatten()

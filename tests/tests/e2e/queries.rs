@@ -1,4 +1,5 @@
-//! `hafleet check`, `query` and `wait` across all nodes. Checks use the exit statuses of monitoring plugins.
+//! Tests of `hafleet check`, `query` and `wait`, which combine results from all nodes. A check exits like a Nagios
+//! plugin: with OK, WARNING, CRITICAL or UNKNOWN.
 
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
@@ -7,8 +8,10 @@ use serde_json::Value;
 
 use crate::{CHECK_CRITICAL, CHECK_OK, CHECK_UNKNOWN, CHECK_WARNING};
 
-/// Returns a spec with two backends. `app` has all `servers` with health checks, and uses the last server as a backup.
-/// `solo` has only the first server, without health checks. Each server is named after its port, such as `s8101`.
+/// Returns a spec with two backends. Each server is named after its port, such as `s8101`.
+///
+/// - `app` has all `servers`, with health checks. The last server is a backup.
+/// - `solo` has only the first server, without health checks.
 fn spec(servers: &[BackendServer]) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n  - name: web\n    binds:\n      - { address: node, port: 8080 }\n    default_backend: app\n\
@@ -39,12 +42,12 @@ fn start_fleet() -> (Fleet, Vec<BackendServer>) {
     (fleet, servers)
 }
 
-/// Runs `hafleet check` through n2. [`query`] uses n3 instead, which shows that any agent can aggregate the results.
+/// Runs `hafleet check` against node n2. [`query`] uses n3, so the tests show that any agent can aggregate results.
 fn check(fleet: &Fleet, args: &[&str]) -> CommandOutput {
     fleet.client_for(2).run(&[&["check"], args].concat())
 }
 
-/// Checks whether the servers of `backend` can restart one at a time while `min_up` of them stay up.
+/// Checks whether the servers of `backend` can restart one at a time. `min_up` is the percentage that must stay up.
 fn check_rolling_restart(fleet: &Fleet, backend: &str, min_up: &str) -> CommandOutput {
     let args = [
         "rolling-restart",
@@ -210,7 +213,7 @@ fn checks_and_queries_aggregate_all_nodes() {
 
 #[test]
 #[ignore = "needs root"]
-fn overridden_servers_are_distinguished_from_down_servers() {
+fn drain_and_maintenance_are_distinguished_from_down() {
     let (fleet, _servers) = start_fleet();
     let server_command = |args: &[&str]| {
         fleet
@@ -227,6 +230,7 @@ fn overridden_servers_are_distinguished_from_down_servers() {
             .contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
         "{result}"
     );
+    // Restarting one of the three remaining servers leaves two of five up, which is 40%.
     check_rolling_restart(&fleet, "app", "60%").expect_code(CHECK_CRITICAL);
     check_rolling_restart(&fleet, "app", "40%").expect_code(CHECK_OK);
     let states = query(
@@ -299,7 +303,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     fleet.resume_agent(3);
     wait_check(&fleet, &["up", "app"], CHECK_OK);
 
-    // A dead agent also makes the result UNKNOWN, unless the other nodes' responses alone make it CRITICAL.
+    // A dead agent also makes the result UNKNOWN. A CRITICAL result from the remaining nodes takes precedence, though.
     fleet.kill_agent(3);
     wait_check(&fleet, &["converged"], CHECK_UNKNOWN);
     check(&fleet, &["up", "app"]).expect_code(CHECK_UNKNOWN);
@@ -322,7 +326,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     client
         .run(&["wait", "true", "--timeout", "300ms", "--interval", "100ms"])
         .expect_code(CHECK_UNKNOWN);
-    // With `--allow-missing`, `wait` evaluates the condition. It exits with status 1 if that stays false.
+    // With `--allow-missing`, `wait` evaluates the condition. This condition stays false, so `wait` times out.
     let wait_options = [
         "--timeout",
         "4s",

@@ -34,7 +34,7 @@ use crate::trust::security::SecurityChecker;
 /// The output of `show stat` without any rows, used if a request needs no statistics.
 const EMPTY_STATS_CSV: &str = "# pxname,svname,type\n";
 
-/// The handler of query RPCs. It also supplies each node's statistics to rollouts.
+/// The handler of query RPCs. Rollouts also use it to fetch the statistics of each node.
 #[derive(Clone)]
 pub(crate) struct QueryApi {
     pub(crate) fleet: Fleet,
@@ -117,7 +117,8 @@ impl QueryApi {
         options: QueryOptions,
     ) -> GatheredParts {
         let view = self.fleet.view();
-        // A witness is a node without HAProxy. It has no statistics, so query it only for security problems.
+        // A witness is a node without HAProxy, so it has no statistics. Query witnesses only if the request asks for
+        // security problems.
         let with_witnesses = request.problems;
         let members = || queried_members(&view, with_witnesses);
         let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
@@ -306,8 +307,8 @@ impl QueryApi {
         });
         let mut expiries: Vec<_> = served.collect();
         let node_certificate = self.credentials.certificate_details();
-        // An intermediate CA renews the node certificate automatically, so the CA's expiry is the one that matters.
-        // Report the node certificate's own validity only if its renewal is due or there is no intermediate CA.
+        // An intermediate CA renews the node certificate automatically, so normally report the validity of that CA.
+        // Report the certificate's own validity if there is no intermediate CA, or if the renewal time has passed.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let (not_before, not_after) = match self.status.intermediate_ca() {
             Some(ca) if is_renewal_on_schedule => (ca.not_before, ca.not_after),
@@ -322,7 +323,7 @@ impl QueryApi {
     }
 }
 
-/// Returns the members to query. Omits dead nodes that the fleet has removed.
+/// Returns the members to query. A node that was removed from the fleet is included only while it is live.
 fn queried_members(view: &View, with_witnesses: bool) -> impl Iterator<Item = &Member> {
     let members = view.members.iter();
     let members = members.filter(move |member| with_witnesses || !member.report.is_witness);
@@ -340,8 +341,10 @@ fn missing_node(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns an initial result, to which the caller adds the parts. The result names the newest spec and endpoints
-/// revisions on any live node. Seed nodes that have not been contacted yet are listed as missing.
+/// Returns an initial result, to which the caller adds the parts.
+///
+/// The result has the newest revisions of the spec and of the endpoints that any live node has stored. A *seed* is a
+/// peer address in the agent configuration. Each seed that has not been contacted yet is listed as a missing node.
 fn result_without_parts(view: &View) -> GatheredParts {
     let newest_revision_of = |kind| {
         let live = view.live();
@@ -373,7 +376,7 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
             .unwrap_or_default()
     };
     let stored_spec = report.stored_revisions.get(&DocumentKind::Spec);
-    // In the protobuf message, `held` means stored, and `tries` means that the node is a canary.
+    // `held_revision` is the newest spec revision that the node has stored. `tries` means that the node is a canary.
     v1::NodePart {
         node_id: report.id.to_string(),
         zone: report.zone.clone().unwrap_or_default(),
@@ -391,11 +394,12 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
 
 fn apply_error(report: &NodeReport) -> String {
     if let Some(local_config) = &report.local_config {
-        // A canary reports its candidate spec in `local_config`. Running the candidate is not an error.
+        // `local_config` is set if the node does not run the fleet's spec. On a canary, it describes the candidate.
+        // Running a candidate is normal, so report only a failure to apply it.
         if report.canary.is_some() {
             return local_config.error.clone().unwrap_or_default();
         }
-        // A node-local configuration counts as an error, because the node does not run the fleet's spec.
+        // On any other node, a user has set a node-local configuration. That counts as an error.
         return format!(
             "running a node-local configuration set by {}",
             local_config.author

@@ -12,7 +12,8 @@ use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STAT
 use super::selection::{Scope, ScrapeFilter};
 use MetricType::{Counter, Gauge};
 
-/// The backend metrics that count servers by state and by check result. They are computed from the server rows.
+/// The backend metrics that count servers by state and by health check result. They are computed from the server rows
+/// of `show stat`.
 const AGGREGATES: [&str; 2] = [SERVERS_BY_STATE, SERVERS_BY_CHECK_RESULT];
 const SERVERS_BY_STATE: &str = "haproxy_backend_agg_server_status";
 const SERVERS_BY_CHECK_RESULT: &str = "haproxy_backend_agg_check_status";
@@ -82,7 +83,7 @@ fn write_process(exposition: &mut Exposition, info: &ProcessInfo) {
                 .sample(&[], value);
         }
     }
-    // Unlike HAProxy's exporter, export only the version and not the node name. Every sample has a `node` label anyway.
+    // Export the version, but omit the node name that HAProxy's exporter reports. Every sample has a `node` label.
     if let Some((_, version)) = info.fields().find(|(field, _)| *field == "Build info") {
         exposition
             .family(
@@ -138,7 +139,7 @@ fn stick_table_fields(header: &str) -> Vec<(&str, &str)> {
         .collect()
 }
 
-/// A row with its encoded proxy, server or listener labels.
+/// A row of `show stat`, with the Prometheus labels that identify its proxy, server or listener.
 type LabeledRow<'s> = (Row<'s>, Labels);
 
 fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &ScrapeFilter) {
@@ -163,7 +164,8 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
     }
 }
 
-/// Writes the metrics of `rows`, whose kind is `KINDS[kind_index]`. `Column::metrics` uses the same index.
+/// Writes the metrics of `rows`, which all have the kind `KINDS[kind_index]`. A column has a different metric name for
+/// each kind, and `kind_index` also selects that name from `Column::metrics`.
 fn write_row_kind(
     exposition: &mut Exposition,
     statistics: &Statistics,
@@ -267,8 +269,8 @@ fn state_label<'s>(row: Row<'s>) -> &'s str {
     // Ignore the details in a status such as "UP 1/3" or "MAINT (via app/s1)".
     let word = row.status().split([' ', '(']).next().unwrap_or_default();
     match (row.kind(), word) {
-        // "no" is the first word of "no check": a server without health checks counts as up. A listening frontend has
-        // the status "OPEN".
+        // A server without health checks has the status "no check", and a listening frontend has the status "OPEN".
+        // Both count as up.
         (RowKind::Server, "no") | (RowKind::Frontend, "OPEN") => "UP",
         (RowKind::Frontend, _) => "DOWN",
         (_, word) => word,

@@ -24,7 +24,7 @@ pub(crate) enum CandidateEffect {
     None,
     /// The rollout continues with the edited candidate.
     Continues,
-    /// The rollout ends once the edits are committed, because they cannot be applied to its candidate.
+    /// The edits cannot be applied to the candidate. The rollout must be aborted once the edits are committed.
     Ends(CanaryEnding),
 }
 
@@ -68,8 +68,11 @@ impl SpecWriter {
         self.store_patches(&edited_rollout, &files, intent).await
     }
 
-    /// Applies a change of the part `id` to the candidate, before the spec `next` replaces `current`. Unlike
-    /// [`Self::edit_candidate`], this never ends the rollout. It rejects a change that conflicts with the rollout.
+    /// Applies a change of the part `id` to the candidate. `current` is the fleet's spec, and `next` is that spec with
+    /// the part changed.
+    ///
+    /// Rejects the change if it conflicts with the rollout. In contrast, [`Self::edit_candidate`] accepts conflicting
+    /// edits, and the rollout is then aborted.
     pub(crate) async fn change_candidate_part(
         &self,
         current: &Document,
@@ -121,7 +124,8 @@ impl SpecWriter {
         self.store_patches(&edited_rollout, &files, intent).await
     }
 
-    /// Copies the patches of `edited_rollout` to the stored rollout. `files` are the candidates' attachments.
+    /// Writes the patches of `edited_rollout` to the rollout in the overrides. `files` holds the attachments of both
+    /// the old and the edited candidate.
     async fn store_patches(
         &self,
         edited_rollout: &Rollout,
@@ -153,7 +157,8 @@ impl SpecWriter {
             self.store
                 .update_overrides(is_expected, author, &reason, &files, roll_back);
         if let Err(failure) = rolled_back.await {
-            // The stale record is harmless. Its candidate is a patch to the spec before the edits, so no node runs it.
+            // The rollout stays in the overrides, which is harmless. Its candidate is a patch that applies only to the
+            // unedited spec, and that spec has been replaced.
             tracing::warn!(%failure, "failed to remove an ended canary from the overrides; it will expire");
         }
         Diagnostic::new("", format!("{}: {reason}", canary_ended_message(&rollout)))
@@ -172,8 +177,8 @@ impl SpecWriter {
     ) -> Result<(String, Attachments), String> {
         let rejection = |failure: Failure| {
             let mut cause = with_causes(&failure);
-            // Show details only if the error is in a part. The candidate is validated with an admin's permission, so an
-            // error elsewhere may quote content that a team member is not allowed to read.
+            // The user may be a team member, but the candidate is validated with an admin's permission. An error
+            // outside the parts may thus quote content that the user must not read. Show only an error in a part.
             if let Failure::InvalidSpec(errors) = &failure
                 && let Some(error) = errors.0.iter().find(|error| error.part.is_some())
             {

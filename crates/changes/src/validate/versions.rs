@@ -54,10 +54,13 @@ enum Verdict {
 impl Validator {
     /// Validates the spec with the local HAProxy, and on one node for each other HAProxy version.
     ///
-    /// Fails if any version rejects the spec. A peer's rejection is only a warning if the spec comes from the fleet's
-    /// history, or if that peer is behind (see [`merge_checks`]).
+    /// Fails if any version rejects the spec. In two cases, a peer's rejection is only a warning:
     ///
-    /// `permit` limits concurrent validations on this node only, so it is released after the local check.
+    /// - The spec is not new, but comes from the fleet's history (`SpecOrigin::Stored`).
+    /// - The peer has also failed to apply the current spec.
+    ///
+    /// `permit` limits the concurrent validations on this node. It is released after the local check, without waiting
+    /// for the other versions.
     pub(crate) async fn check_all_versions(
         &self,
         rendered: &RenderedSpec,
@@ -72,11 +75,12 @@ impl Validator {
         };
         let request = PeerRequest {
             spec,
-            // A peer cannot skip only the teams' routing tests. If they must be skipped, the peer runs no tests at all.
+            // A peer runs either all routing tests or none. It runs none if even just the teams' tests must be skipped.
             without_tests: !rendered.enforces_tests || origin.skips_team_tests(),
         };
-        // A witness is a node without HAProxy, so a peer runs its `local_check`. The witness must wait for that report
-        // to learn which versions remain to be checked. Any other node runs all checks concurrently.
+        // A witness is a node without HAProxy, so it delegates `local_check` to a peer. Only the report tells the
+        // witness which peer that was, and thus which versions remain to be checked. Any other node knows its own
+        // version, and runs all checks concurrently.
         let (mut report, mut other_checks) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
@@ -88,8 +92,8 @@ impl Validator {
                 try_join(local_check, other_checks.map(Ok)).await?
             }
         };
-        // Peers also warn about routing rules that no test covers. Drop those warnings. They belong only in
-        // `report.untested`, which already has them, because only `spec validate` should show them.
+        // A peer's warnings include the routing rules that no test covers. Only `spec validate` should show those, and
+        // it reads them from `report.untested`. Remove them from the warnings.
         for check in &mut other_checks {
             if let Verdict::Accepted(warnings) = &mut check.verdict {
                 warnings.retain(|warning| !report.untested.contains(warning));
@@ -101,7 +105,9 @@ impl Validator {
     }
 
     /// Sends `request` to one voting member for each HAProxy version, except the version that `checked_node` runs.
-    /// Skips agents that predate rollouts: they would forward the request to the leader, or fail to parse the spec.
+    ///
+    /// Skips agents that are too old to support rollouts. Such an agent would forward the request to the leader, or
+    /// fail to parse the spec.
     async fn check_other_versions(
         &self,
         checked_node: &NodeId,
@@ -147,7 +153,7 @@ impl Validator {
             return unavailable("no node with this version is live".to_owned());
         }
 
-        // Query nodes that are behind last, because their rejection would only be a warning.
+        // Prefer nodes that have applied the current spec, because only their rejection can be an error.
         live.sort_by_key(|member| has_failed_to_apply(member));
         let attempts = live.into_iter().take(MAX_NODES_PER_VERSION).zip(0..);
         let attempts = attempts.map(|(member, index)| {
@@ -217,11 +223,11 @@ fn has_failed_to_apply(member: &Member) -> bool {
     matches!(member.report.apply, ApplyState::Failed { .. })
 }
 
-/// Adds the diagnostics of other versions to `warnings`, omitting warnings that it already contains.
+/// Adds the diagnostics of other versions to `warnings`. Omits a peer's warning if `warnings` already contains it.
 ///
 /// # Errors
-/// Fails if `is_strict` is set and another version rejects the spec. A node is *behind* if it has failed to apply the
-/// current spec. Its rejection is only a warning, because that node would otherwise block all changes.
+/// Fails if another version rejects the spec. A rejection is only a warning if `is_strict` is false, or if it comes
+/// from a node that is *behind*. Such a node has failed to apply the current spec too, and must not block all changes.
 fn merge_checks(
     warnings: &mut Vec<Diagnostic>,
     others: Vec<VersionCheck>,

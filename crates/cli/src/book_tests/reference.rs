@@ -18,7 +18,8 @@ const MARKER: &str =
 /// The environment variable that makes the tests write the pages instead of comparing them.
 const WRITE_ENV_VAR: &str = "HAFLEET_WRITE_REFERENCE";
 
-/// An option that at least this many commands share is documented only once, under "Common options".
+/// The number of commands that must have an option for it to count as *common*. A common option is documented only
+/// once, under "Common options".
 const MIN_COMMON_USES: usize = 3;
 
 #[test]
@@ -31,7 +32,8 @@ fn columns_page_is_up_to_date() {
     check_or_update_page("columns.md", &columns_page());
 }
 
-/// Asserts that the text after [`MARKER`] in `page` equals `generated`. Updates the page if [`WRITE_ENV_VAR`] is set.
+/// Asserts that the text after [`MARKER`] in `page` equals `generated`. If [`WRITE_ENV_VAR`] is set, replaces that text
+/// instead.
 fn check_or_update_page(page: &str, generated: &str) {
     let path = repository_root().join("docs/src").join(page);
     let text = std::fs::read_to_string(&path).unwrap();
@@ -88,7 +90,7 @@ fn command_line_page() -> String {
     text
 }
 
-/// An option's ID and help text, which identify the same option across commands.
+/// An option's ID and help text. Options of different commands count as the same option if both of these match.
 type OptionKey = (String, String);
 
 struct CommonOptions {
@@ -151,7 +153,8 @@ fn is_documented(argument: &Arg) -> bool {
     !argument.is_hide_set() && !["help", "version"].contains(&argument.get_id().as_str())
 }
 
-/// Appends the reference for `command` and its subcommands to `text`. `path` is its full name, such as `node drain`.
+/// Appends the reference for `command` and its subcommands to `text`. `path` is the command's full name, such as
+/// `node drain`.
 fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &mut String) {
     let about = command.get_about().map(ToString::to_string);
     let about = about.unwrap_or_default();

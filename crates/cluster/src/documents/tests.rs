@@ -1,8 +1,12 @@
 //! Tests of appending local revisions, *adopting* (storing) revisions from peers, and evicting old revisions.
 //!
-//! A revision's *body* is its text, and the *head* is the newest revision. Two revisions are *divergent* if they have
-//! the same term and sequence number but different bodies. A *foreign* revision belongs to another fleet.
-//! `Adopted { lost }` counts the local revisions that became conflicts.
+//! - A revision's *body* is its text, and its *ancestry* lists the IDs of its ancestors.
+//! - The *head* is the newest revision in the history.
+//! - Two revisions are *divergent* if they have the same term and sequence number but different bodies.
+//! - A *foreign* revision belongs to another fleet.
+//!
+//! In the outcome `Adopted { lost }`, `lost` counts the local revisions that became conflicts. The outcome `Ahead`
+//! means that a peer's conflict was not stored, because it is newer than the local head.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +18,7 @@ use super::*;
 use crate::store::{ConflictReason, Store};
 
 const KIND: DocumentKind = DocumentKind::Spec;
-// Values for `is_ancestry_final` in `Documents::adopt`: whether the peer has sent all the ancestors that it can supply.
+// Values for `is_ancestry_final` in `Documents::adopt`. An ancestry is final if the peer cannot supply a longer one.
 const FINAL_ANCESTRY: bool = true;
 const EXTENDABLE_ANCESTRY: bool = false;
 const HISTORY_LIMIT: usize = 10;
@@ -290,7 +294,8 @@ fn peer_conflicts_are_adopted_and_bounded() {
         AdoptConflictOutcome::Known
     );
     assert!(documents.conflict_digests().is_empty());
-    // The head now wins against all five revisions, so they become conflicts. Adopting them again changes nothing.
+    // The head is now higher than all five `lost` revisions, so they are stored as conflicts. Adopting each of them a
+    // second time changes nothing.
     for document in &lost {
         assert_eq!(
             documents.adopt_conflict(document.clone()).unwrap(),
@@ -311,7 +316,8 @@ fn peer_conflicts_are_adopted_and_bounded() {
         .iter()
         .map(|conflict| (conflict.header.id, conflict.reason))
         .collect();
-    // Only the three highest conflicts are kept. `lost[4]` is divergent, because the head is also revision 5.1.
+    // The history limit of 3 also applies to conflicts, so only the three highest are kept. `lost[4]` is divergent,
+    // because both it and the head have term 5 and sequence number 1.
     let expected = [
         (lost[2].revision_id(), ConflictReason::Fork),
         (lost[3].revision_id(), ConflictReason::Fork),
@@ -463,7 +469,8 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     );
     assert_eq!(conflicts[0].header.id, standalone.revision_id());
     assert_eq!(conflicts[0].header.fleet_id, Some(old_fleet_id));
-    // Another node of the new fleet stores `standalone` as a conflict, even though it is higher than that node's head.
+    // `standalone` is foreign to the other nodes of the new fleet. Such a node stores it as a conflict, even though its
+    // revision is higher than that node's head.
     let other_directory = tempfile::tempdir().unwrap();
     let other_node = open(&other_directory, HISTORY_LIMIT);
     other_node.adopt(first, &[], FINAL_ANCESTRY).unwrap();
@@ -487,8 +494,8 @@ fn feed_updates_do_not_evict_the_rollback_target() {
     for letter in ["a", "b", "c"] {
         append(&documents, 1, &long_body(letter));
     }
-    // Add four feed updates. These revisions replace a file automatically, and a rollback skips them. A label in the
-    // header's `comment` field identifies a feed update.
+    // Add four *feed updates*: spec revisions that are written automatically to replace one file. A label in the
+    // header's `comment` field marks a revision as a feed update. A rollback skips these revisions.
     for letter in ["d", "e", "f", "g"] {
         let appended = documents.append(KIND, |newest| {
             let mut header = child_of(newest, 1, &long_body(letter)).header().clone();
@@ -506,8 +513,8 @@ fn feed_updates_do_not_evict_the_rollback_target() {
     let letters: String = stored
         .filter_map(|document| document.body().chars().next())
         .collect();
-    // Only four bodies fit. "b" and "c" are kept, because a rollback would undo "c" and restore "b". The oldest feed
-    // updates are evicted instead.
+    // Only four bodies fit in 450 bytes. A rollback would undo "c" and restore "b", so those two are kept. The older
+    // feed updates "d" and "e" are evicted instead.
     assert_eq!(letters, "bcfg");
 }
 
@@ -540,8 +547,8 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
     // The newest body is kept even if it alone exceeds the limit.
     let huge = append(&documents, 1, &"d".repeat(1000));
     assert!(is_stored(&documents, huge.revision_id()));
-    // A higher revision without a common ancestor turns the whole history into conflicts. Only the highest conflict
-    // keeps its body.
+    // Adopting a higher revision without a common ancestor turns the whole history into conflicts. The size limit
+    // applies to conflicts too, so only the highest conflict (`huge`) keeps its body.
     let remote = child_of(None, 2, "theirs");
     documents.adopt(remote, &[], FINAL_ANCESTRY).unwrap();
     let conflicts = documents.conflicts(KIND);

@@ -1,7 +1,9 @@
 //! Performs the I/O of the leader's writes, as the state machine in [`super::rules`] directs.
 //!
-//! A node's *head* of a document is the ID of its newest revision. The `heads` RPC asks a peer to promise a term to
-//! this leader, and returns the peer's head of each document. A revision's *ancestry* lists the IDs of its predecessors.
+//! - A *head* is the ID of the newest revision of a document on one node.
+//! - The `heads` RPC asks a peer to promise a term to this leader, and returns the peer's head of each document.
+//! - A leader has *prepared* a term for a document once it has collected the promises and heads that a write needs.
+//! - A revision's *ancestry* lists the IDs of its predecessors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +42,8 @@ pub(crate) struct Writer {
     pub(crate) view: watch::Receiver<Arc<View>>,
     /// The timeout of each request to a peer. It also limits how long a write is retried.
     pub(crate) push_timeout: Duration,
-    /// For each document, the last term for which this leader collected promises. A write holds its document's lock.
+    /// For each document, the last term that this leader prepared. A write holds the document's mutex until it has
+    /// finished, so the writes of one document never overlap.
     pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
     /// A new leader's attempt to fetch the revisions that it missed. Concurrent requests wait for the same attempt.
     pub(crate) catch_up: Mutex<Option<CatchUp>>,
@@ -83,8 +86,8 @@ impl Writer {
         }
     }
 
-    /// Waits until `deadline` for this node to be re-elected in a term after `term`, and returns whether it was.
-    /// Returns `false` immediately if no later term is known.
+    /// Waits for this node to be re-elected in a term after `term`, so that a rejected write can be repeated. Returns
+    /// whether the node was re-elected before `deadline`. Returns `false` immediately if no later term is known.
     ///
     /// A peer may have promised a later term to a node that then lost the election. The peer keeps that promise, and
     /// rejects this leader's next write. This leader then claims an even higher term. Repeating the write is safe,
@@ -134,7 +137,7 @@ impl Writer {
         let document = self.append(&write).await?;
         let receipt = self.push(&write, &document).await;
 
-        // The write may have established the fleet's ID. Persist the ID. If that fails, the write has still succeeded.
+        // If this write has established the fleet's ID, persist the ID. A failure to do so does not fail the write.
         let documents = Arc::clone(&self.documents);
         let task_receipt = receipt.clone();
         let commit = offload(move || write.commit_fleet_id(&documents, &task_receipt));
@@ -182,8 +185,8 @@ impl Writer {
         join_all(self.prepared_terms.iter().map(Mutex::lock)).await
     }
 
-    /// Returns the replication status of a revision, based on acknowledgements to this leader and on the heads of live
-    /// members.
+    /// Returns the replication status of a revision. A node counts as having the revision if it acknowledged this
+    /// leader's push, or if it is a live member whose head is that revision.
     pub(crate) fn replication_status(
         &self,
         kind: DocumentKind,
@@ -220,8 +223,10 @@ impl Writer {
         Some(PeerHandle::new(self.links.channel(id)?, self.push_timeout))
     }
 
-    /// Requests the heads of `peers`. Retries if no quorum responds and a peer is temporarily unavailable, for example
-    /// because it is starting. Gives up after `push_timeout`.
+    /// Requests the heads of `peers`, and returns the next step of `write`.
+    ///
+    /// A peer may be temporarily unavailable, for example because it is starting. In that case, the request is repeated
+    /// until a quorum responds or `push_timeout` has elapsed.
     async fn collect_heads(&self, write: &PendingWrite, peers: &[NodeId]) -> WriteStep {
         let deadline = Instant::now() + self.push_timeout;
         loop {

@@ -1,11 +1,11 @@
 //! The leader task that keeps DNS records in sync with the nodes in service.
 //!
-//! Each round first probes HAProxy on any node whose agent is unreachable, because that HAProxy may still be serving.
-//! The round then runs the `Publisher`, which reads the records and corrects them.
+//! Each run of the task is a *round*. A round first probes HAProxy on any node whose agent is unreachable, because that
+//! HAProxy may still be serving. The round then runs the `Publisher`, which reads the records and corrects them.
 //!
-//! Each DNS name has an *ownership record*, which leases the name to one leader. The *claimant* is this leader's
-//! identity in those records: its fleet, node and term. A *rival* is another leader of this fleet that has written to
-//! DNS.
+//! - Each DNS name has an *ownership record*, which leases the name to one leader.
+//! - The *claimant* is this leader's identity in the ownership records: its fleet, node and term.
+//! - A *rival* is another leader of this fleet that has written to DNS.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 use crate::fitness::rule::JobFault;
 
-/// Changes in the fleet wake the task. The timer is needed to notice when a probed HAProxy stops responding.
+/// Runs a round every 2 s, to notice when a probed HAProxy stops responding. Fleet changes start a round immediately.
 pub const SCHEDULE: Schedule = Schedule::every_ms(2_000).backoff_ms(1_000, 10_000);
 
 /// The delay before the next round while the state of a node or the quorum is uncertain.
@@ -46,7 +46,7 @@ const CONDITIONS: &[NodeCondition] = &[NodeCondition::DnsUnpublished, NodeCondit
 
 pub struct DnsController {
     fleet: Fleet,
-    /// Tracks the zones that this node cannot access. Leadership may then be transferred to a node that has access.
+    /// Tracks the zones that this node cannot access, so that leadership can be transferred to a node that has access.
     fitness: Fitness,
     renderer: Renderer,
     credentials: Arc<Credentials>,
@@ -79,7 +79,7 @@ struct TermState {
     publication: Publication,
     /// The HAProxy ports to probe.
     listeners: Listeners,
-    /// The highest rival term that has been reported to the cluster.
+    /// The highest term that `report_rival` has passed to the leader election.
     reported_term: Option<Term>,
 }
 
@@ -174,8 +174,8 @@ impl DnsController {
     /// Probes the nodes whose agents are unreachable, and returns an observation of every node.
     ///
     /// A partitioned leader notices the loss of its peers one by one. For a moment, its view still shows a quorum, and
-    /// it seems that only one node has failed. Removing that healthy node from DNS would be wrong. A failed probe
-    /// therefore counts only if a quorum responds now.
+    /// it seems that only one node has failed. Removing that healthy node from DNS would be wrong. If the view shows a
+    /// quorum, a failed probe therefore counts only if that quorum confirms the term in this round.
     async fn observe_nodes(
         &self,
         term_state: &TermState,
@@ -215,7 +215,8 @@ impl DnsController {
                 ca_fingerprints: self.credentials.root_ca_fingerprints(),
                 node: self.fleet.node.clone(),
                 term: term_state.term,
-                // To write DNS records, a quorum in the view is not enough. It must also have confirmed the term.
+                // The quorum in the view counts only once it has confirmed the term. No confirmation is needed if there
+                // are no records to write.
                 has_quorum: state.has_quorum
                     && (term_state.is_confirmed || term_state.publication.records.is_empty()),
             },
@@ -284,8 +285,9 @@ impl DnsController {
         }
     }
 
-    /// Responds to all waiting `hafleet dns plan` calls with a single read of the zones. If the fleet changes during
-    /// the read, the calls are queued again, so that they do not delay the next DNS write.
+    /// Responds to all waiting `hafleet dns plan` calls with a single read of the zones.
+    ///
+    /// A change in the fleet cancels the read, so that it does not delay the next round. The calls are then requeued.
     async fn serve_plans(
         &mut self,
         publisher: &mut Publisher,
@@ -323,8 +325,8 @@ impl DnsController {
         }
     }
 
-    /// Reports a rival's term to this node's leader election, unless it is already reported. This node then either
-    /// claims a higher term or follows the rival.
+    /// Reports a rival's term to this node's leader election. This node then either claims a higher term or follows
+    /// the rival. Each term is reported only once.
     async fn report_rival(
         &self,
         term_state: &mut TermState,
@@ -333,8 +335,8 @@ impl DnsController {
         let Some(rival) = rival else {
             return Ok(());
         };
-        // Two leaders may have the same term. To break the tie, each reports that term plus one. Both then claim a new
-        // term, and the lowest node ID wins. A rival's higher term is reported unchanged.
+        // If the rival's term is higher, report it unchanged. If both leaders have the same term, each of them reports
+        // that term plus one. Both then claim a new term, and the lowest node ID wins.
         let term = match rival.term > term_state.term {
             true => rival.term,
             false => rival.term.next(),
@@ -413,8 +415,8 @@ fn respond_without_records(request: DnsRequest) {
         DnsRequest::Plan(reply) => drop(reply.send(Ok(Vec::new()))),
         DnsRequest::Adopt(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
         DnsRequest::Release(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
-        // The caller has just lifted the hold of a restored fleet. This round started during the hold, so it has no
-        // records to publish yet. `NotLeader` makes the caller retry.
+        // The caller sends `TakeOver` just after it has lifted the hold of a restored fleet. This round started during
+        // the hold, so it has no records to publish yet. `NotLeader` makes the caller retry.
         DnsRequest::TakeOver(reply) => drop(reply.send(Err(DnsRequestError::NotLeader))),
     }
 }

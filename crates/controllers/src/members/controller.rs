@@ -4,9 +4,11 @@
 //! A node that joins is *new* until a leader with a quorum has confirmed it as an *established* member. A quorum must
 //! include at least half of the established members. *Readmitting* a node deletes its removal from the overrides.
 //!
-//! A removal needs a quorum. Otherwise each side of a partition could remove the other side. There is one exception: if
-//! most machines were replaced by new nodes, no quorum can form. The leader then still removes the members that EC2
-//! reports as terminated, because a terminated instance cannot be running on the other side of a partition.
+//! A removal needs a quorum, so that the two sides of a partition cannot remove each other.
+//!
+//! There is one exception. If most machines were replaced by new nodes, too few established members remain for a
+//! quorum. The leader then still removes the members that EC2 reports as terminated, because a terminated instance
+//! cannot be running on the other side of a partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +30,7 @@ use super::plan::{self, MembershipChange};
 /// have been dead for too long.
 pub const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(2_000, 30_000);
 
-/// The retry delay while the last change is not known to be stored by a quorum.
+/// The retry delay while the leader waits for a quorum to store the previous membership change.
 const UNCOMMITTED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub struct MembersController {
@@ -61,7 +63,8 @@ impl MembersController {
         self.clock_jumps.record_reading(now, now_ms());
         let is_clock_stable = self.clock_jumps.is_stable_for(self.retention, now);
         let is_clock_in_sync = !clocks::skews(&view).contains_key(&self.fleet.node);
-        // Nodes are removed after being dead for `retention`. If the clock is unreliable, disable these removals.
+        // The wall clock measures how long a node has been dead. If that clock has jumped or disagrees with the other
+        // nodes' clocks, use an infinite retention, so that no node is removed too early.
         let retention = match is_clock_stable && is_clock_in_sync {
             true => self.retention,
             false => Duration::MAX,
@@ -130,11 +133,11 @@ impl LeaderTask for MembersController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        // The `View` argument may be stale, so read the view again. If the view changed just before `observe` marked it
-        // as seen, the argument lacks that change, and the change does not wake this task either.
+        // Read the view again, because the `View` argument may be stale. The view may have changed after the argument
+        // was read, but before `observe` marked the view as seen. Such a change does not wake this task again.
         let view = self.fleet.view();
         if view.lacks_established_quorum() {
-            // Most members are live, but too many of them are new to form a quorum.
+            // Most members are live, but too few of the live members are established.
             return self.recover_quorum().await;
         }
         if !view.has_quorum() {
@@ -204,8 +207,8 @@ fn updated_overrides(
     Some(OverridesUpdate::new(overrides, revision_comment))
 }
 
-/// The wall clock counts as having jumped if it drifts from the monotonic clock by more than this between two readings.
-/// That happens when the clock is set or the machine is suspended.
+/// The maximum drift between the wall clock and the monotonic clock from one reading to the next. A larger drift is a
+/// *jump* of the wall clock, which happens when the clock is set or the machine is suspended.
 const MAX_CLOCK_DRIFT_MS: u64 = 10_000;
 
 /// Detects jumps of the wall clock. After a jump, a node's last-seen time no longer shows how long it has been dead.
@@ -232,7 +235,7 @@ impl ClockJumpDetector {
         }
     }
 
-    /// Returns `false` if the wall clock has jumped within the last `span`.
+    /// Returns whether the wall clock has run without a jump for the last `span`.
     fn is_stable_for(&self, span: Duration, now: Instant) -> bool {
         self.jumped_at
             .is_none_or(|jumped_at| now - jumped_at > span)

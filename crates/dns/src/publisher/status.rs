@@ -20,14 +20,14 @@ use crate::record::{RecordSet, normalize_name};
 
 #[derive(Debug, Clone, Default)]
 pub struct RoundReport {
-    /// The status of the spec's names and aliases, and of names that are being released (deleted from the zone).
+    /// The status of each DNS name and alias in the spec. Also includes the names that are being deleted from a zone.
     pub names: Vec<NameStatus>,
     /// The competing leader with the highest term. If there is one, this node must step down or claim a higher term.
     pub rival: Option<Rival>,
     /// Errors that affect an entire zone, keyed by the zone's name in the spec. If every zone reports
     /// [`ProviderError::Denied`], this leader cannot publish, but another node might.
     pub zone_errors: BTreeMap<String, ProviderError>,
-    /// The delay until the next round, unless the input changes first.
+    /// The delay until the next round. A change of the [`PublicationInput`] starts a round earlier.
     pub next_round_in: Duration,
 }
 
@@ -88,7 +88,7 @@ pub struct NamePlan {
 }
 
 impl Publisher {
-    /// Builds the report of a round. `names_by_zone` has the spec's names, keyed by the provider's zone ID.
+    /// Builds the report of a round. `names_by_zone` has the spec's DNS names, keyed by the provider's zone ID.
     pub(super) fn report(
         &self,
         input: &PublicationInput,
@@ -102,7 +102,7 @@ impl Publisher {
             // A zone has one API client per credential, such as a TSIG key. Each client fails and backs off separately.
             let client_failure = || reconciler.clients.backoff_error(now);
             if let Some(error) = zone_failure.cloned().or_else(client_failure) {
-                // Several zone names in the spec can refer to the same ID.
+                // The spec may refer to this zone by several names. Report the error under each of them.
                 let entries = self.spec_zones.iter();
                 for entry in entries.filter(|entry| entry.zone_id.as_ref() == Some(zone_id)) {
                     let zone_name = entry.spec_zone.zone.clone();
@@ -110,7 +110,7 @@ impl Publisher {
                 }
             }
             let mut statuses = reconciler.name_statuses(input, zone_id);
-            // Add a placeholder for each name in the spec that has no status yet.
+            // Add a placeholder for each DNS name in the spec that has no status yet.
             let spec_names = names_by_zone.get(zone_id).into_iter().flatten();
             let placeholders: Vec<_> = spec_names
                 .filter(|spec_name| {
@@ -121,7 +121,8 @@ impl Publisher {
                 .collect();
             statuses.extend(placeholders);
             for mut status in statuses {
-                // Only `zone_failure` is added, because `client_failure` need not block every name in the zone.
+                // A zone failure blocks every name. A client failure is not listed here, because other names in the
+                // zone may use a different client.
                 status
                     .held_back
                     .extend(zone_failure.map(ToString::to_string));
@@ -191,7 +192,7 @@ fn unread_status(zone: &str, spec_name: &PublishedName) -> NameStatus {
 }
 
 impl ZoneReconciler {
-    /// Returns the status of each name in the last decisions, based on the last read of the zone.
+    /// Returns the status of each DNS name that the reconciler last evaluated, based on its last read of the zone.
     fn name_statuses(&self, input: &PublicationInput, zone: &str) -> Vec<NameStatus> {
         let to_status = |decision: &Decision| {
             let last_read = self.last_read.as_ref();

@@ -1,7 +1,8 @@
 //! Manages Route 53 health checks.
 //!
-//! Each check has a *caller reference*, a unique string that its creator chooses. hafleet encodes the fleet, the zone
-//! and the `CheckKey` in the reference. It can therefore recognise its own checks without requesting their tags.
+//! Each check has a *caller reference*, a unique string that its creator chooses. hafleet builds the reference from the
+//! fleet, the zone and the `CheckKey`, which is hafleet's own identifier of the check. hafleet can therefore recognise
+//! its checks without requesting their tags.
 //!
 //! A *calculated* check combines other checks, its children. It is healthy if at least one child is healthy.
 //!
@@ -25,10 +26,10 @@ const PAGE_SIZE: i32 = 1000;
 
 const MAX_TAG_VALUE_CHARS: usize = 256;
 
-/// The approximate number of checks that a sync creates while creation is rate-limited.
+/// The approximate number of checks that each sync creates once the rate limit for creating checks has been reached.
 ///
-/// A sync that reaches the rate limit returns immediately, so that records can use the checks that already exist. The
-/// next sync is delayed until the limit allows this many creations.
+/// A sync never waits for the rate limit, so that DNS records can use the checks that already exist. Instead, the next
+/// sync is delayed until the limit allows this many creations.
 const CREATIONS_PER_SYNC: u32 = 10;
 
 #[derive(Debug, Clone)]
@@ -69,7 +70,9 @@ impl Route53Zone {
     }
 
     /// Finds, updates or creates one check. Returns its ID, or `None` if the check must wait for a later sync.
-    /// `result` holds the progress of the current sync. Its `retry_after` is set if creation is rate-limited.
+    ///
+    /// `result` holds the progress of the current sync. Sets `result.retry_after` if the rate limit prevents creating
+    /// the check.
     async fn ensure_check(
         &self,
         fleet: &FleetName,
@@ -84,7 +87,7 @@ impl Route53Zone {
             // The child checks do not exist yet.
             return Ok(None);
         }
-        // Prefer an identical check, then one that can be updated, and create a check only as a last resort.
+        // Reuse an identical check if there is one. Otherwise update an existing check, or else create a new one.
         let reference_prefix = self.check_reference_prefix(fleet, &check.key);
         let candidates: Vec<_> = existing
             .iter()
@@ -257,7 +260,8 @@ impl Route53Zone {
         Ok(existing.id().to_owned())
     }
 
-    /// Builds the Route 53 configuration of `check`. A calculated check omits children that have no entry in `ids`.
+    /// Builds the Route 53 configuration of `check`. `ids` has the Route 53 IDs of the checks that exist. A calculated
+    /// check omits the children that do not exist yet.
     fn check_config(
         &self,
         check: &DesiredCheck,
@@ -298,7 +302,8 @@ impl Route53Zone {
         })
     }
 
-    /// Returns the reference prefix for `fleet` in this zone. Short digests keep references within 64 characters.
+    /// Returns the start of the caller reference of all checks of `fleet` in this zone. The digests are shortened,
+    /// because a reference may have at most 64 characters.
     fn zone_reference_prefix(&self, fleet: &FleetName) -> String {
         format!(
             "hafleet-{}{}-",
@@ -307,7 +312,7 @@ impl Route53Zone {
         )
     }
 
-    /// Returns the reference prefix that all checks created for `key` share.
+    /// Returns the start of the caller reference of all checks that were created for `key`.
     fn check_reference_prefix(&self, fleet: &FleetName, key: &CheckKey) -> String {
         format!(
             "{}{}-",

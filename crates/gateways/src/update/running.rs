@@ -1,7 +1,9 @@
-//! Finds the running HAProxy and determines how to reload it, before an update replaces the configuration file.
+//! Finds the running HAProxy and determines how to reload it, before `hafleet compat update` replaces the configuration
+//! file.
 //!
-//! A supervised process is never replaced by a new daemon, because the supervisor would then start a second HAProxy.
-//! If the supervisor cannot reload the process, the update fails.
+//! A process is *supervised* if its parent may restart it when it exits. A supervised HAProxy must be reloaded through
+//! its service or its master process. If it has neither, the update fails. Replacing it with a new daemon is not an
+//! option, because the parent would then start a second HAProxy.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -23,7 +25,7 @@ const MAX_COMM_LEN: usize = 15;
 pub(super) enum RunMode {
     /// No HAProxy process uses the configuration file.
     Stopped,
-    /// Unsupervised processes, which a new daemon replaces.
+    /// Unsupervised processes. The update starts a new HAProxy daemon that replaces them.
     Daemons(Vec<ProcessId>),
     /// A master process, which starts a new worker on SIGUSR2.
     Master(ProcessId),
@@ -119,11 +121,11 @@ impl HaproxyProcess {
 
     /// Returns whether the process runs in the foreground under its original parent, which may restart it.
     ///
-    /// Two kinds of processes are unsupervised:
+    /// A process counts as supervised unless it is one of these:
     ///
-    /// - Daemons. A daemon either has `-D`, or is a session leader without a foreground flag (`-db`, `-d`).
-    /// - Orphans, which PID 1 has adopted. A child that PID 1 started itself is not an orphan. Such a child shares the
-    ///   session of PID 1, or is a session leader.
+    /// - A daemon. It either has `-D`, or is a session leader without a foreground flag (`-db`, `-d`).
+    /// - An orphan that PID 1 has adopted. The session distinguishes an orphan from a child that PID 1 started itself:
+    ///   such a child is in the session of PID 1, or leads its own session.
     fn is_supervised(&self) -> bool {
         let leads_session = self.session_id == self.id.pid;
         let has_foreground_flag = self.has_any_flag(&["-db", "-d"]);

@@ -1,9 +1,11 @@
-//! Writes the configuration file of `hafleet compat update`, called the *target*, and two state files beside it.
+//! Writes the *target*, which is the HAProxy configuration file that `hafleet compat update` generates. Also maintains
+//! two state files in the same directory.
 //!
 //! The marker `haproxy.cfg.not-loaded` is created before the target is replaced, and removed after the reload.
 //! After a crash or a failed reload, the marker tells the next update that a reload is still pending.
 //!
-//! `haproxy.cfg.regions` lists the AWS regions of the target's servers. An update that queries all regions creates it.
+//! `haproxy.cfg.regions` lists the AWS regions of the servers in the target. This file is created by an update that
+//! queries all regions.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -75,14 +77,14 @@ impl Target {
         }
     }
 
-    /// Writes `text` to a temporary file in the target's directory, so that relative paths and directory permissions
-    /// are the same as for the target.
+    /// Writes `text` to a temporary file. The file is in the target's directory, so that `haproxy -c` sees the same
+    /// relative paths and directory permissions as for the target.
     pub(super) fn stage(&self, text: &str) -> Result<StagedConfig, UpdateError> {
         let existing = fs::metadata(&self.path).ok();
         let write = || -> io::Result<StagedConfig> {
             let staged = StagedFile::in_directory(&self.dir, text.as_bytes(), file::PRIVATE)?;
             let has_same_owner = match &existing {
-                // If this fails, `replace` overwrites the file in place, which keeps its owner.
+                // Copying the owner may fail. `replace` then keeps the target's owner by overwriting it in place.
                 Some(existing) => staged.copy_owner_and_mode(existing).is_ok(),
                 None => {
                     let public = Permissions::from_mode(file::PUBLIC);
@@ -194,8 +196,8 @@ impl StagedConfig {
         )))
     }
 
-    /// Replaces the temporary path with `path` in HAProxy's `output`, and appends the text of each line that `output`
-    /// refers to. Users cannot look up those lines, because the file at `path` still has the old contents.
+    /// Replaces the temporary path with `path` in HAProxy's `output`, and appends the configuration lines that `output`
+    /// refers to. Users need that copy of the lines, because the file at `path` still has the old configuration.
     fn annotate_errors(&self, output: &str, path: &Path) -> String {
         let staged_path = self.staged.path().display().to_string();
         // HAProxy refers to a line as `PATH:NUMBER`.

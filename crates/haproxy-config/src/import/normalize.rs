@@ -2,7 +2,7 @@
 //! that the converted spec renders the equivalent of the original file.
 //!
 //! Inherited settings are expanded, durations use one unit, and the implicit options of servers and binds are made
-//! explicit. The lines that hafleet adds to every configuration do not affect clients, so they are ignored
+//! explicit. The lines that hafleet generates for every configuration do not affect clients, so they are ignored
 //! (`docs/src/spec.md`, "Import").
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use super::{
 use crate::render::{CAPTURE_RING, is_blocklist_line, is_capture_line};
 use crate::text::{Inheritance, Section, sections};
 
-/// The leading words of the lines that hafleet adds.
+/// The leading words of generated lines. Blocklist and capture lines are generated too, but are detected separately.
 const GENERATED_LINES: [&[&str]; 3] = [
     &["option", "idle-close-on-response"],
     &["no", "option", "idle-close-on-response"],
@@ -33,7 +33,7 @@ struct NormalizedSection {
     settings: BTreeMap<String, String>,
     binds: Vec<ParsedBind>,
     servers: Vec<ParsedServer>,
-    /// The options of the `default-server` lines so far, which later servers inherit.
+    /// The options of the `default-server` lines that have been parsed so far. Later `server` lines inherit them.
     default_server: Vec<String>,
     check: HttpCheck,
     /// The words of all remaining lines, which are compared in order.
@@ -212,7 +212,7 @@ impl NormalizedSection {
         if !has_servers || !self.check.is_enabled {
             self.check = HttpCheck::default();
         }
-        // This flag records only which syntax defined the health check's request, so it must not affect the comparison.
+        // `http-check send` and `option httpchk` can define the same request. Ignore which of the two was used.
         self.check.has_send_rule = false;
 
         let binds = std::mem::take(&mut self.binds);
@@ -222,8 +222,9 @@ impl NormalizedSection {
         self.normalize_weights();
         let balance = self.settings.get("balance");
         if !balance.is_some_and(|balance| depends_on_server_order(balance)) {
-            // Sort servers by name. Backup servers must keep their order, because HAProxy uses the first healthy
-            // backup. They all get the key `None`, and the sort is stable.
+            // This `balance` algorithm ignores the order of the servers, so sort them by name. The order of backup
+            // servers always matters, because HAProxy uses the first healthy backup. The sort is stable and all backup
+            // servers have the key `None`, so they keep their order.
             let sort_key =
                 |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
             self.servers.sort_by_cached_key(sort_key);
@@ -272,7 +273,8 @@ impl NormalizedSection {
     }
 }
 
-/// Returns whether a setting has an effect in a section of this kind. A zero duration means the same as no limit.
+/// Returns whether a setting has an effect in a section of this kind. A timeout of zero has no effect, because it means
+/// the same as no timeout.
 fn has_effect(section_kind: &str, name: &str, value: &str) -> bool {
     match (section_kind, name) {
         (_, "hard-stop-after") => value != "0ms",

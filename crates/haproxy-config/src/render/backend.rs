@@ -1,7 +1,9 @@
 //! Renders a `backend` section: the balancing algorithm, the health check and the servers.
 //!
-//! The *signature* is the part of the configuration that cannot change at runtime. Changing it forces a reload.
-//! A backend is *dynamic* if servers can be added to it and removed from it at runtime.
+//! - The *signature* is the part of the configuration that cannot change at runtime. Changing it forces a reload.
+//! - A backend is *dynamic* if servers can be added to it and removed from it at runtime.
+//! - With `prefer_own_zone`, the servers in other zones become HAProxy's backup servers. A server that the spec marks
+//!   as a backup is then a *last resort*: it gets requests only while no other server in any zone is usable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +21,9 @@ use super::server_keys::{ServerHashKey, derive_server_ids};
 use super::{HaproxyPlatform, global_defaults, strip, validate_name};
 use crate::render::AdminState;
 
-/// Backends with at least this many servers get an explicit `id` on each server line. Without IDs, HAProxy compares all
-/// pairs of server names, which takes seconds for 10,000 servers. Each ID is the one that HAProxy would assign anyway.
+/// Backends with at least this many servers get an explicit `id` on each server line, which speeds up HAProxy's start.
+/// Without IDs, HAProxy compares all pairs of server names, which takes seconds for 10,000 servers. Each ID is the one
+/// that HAProxy would assign anyway.
 const EXPLICIT_IDS_THRESHOLD: usize = 500;
 
 /// A rendered backend from the spec's `backends`, with the details needed to plan runtime changes to it.
@@ -36,15 +39,17 @@ pub struct RenderedBackend {
     pub servers: Vec<Arc<RenderedServer>>,
     /// The names of the backup servers, in failover order. The planner enforces this order, with a reload if necessary.
     ///
-    /// Empty if the backend uses discovery, because the spec alone then does not determine the backups. Also empty with
-    /// `prefer_own_zone`, because `allbackups` makes the order irrelevant.
+    /// The list is empty in two cases:
+    ///
+    /// - The backend uses discovery, so the spec alone does not determine the backups.
+    /// - The backend uses `prefer_own_zone`. It then has `option allbackups`, which makes the order irrelevant.
     pub backups: Vec<Arc<str>>,
     /// How long connections to a removed server may stay open.
     pub drain_timeout: Option<Duration>,
     /// The name of the backend template from which HAProxy can create this backend at runtime, if there is one.
     pub template: Option<Arc<str>>,
-    /// Whether clients get errors while the backend has no server. False if no frontend routes to the backend. Also
-    /// false if the backend has raw lines, because those might respond without a server.
+    /// Whether clients get errors while the backend has no server. This is true if a frontend routes to the backend and
+    /// the backend has no raw lines. Raw lines might respond to requests without a server.
     pub needs_servers: bool,
     /// For each entry of `servers`, its index in the spec.
     spec_indices: Vec<usize>,
@@ -52,8 +57,8 @@ pub struct RenderedBackend {
 }
 
 impl RenderedBackend {
-    /// Returns the number of servers that are ready and have a weight above 0 in the spec. The number includes the
-    /// [`Self::last_resorts`], although HAProxy does not count those as usable.
+    /// Returns the number of servers that are in the `Ready` admin state and have a weight above 0 in the spec. The
+    /// number includes the last resorts, although HAProxy's own count of usable servers excludes them.
     pub fn expected_servers(&self) -> u64 {
         let servers = self.servers.iter();
         let serving =
@@ -61,8 +66,7 @@ impl RenderedBackend {
         u64::try_from(serving.count()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the names of the *last resorts*, or `None` if the backend does not use `prefer_own_zone`. A last resort
-    /// is a server that the spec marks as a backup. It gets requests only while no other server in any zone is usable.
+    /// Returns the names of the last resorts, or `None` if the backend does not use `prefer_own_zone`.
     pub fn last_resorts(&self) -> Option<Vec<Arc<str>>> {
         let servers = self.servers.iter().filter(|server| server.is_last_resort());
         let names = servers.map(|server| Arc::clone(&server.name));
@@ -225,8 +229,9 @@ fn write_settings(
         .end();
     }
     global_defaults::write_timeouts(lines, path, &backend.timeouts);
-    // `page_owner` is part of the file name of each error page. Backends can share a backend template only if their
-    // lines are equal. If HAProxy supports backend templates, all backends therefore use the same `page_owner`.
+    // The file name of each error page includes `page_owner`, which is normally the backend's name. But backends can
+    // share a backend template only if their lines are equal. If HAProxy supports backend templates, all backends
+    // therefore use the same `page_owner`.
     let page_owner = match context.platform.supports_dynamic_backends {
         true => "backends",
         false => &backend.name,
@@ -279,19 +284,19 @@ fn write_zone_failover(lines: &mut Lines, path: &str, backend: &Backend) -> bool
     has_last_resort
 }
 
-/// Returns the spec indices of the servers, sorted by server name. Avoids a full sort if the only change since
-/// `previous` is one appended server.
+/// Returns the indices of `backend.servers`, sorted by server name. Avoids a full sort if the only change since the
+/// `previous` rendering is one appended server.
 fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
     let servers = &backend.servers;
     let sort_key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
-    // Start from the previous order, unless the list has shrunk. Some of the old indices would then be out of range.
+    // Start from the previous order. That order is unusable if the list has shrunk, as some indices are out of range.
     let previous = previous.filter(|previous| previous.spec_indices.len() <= servers.len());
     let mut order = previous
         .map(|previous| previous.spec_indices.clone())
         .unwrap_or_default();
     let appended = order.len()..servers.len();
     let is_unchanged = |(rendered, index): (&Arc<RenderedServer>, &usize)| {
-        // Compare by value, because appending a server to the spec gives the preceding server a new pointer.
+        // Compare by value, not by pointer. Appending a server to the spec gives the preceding server a new `Arc`.
         servers.get(*index) == Some(&rendered.source)
     };
     let is_single_append = appended.len() == 1
@@ -392,7 +397,8 @@ fn render_servers(
         let Some(server_spec) = backend.servers.get(spec_index) else {
             continue;
         };
-        // Both lists are sorted by name. A cached server that sorts before the current one has therefore been removed.
+        // This loop and `cached_servers` are both in name order. A cached server that sorts before `server_spec` has
+        // therefore been removed from the spec.
         let was_removed = |cached: &&Arc<RenderedServer>| {
             !Arc::ptr_eq(&cached.source, server_spec) && *cached.name < *server_spec.name
         };
@@ -459,7 +465,7 @@ fn write_server_lines(
 /// - there is no `agent-check`;
 /// - there is no `default-server` line, because `add server` does not inherit its options;
 /// - there is no `cookie`, unless this HAProxy version accepts it in `add server`;
-/// - no raw line defines servers.
+/// - no raw line defines, configures or selects servers.
 ///
 /// See Configuration Manual, section 5.2, and Management Guide, section 9.3, `add server`.
 fn is_dynamic(backend: &Backend, context: BackendContext<'_>) -> bool {
@@ -477,8 +483,10 @@ pub(super) fn has_cookie(backend: &Backend) -> bool {
     backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie "))
 }
 
-/// Returns whether health checks can be enabled and disabled at runtime. An `agent-check` or a raw line about servers
-/// rules this out. Lines such as `option httpchk` are harmless, because they have no effect while checks are disabled.
+/// Returns whether health checks can be enabled and disabled at runtime. This requires that there is no `agent-check`,
+/// no `default-server` line, and no other raw line about servers.
+///
+/// Lines such as `option httpchk` do not prevent toggling, because they have no effect while checks are disabled.
 fn can_toggle_checks(backend: &Backend, context: BackendContext<'_>) -> bool {
     !has_raw_servers(backend) && !context.has_agent_check && !context.has_default_server
 }
@@ -493,7 +501,8 @@ fn has_raw_servers(backend: &Backend) -> bool {
     })
 }
 
-/// Returns whether a `default-server` line in `raw` gives servers a `maxconn`. HAProxy also derives one from `minconn`.
+/// Returns whether a `default-server` line in `raw` gives servers a `maxconn`. A `minconn` counts too, because HAProxy
+/// derives a `maxconn` from it.
 pub(super) fn sets_default_maxconn(raw: &[String]) -> bool {
     let lines = raw.iter().flat_map(|text| text.lines());
     let mut default_server_lines =
@@ -539,7 +548,8 @@ fn health_check_digest(check: &HealthCheck) -> Digest {
     Digest::of(text.as_bytes())
 }
 
-/// Writes the health check. If `can_toggle`, its lines are left out of the signature.
+/// Writes the health check. `can_toggle` means that the check can be enabled and disabled at runtime. Its lines are
+/// then left out of the signature.
 fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: bool) {
     let end_line = |line: Line<'_>| {
         if can_toggle {

@@ -8,17 +8,18 @@ use serde::{Deserialize, Serialize};
 use crate::text::{Bind, Inheritance, parse_socket_address, plain_words, sections};
 
 /// Bind options that put the socket in another network namespace, on one interface, or on a possibly non-local address
-/// (Configuration Manual, section 5.1). The address alone does not describe such a socket.
+/// (Configuration Manual, section 5.1). Such a bind is skipped, because a [`Listener`] cannot describe its socket.
 const NON_LOCAL_OPTIONS: [&str; 3] = ["namespace", "interface", "transparent"];
 
 /// An address and TCP port that clients can connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Listener {
-    /// `None` means all addresses of the machine, and `::` all its IPv6 addresses.
+    /// The IP address. `None` means all addresses of the machine, and `::` means only its IPv6 addresses.
     pub address: Option<IpAddr>,
     pub port: u16,
     pub tls: bool,
-    /// Whether the proxy is known to be in mode http. In that mode, a connection without a request reaches no server.
+    /// Whether the listener's section is known to have `mode http`. In that mode, HAProxy does not contact a server
+    /// until the client sends a request.
     #[serde(default)]
     pub http: bool,
 }
@@ -36,8 +37,10 @@ impl Listener {
         matches_ip && self.port == address.port()
     }
 
-    /// Returns whether a socket bound to `other` would receive connections for this listener. A socket on `::` counts
-    /// as IPv6-only. If it is dual-stack, this method can miss an overlap, but the kernel still rejects the bind.
+    /// Returns whether a socket bound to `other` would receive connections that are meant for this listener.
+    ///
+    /// If `other` is `::`, its socket is assumed to be IPv6-only. This method therefore misses an overlap between a
+    /// dual-stack socket and an IPv4 listener. The kernel still rejects the second bind in that case.
     pub fn overlaps(&self, other: SocketAddr) -> bool {
         let is_same_address = match self.address {
             None => true,
@@ -114,7 +117,7 @@ fn listeners_with_line_numbers(text: &str) -> Vec<(usize, Listener)> {
     listeners
 }
 
-/// Returns the listeners of one `bind` line. `http` is always false, because the mode is set on another line.
+/// Returns the listeners of one `bind` line. Their `http` field is always false, because the line has no mode.
 pub fn in_line(line: &str) -> Vec<Listener> {
     let Some(bind) = Bind::parse(line).filter(|bind| !bind.has_any_option(&NON_LOCAL_OPTIONS))
     else {

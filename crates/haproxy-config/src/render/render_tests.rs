@@ -1,5 +1,7 @@
-//! Tests of rendering whole specs. Most use the spec `FULL`, whose expected output is `FULL_TEXT`. Two configurations
-//! with the same *reload signature* differ only in what HAProxy can change at runtime.
+//! Tests of rendering whole specs. Most tests use the spec `FULL`, whose expected output is `FULL_TEXT`.
+//!
+//! A configuration's *reload signature* omits everything that HAProxy can change at runtime. A changed signature
+//! therefore means that HAProxy must reload.
 
 #[path = "any_value_tests.rs"]
 mod any_value;
@@ -138,7 +140,8 @@ listen stats
   bind 127.0.0.1:9999
 ";
 
-/// Returns each line's word count and keyword. The count is 0 for `balance`, whose number of words may vary.
+/// Returns the word count and the first word of each line. A `balance` line always gets the count 0, because its number
+/// of words depends on the algorithm.
 pub(super) fn structure(rendered: &RenderedConfig) -> Vec<(usize, String)> {
     let lines = rendered.body().lines().map(crate::text::split);
     lines
@@ -225,7 +228,7 @@ fn exposes_listeners_and_servers() {
 }
 
 #[test]
-fn wildcard_bind_is_ipv4_only_without_ipv6() {
+fn wildcard_bind_omits_ipv6_on_an_ipv4_only_host() {
     let platform = HaproxyPlatform::new(AddressFamilies::Ipv4, None);
     let loaded = load(FULL).unwrap();
     let config = render_on(&loaded.spec, &node(), platform, &InProcess).unwrap();
@@ -274,7 +277,7 @@ fn backups_keep_their_spec_order() {
         )
     };
     let unsorted = render_yaml(&text(["standby", "sorry"]));
-    // Servers are sorted by name. The backups are then reordered among themselves to match their order in the spec.
+    // Servers are normally sorted by name, but the backups `standby` and `sorry` keep their order from the spec.
     assert_eq!(server_names(unsorted.body()), ["standby", "sorry", "web"]);
     let sorted = render_yaml(&text(["sorry", "standby"]));
     assert_eq!(server_names(sorted.body()), ["sorry", "standby", "web"]);
@@ -284,7 +287,7 @@ fn backups_keep_their_spec_order() {
 #[test]
 fn auto_sni_is_disabled_depending_on_version_and_server_name() {
     let server = |tls: &str| format!("{{name: a, address: 192.0.2.1, port: 443, tls: {{{tls}}}}}");
-    // Returns whether automatic SNI is disabled in the file, and in the arguments of `add server`.
+    // Returns two flags: whether the configuration file has `no-sni-auto`, and whether `add server` has it.
     let disables_auto_sni = |tls: &str, version: &str| {
         let text = format!(
             "version: 1\nbackends: [{{name: app, servers: [{}]}}]\n",
@@ -299,6 +302,8 @@ fn auto_sni_is_disabled_depending_on_version_and_server_name() {
             add_server_args.contains("no-sni-auto"),
         )
     };
+    // HAProxy sends SNI automatically since 3.3, but `add server` accepts `no-sni-auto` only since 3.4. A server with
+    // an explicit `server_name` does not need the keyword.
     assert_eq!(disables_auto_sni("", "3.2.1"), (false, false));
     assert_eq!(disables_auto_sni("", "3.3.1"), (true, false));
     assert_eq!(disables_auto_sni("", "3.4.0"), (true, true));
@@ -309,7 +314,7 @@ fn auto_sni_is_disabled_depending_on_version_and_server_name() {
 }
 
 #[test]
-fn many_except_hosts_fit_but_lines_over_64_words_are_rejected() {
+fn redirect_with_many_exceptions_is_limited_to_64_words() {
     let text = |count: usize| {
         let hosts: Vec<_> = (0..count)
             .map(|number| format!("h{number}.example"))
@@ -325,7 +330,8 @@ fn many_except_hosts_fit_but_lines_over_64_words_are_rejected() {
             .body()
             .contains("h38.example h39.example }")
     );
-    // The spec limits the number of hosts, so exceed the word limit with a mix of hosts and paths.
+    // HAProxy allows 64 words per line. Hosts alone cannot exceed that limit, because the spec parser limits their
+    // number. Use a mix of hosts and paths instead.
     let paths: Vec<_> = (0..40).map(|number| format!("/p{number}")).collect();
     let hosts_and_paths = text(20).replace(
         "scheme: https",
@@ -419,7 +425,7 @@ fn reload_signature_ignores_only_runtime_changes() {
 }
 
 #[test]
-fn reload_signature_covers_servers_of_non_dynamic_backends() {
+fn server_removal_needs_reload_in_non_dynamic_backends() {
     let settings_without_dynamic_servers = [
         "balance: source",
         "balance: first",
@@ -443,7 +449,7 @@ fn reload_signature_covers_servers_of_non_dynamic_backends() {
 }
 
 #[test]
-fn toggling_health_checks_changes_signature_only_with_default_server() {
+fn health_check_toggle_needs_reload_only_with_default_server_check() {
     let http_check = "health_check: {type: http}";
     for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
         let signature = |settings: &str| {
@@ -464,7 +470,7 @@ fn toggling_health_checks_changes_signature_only_with_default_server() {
 }
 
 #[test]
-fn reload_signature_covers_weights_of_static_algorithms() {
+fn weight_change_needs_reload_with_a_static_algorithm() {
     let signature_with_weight = |weight| {
         render_yaml(&backend_spec(
             &server_with_weight(weight),
@@ -590,7 +596,8 @@ fn maintenance_is_written_as_disabled() {
 
 #[test]
 fn idle_close_option_and_its_negation_can_be_commented_out() {
-    // Add a TCP frontend, for which the negated option is rendered.
+    // `IDLE_CLOSE` is commented out for an HAProxy that does not support it. Add a TCP frontend, because such a
+    // frontend gets the option's negation (`no option ...`), which must be commented out too.
     let text = FULL
         .replace(
             "- name: web\n",
@@ -619,8 +626,9 @@ fn idle_close_option_and_its_negation_can_be_commented_out() {
     );
 }
 
-/// The *prelude* is the text that the agent puts before the rendered body. Its comments changed between releases. They
-/// affect neither the digest nor the reload signature, so upgrading the agent does not reload HAProxy.
+/// The *prelude* is the text that the agent writes at the top of `haproxy.cfg`, before the rendered *body*. The
+/// prelude's comments changed between releases. Upgrading the agent must not reload HAProxy, so those comments must
+/// affect neither the digest nor the reload signature.
 #[test]
 fn prelude_comments_do_not_affect_the_reload_decision() {
     let released_prelude = "\
@@ -660,8 +668,8 @@ global
     assert_eq!(directives(&current), directives(&released));
 }
 
-/// The comments that replace disabled lines are part of the digest. Rewording them could make an upgrade from hafleet
-/// 0.2.0 reload HAProxy.
+/// hafleet disables some lines by turning them into comments. Those comments are part of the digest, so their wording
+/// must stay as in hafleet 0.2.0. Otherwise upgrading the agent could reload HAProxy.
 #[test]
 fn commented_out_lines_keep_their_released_text() {
     let text = "global\n  master-worker\ndefaults\n  option idle-close-on-response\n";

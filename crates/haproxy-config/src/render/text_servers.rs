@@ -1,11 +1,12 @@
 //! Parses the `server` lines in a spec's `template` or `haproxy_cfg`, so that the agent can add, remove and update
 //! those servers through the Runtime API.
 //!
-//! This works for a proxy (a `backend` or `listen` section) only if hafleet knows every option of all its servers.
-//! In any other proxy, each change needs a reload.
+//! A proxy (a `backend` or `listen` section) supports runtime changes only if this parser understands every option of
+//! all its servers. In any other proxy, each change needs a reload.
 //!
-//! `add server` ignores `default-server`, and does not infer health check options such as `check-ssl` from `ssl`. Each
-//! parsed server therefore lists those options explicitly (Configuration Manual, section 5.2, `check`; Management
+//! In a configuration file, a server inherits the `default-server` options, and some options imply health check
+//! options. For example, `ssl` implies `check-ssl`. The `add server` command applies neither rule. Each parsed server
+//! therefore lists its inherited and implied options explicitly (Configuration Manual, section 5.2, `check`; Management
 //! Guide, section 9.3, `add server`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +53,7 @@ impl TextServer {
     }
 }
 
-/// A proxy whose servers can be changed at runtime.
+/// A proxy whose `server` lines were all understood. The flags state which kinds of runtime changes it supports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextBackend {
     /// Whether servers can be added and removed at runtime. This needs a dynamic `balance` algorithm and no cookies.
@@ -62,7 +63,7 @@ pub struct TextBackend {
     pub servers: BTreeMap<String, TextServer>,
 }
 
-/// The proxies whose servers can be changed at runtime, by name.
+/// The proxies whose `server` lines were all understood, by name.
 pub type TextBackends = BTreeMap<String, TextBackend>;
 
 /// The settings of a section and its `defaults` that affect its servers.
@@ -87,7 +88,7 @@ impl Default for SectionSettings<'_> {
     }
 }
 
-/// Returns the servers in `text` that can be changed at runtime, and their 0-based line numbers.
+/// Returns the proxies in `text` that support runtime changes, and the 0-based line numbers of their `server` lines.
 pub(super) fn find(text: &str) -> (TextBackends, BTreeSet<usize>) {
     let (mut backends, mut server_lines) = (TextBackends::new(), BTreeSet::new());
     let mut inheritance = Inheritance::<SectionSettings<'_>>::default();
@@ -142,7 +143,9 @@ fn server_templates(text: &str) -> Vec<(&str, &str)> {
 }
 
 /// Removes empty *slots* from `show stat` output. A slot is one of the numbered servers of a `server-template` line
-/// (Configuration Manual, section 4.2). An empty slot has no address. `read_config` is called only if needed.
+/// (Configuration Manual, section 4.2). An empty slot has no address.
+///
+/// `read_config` returns the text of HAProxy's configuration. It is called only if some server has no address.
 pub fn without_empty_slots(statistics: String, read_config: impl FnOnce() -> String) -> String {
     const NO_ADDRESS: &str = ",MAINT (resolution),";
     if !statistics.contains(NO_ADDRESS) {
@@ -273,13 +276,17 @@ mod tests {
             backend twice\n  server one 192.0.2.1:80\n  server one 192.0.2.1:80\n\
             defaults other\nlisten d from other\n  server one 192.0.2.1:80 port 81 check ssl\n";
         let (backends, lines) = find(text);
-        // Four backends are skipped. Backend `name` uses a host name, `template` has a `server-template` line, `word`
-        // has unknown options, and `twice` has a duplicate server.
+        // Four backends are skipped:
+        // - `name` uses a host name.
+        // - `template` has a `server-template` line.
+        // - `word` has options that the parser does not understand.
+        // - `twice` has a duplicate server.
         assert_eq!(backends.keys().collect::<Vec<_>>(), ["a", "b", "c", "d"]);
         let flags = backends
             .values()
             .map(|backend| (backend.is_dynamic, backend.is_weighted));
-        // Backend b has a cookie, and c has a static algorithm.
+        // Backend `b` is not dynamic because it has a cookie. Backend `c` is neither dynamic nor weighted, because
+        // `balance source` is a static algorithm.
         let expected = [(true, true), (false, true), (false, false), (true, true)];
         assert_eq!(flags.collect::<Vec<_>>(), expected);
         // The arguments include the `default-server` options, and the check options that HAProxy would infer.

@@ -3,8 +3,8 @@
 //! Even during a check, HAProxy reads files and runs Lua scripts, so the check runs in a [`crate::sandbox`]. The
 //! sandbox has no network, so the agent resolves hostnames for HAProxy.
 //!
-//! Some users may only preview a spec, and not apply it. For those users, a `Grant` limits what HAProxy can read, and
-//! file contents are redacted from HAProxy's messages.
+//! Some users may only preview a spec, and not apply it. For those users, HAProxy can read only the files and variables
+//! that a `Grant` lists, and file contents are redacted from HAProxy's messages. This `Grant` is unrelated to a team's.
 
 mod grant;
 mod hostnames;
@@ -31,7 +31,8 @@ pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use message::{Severity, parse_diagnostics};
 pub(crate) use redact::redact_diagnostics;
 
-/// The maximum number of `haproxy -c` rounds. If HAProxy rejects a hostname, the next round uses its address instead.
+/// The maximum number of rounds of `haproxy -c`. If HAProxy cannot resolve a hostname, the agent replaces the hostname
+/// with its IP address and starts another round.
 const MAX_ROUNDS: usize = 3;
 
 // Arguments of `CheckInvocation::run`: how HAProxy treats server hostnames that it cannot resolve.
@@ -67,20 +68,20 @@ pub enum CheckError {
     Tool(#[from] ToolError),
 }
 
-/// Runs HAProxy on a *candidate*. In this module, a candidate is any configuration to check, and needs no rollout.
+/// The settings for running HAProxy on a configuration in order to check it.
 #[derive(Debug, Clone, Copy)]
 pub struct Checker<'a> {
     pub binary: &'a Binary,
     pub sandbox: &'a Sandbox,
     /// The runtime socket path to put in the configuration. It is never bound.
     pub socket: &'a Path,
-    /// The directory for temporary copies of the candidate and its auxiliary files.
+    /// The directory for temporary copies of the configuration and its auxiliary files, such as maps.
     pub dir: &'a Path,
     /// The certificate directories that any spec may refer to.
     pub certificates: &'a [PathBuf],
     /// The agent's private paths, which HAProxy may not read. `dir` and `certificates` may be located inside them.
     pub hidden: &'a [PathBuf],
-    /// The time limit for a whole check or dry run.
+    /// The time limit for a whole check, or for a dry run of the spec's routing tests.
     pub timeout: Duration,
 }
 
@@ -159,7 +160,8 @@ impl Checker<'_> {
             builder.prefix("candidate-");
             builder
         };
-        // Write the auxiliary files to a temporary directory. The prelude (hafleet's `global` section) refers to it.
+        // Write the auxiliary files to a temporary directory. The *prelude*, which is the `global` section that hafleet
+        // generates, refers to that directory.
         let aux_dir = temp_builder().tempdir_in(self.dir).map_err(write_error)?;
         let state_file = aux_dir.path().join("server-state");
         aux_files::write_transient(&state_file, EMPTY_STATE_FILE).map_err(write_error)?;
@@ -169,8 +171,8 @@ impl Checker<'_> {
             CheckError::Invalid(Diagnostics::from(Diagnostic::new("", error.to_string())))
         })?;
         let prelude = prelude.for_body(rendered.body(), self.binary.version);
-        let candidate = temp_builder().suffix(".cfg").tempfile_in(self.dir);
-        let candidate = candidate.map_err(write_error)?;
+        let config_file = temp_builder().suffix(".cfg").tempfile_in(self.dir);
+        let config_file = config_file.map_err(write_error)?;
         let mut text = context.pin_default_path(without_ring_files(&rendered.file(&prelude)));
         let mut grant = self.grant(rendered, permission, aux_dir.path(), context);
         if let Some(grant) = &mut grant {
@@ -179,7 +181,7 @@ impl Checker<'_> {
         let invocation = CheckInvocation {
             checker: self,
             context,
-            config: candidate.path(),
+            config: config_file.path(),
             aux_dir: aux_dir.path(),
             grant,
         };
@@ -187,9 +189,9 @@ impl Checker<'_> {
         // Repeat the check while HAProxy rejects hostnames that the agent can replace with addresses.
         let mut round = 1;
         let output = loop {
-            aux_files::write_transient(candidate.path(), &text).map_err(write_error)?;
+            aux_files::write_transient(config_file.path(), &text).map_err(write_error)?;
             let output = invocation.run(IGNORE_UNRESOLVED).await?;
-            let file = candidate.path().display().to_string();
+            let file = config_file.path().display().to_string();
             let is_changed = resolver
                 .substitute_addresses(&mut text, &output.stderr, &file)
                 .await;
@@ -200,9 +202,10 @@ impl Checker<'_> {
         };
         let all_resolved = resolver.resolve_servers(&output.stderr).await;
         let failure = output.failure();
-        // The runs above ignored unresolvable servers (`-dr`). If the agent cannot resolve a server either, a *strict*
-        // run without `-dr` shows whether that server would stop HAProxy from starting. Ignore the strict run's exit
-        // status and use only its messages, because even valid hostnames fail to resolve in the sandbox.
+        // The rounds above used `-dr`, which makes HAProxy ignore the server hostnames that it cannot resolve. If the
+        // agent cannot resolve such a hostname either, run a *strict* check without `-dr`. Its messages show whether
+        // that server would stop HAProxy from starting. Its exit status is meaningless, because even valid hostnames
+        // fail to resolve in the sandbox.
         let needs_strict_run = failure.is_none() && !all_resolved;
         let stderr = match needs_strict_run {
             true => invocation.run(REPORT_UNRESOLVED).await?.stderr,
@@ -212,7 +215,7 @@ impl Checker<'_> {
         let spec_files_prefix = format!("{}/{SPEC_FILES_DIR}/", aux_dir.path().display());
         let stderr = stderr.replace(&spec_files_prefix, "");
         let mut messages =
-            resolver.adjust_messages(parse_diagnostics(&stderr, candidate.path(), rendered));
+            resolver.adjust_messages(parse_diagnostics(&stderr, config_file.path(), rendered));
         let is_rejected = failure.is_some() || hostnames::has_unresolved_server_alert(&messages);
         let has_alert = messages
             .iter()

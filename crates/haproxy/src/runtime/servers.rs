@@ -29,8 +29,11 @@ pub struct ServerState {
     pub port: u16,
     /// The current weight (`srv_uweight`).
     pub weight: u16,
-    /// The `srv_admin_state` bits: 0x01, 0x02 and 0x20 mean maintenance, and 0x08 and 0x10 mean drain. 0x04 means that
-    /// the configuration has `disabled`, regardless of the current state.
+    /// The `srv_admin_state` bits:
+    ///
+    /// - 0x01, 0x02 and 0x20: maintenance (forced, inherited, and after a failed DNS resolution).
+    /// - 0x08 and 0x10: drain (forced and inherited).
+    /// - 0x04: the configuration has `disabled`. This bit stays set if the server is enabled at runtime.
     pub admin_state: u32,
     /// The `srv_op_state`: 0 is stopped, 1 starting, 2 running and 3 soft-stopping.
     pub operational_state: u32,
@@ -42,7 +45,7 @@ pub struct ServerState {
     pub check_address: Option<IpAddr>,
 }
 
-/// Extracts the state set by an operator from the `srv_admin_state` bits.
+/// Returns the state that was set through the Runtime API or the statistics page, given the `srv_admin_state` bits.
 pub(crate) fn admin_state(bits: u32) -> AdminState {
     match bits {
         bits if bits & ADMIN_FORCED_MAINT != 0 => AdminState::Maint,
@@ -74,15 +77,16 @@ impl ServerState {
         self.check_state.map(|state| state & CHECK_CONFIGURED != 0)
     }
 
-    /// Returns `false` if the server [is down](Self::is_down), or if an operator has put it into maintenance. A
-    /// draining server counts as up.
+    /// Returns whether the server is neither [down](Self::is_down) nor in forced maintenance. A draining server counts
+    /// as up.
     pub(crate) fn is_up(&self) -> bool {
         self.admin() != AdminState::Maint && !self.is_down()
     }
 
-    /// Returns whether the server has failed a check or was marked down. Returns `false` during maintenance or a drain.
+    /// Returns whether the server has failed a health check or was marked down. A server that is in maintenance or
+    /// draining never counts as down.
     pub fn is_down(&self) -> bool {
-        // The bit for `disabled` in the configuration says nothing about the current state.
+        // Every bit means maintenance or drain, except the bit that records `disabled` in the configuration.
         let is_in_maintenance_or_drain = self.admin_state & !ADMIN_DISABLED_IN_CONFIG != 0;
         !is_in_maintenance_or_drain
             && matches!(self.operational_state, STATE_STOPPED | STATE_STOPPING)
@@ -197,7 +201,9 @@ enum Column {
     CheckAddress,
 }
 
-/// Parses one row, given the position of each of [`COLUMNS`]. This hot path runs for every server on every change.
+/// Parses one row. `indices` holds the position in `cells` of each column in [`COLUMNS`].
+///
+/// This function is a hot path: it runs for every server on every configuration change.
 fn parse_row(
     cells: &[&str],
     indices: &[Option<usize>; COLUMNS.len()],
@@ -230,7 +236,7 @@ fn parse_row(
         operational_state: number(Column::OperationalState)?,
         check_state: optional_cell(Column::CheckState).and_then(|text| text.parse().ok()),
         check_port: number_u16(Column::CheckPort).ok().filter(|port| *port != 0),
-        // `0.0.0.0` means unset. HAProxy has no other way to unset the check address at runtime.
+        // Treat `0.0.0.0` as no address. At runtime, a check address can only be cleared by setting it to `0.0.0.0`.
         check_address: optional_cell(Column::CheckAddress)
             .and_then(|text| text.parse().ok())
             .filter(|address: &IpAddr| !address.is_unspecified()),

@@ -1,5 +1,6 @@
-//! The `drop-syn` handover drops SYN packets with firewall rules during a reload, so that clients retransmit them. The
-//! handover must lose no connections, and an agent crash must leave no rule that blocks traffic (invariant I7).
+//! Tests the `drop-syn` *handover*, a method of moving traffic from the old HAProxy to the new one during a reload.
+//! Firewall rules briefly drop SYN packets, so that clients retransmit them. The handover must lose no connections, and
+//! an agent crash must leave no rule that blocks traffic (invariant I7).
 //!
 //! Installed rules drop SYNs only while they are *armed*, and the kernel disarms them after 2 s. The agent arms the
 //! rules and waits for the *settle time*, which lets pending TCP handshakes complete. It then stops the old HAProxy.
@@ -95,7 +96,7 @@ fn drop_syn_loses_no_connections() {
             "",
             "the rules are removed after the reload"
         );
-        // The marker file must be gone too. It would tell the next agent that rules may be left over.
+        // A marker file tells the next agent that rules may be left over. The file is removed together with the rules.
         let rules_marker = home.path().join("drop-syn");
         assert!(!rules_marker.exists());
         proxy.stop(Duration::from_secs(2)).await;
@@ -107,7 +108,7 @@ fn drop_syn_loses_no_connections() {
 fn excessive_settle_time_is_rejected() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        // Armed rules expire after 2 s, and must cover the whole settle time. A settle time of 2 s is thus too long.
+        // The rules must stay armed for longer than the settle time, but the kernel disarms them after 2 s.
         let error = Proxy::open(with_drop_syn(home.settings(), Duration::from_secs(2)))
             .await
             .unwrap_err();

@@ -1,7 +1,11 @@
 //! Tests of ID token verification, and of the cache of providers' signing keys.
 //!
-//! A user's token is tied to a certificate signing request (CSR): its `nonce` claim is the digest of that CSR.
-//! A user's token may be up to 5 minutes old. All time checks allow 60 s of clock skew.
+//! A token belongs to either a user or a CI job. A user's token has two additional restrictions:
+//!
+//! - Its `nonce` claim must be the digest of the user's certificate signing request (CSR).
+//! - It must have been issued (`iat`) within the last 5 minutes.
+//!
+//! All time checks allow 60 s of clock skew.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -70,7 +74,8 @@ fn key_set(keys: &[Value]) -> KeySet {
     KeySet::parse(json!({"keys": keys}).to_string().as_bytes()).unwrap()
 }
 
-/// Returns a sign-in provider. `audience_field` is `client_id` for a provider for users, and `audience` for CI jobs.
+/// Returns a sign-in provider. `audience_field` names the spec field that holds the expected audience. That field also
+/// determines who signs in: `client_id` is for users, and `audience` is for CI jobs.
 fn provider(audience_field: &str) -> SignInProvider {
     let fields =
         json!({"name": "company", "issuer": ISSUER, audience_field: "hafleet", "rules": []});
@@ -251,7 +256,8 @@ struct CacheFixture {
 }
 
 impl CacheFixture {
-    /// Verifies a token from `signer`. `published` is the provider's current key, or `None` if the provider is down.
+    /// Verifies a token from `signer` through the cache. `published` is the key that the provider returns if the cache
+    /// fetches keys. `None` means that the provider is down.
     async fn verify(
         &self,
         signer: &Signer,
@@ -280,7 +286,7 @@ impl CacheFixture {
 
 #[tokio::test(start_paused = true)]
 async fn rotated_keys_are_fetched_at_most_once_per_minute() {
-    // The provider's new key has either the old key's ID or a new ID.
+    // Test both kinds of rotation: the new key reuses the old key's ID ("a"), or has a different ID ("b").
     for new_id in ["a", "b"] {
         let (fixture, old, new) = (
             CacheFixture::default(),
@@ -335,6 +341,7 @@ async fn cached_keys_are_used_for_24_hours_during_an_outage() {
             "{error}"
         );
     }
+    // There was one successful fetch, one failed fetch at 23 hours, and one failed fetch at 24 hours.
     assert_eq!(fixture.fetches(), 3);
 }
 

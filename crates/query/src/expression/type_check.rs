@@ -1,8 +1,10 @@
 //! Type-checks a CEL expression, and collects its [`Dependencies`]: the statistics that nodes must send to evaluate it.
 //!
-//! A *record* is a value with named fields, such as a load balancer. Each field that the expression may read is a
-//! dependency. `Type::join` returns the common type of two types, if they have one. `Type::Never` is the element type
-//! of an empty list, and joins with every type. `Type::Dyn` is a type that is known only at run time.
+//! - A *record* is a value with named fields, such as a load balancer. Each field that the expression may read is a
+//!   dependency.
+//! - `Type::join` returns the common type of two types, if they have one.
+//! - `Type::Never` is the element type of an empty list. It can be joined with every type.
+//! - `Type::Dyn` (`dyn` in CEL) is a type that is known only at run time.
 
 use cel::IdedExpr;
 use cel::common::ast::operators as op;
@@ -108,9 +110,9 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns the common type of two values, such as the branches of a conditional.
+    /// Joins the types of two values, such as the branches of a conditional, and updates the dependencies.
     ///
-    /// Merging can turn a record type into `dyn`. All fields of that record then become dependencies, because the
+    /// Joining can turn a record type into `dyn`. All fields of that record then become dependencies, because the
     /// checker cannot track which fields of a `dyn` value are read.
     fn merge(&mut self, left: &Type, right: &Type) -> Option<Type> {
         let joined = left.join(right);
@@ -137,8 +139,8 @@ impl<'a> Checker<'a> {
                 continue;
             };
             let (key, value) = (self.type_of(&entry.key)?, self.type_of(&entry.value)?);
-            // Only scalars may be keys. If maps were allowed as keys, each `.map(a, {a: a})` in a chain would double
-            // the size of the type.
+            // Only scalars may be keys, which prevents exponentially large types. The type of `{a: a}` contains the
+            // type of `a` twice, so each `.map(a, {a: a})` in a chain would double the size of the result's type.
             if !key.is_key() {
                 let message = format!(
                     "a map key must be a string, int, uint or bool, found {} {key}",
@@ -165,7 +167,7 @@ impl<'a> Checker<'a> {
             return Ok(variable_type);
         }
         let locals = self.scope.iter().map(|(bound_name, _)| *bound_name);
-        // Names that start with `@` are the parser's loop accumulators.
+        // Do not suggest names that start with `@`. The parser generates those for loop accumulators.
         let locals = locals.filter(|bound_name| !bound_name.starts_with('@'));
         let candidates: Vec<_> = types::VARIABLES.into_iter().chain(locals).collect();
         Err(self.error(
@@ -226,7 +228,8 @@ impl<'a> Checker<'a> {
         self.scope.pop();
         self.scope.pop();
         let step = step?;
-        // The result expression sees only the final accumulator, which is the initial value if the loop never runs.
+        // The loop's result is computed from the final accumulator. That accumulator comes from the last step, or is
+        // the initial value if the range is empty, so join both types.
         self.scope.push((
             &comprehension.accu_var,
             initial.join(&step).unwrap_or(Type::Dyn),
@@ -421,7 +424,7 @@ impl<'a> Checker<'a> {
                 } else {
                     ""
                 };
-                // The parser names operators like `_+_`.
+                // The parser's name for `+` is `_+_`, and likewise for the other operators.
                 let symbol = operator.trim_matches('_');
                 Err(self.error(
                     arguments[1],
@@ -452,7 +455,8 @@ impl<'a> Checker<'a> {
                 self.dependencies.add_field(record, name);
                 match record.field(name) {
                     Some(field_type) => Ok(field_type),
-                    // Except in `Type::Lb`, fields are HAProxy statistics. A newer HAProxy may report unknown ones.
+                    // Accept an unknown field, because it may be a statistic that a newer HAProxy reports. A load
+                    // balancer (`Type::Lb`) is the exception, because its fields are not HAProxy statistics.
                     None if !matches!(record, Type::Lb) => Ok(Type::Dyn),
                     None => {
                         let hint = suggestion(name, &record.field_names());
@@ -495,7 +499,7 @@ impl<'a> Checker<'a> {
             ("string", [ty]) => {
                 (ty.is_number() || is_string(ty) || *ty == Type::Bool).then_some(Type::String)
             }
-            // Records cannot become `dyn`, because their field accesses would not be tracked.
+            // `dyn(x)` rejects records, because the checker cannot track which fields of a `dyn` value are read.
             ("dyn", [ty]) if ty.records().is_empty() => Some(Type::Dyn),
             _ => None,
         };

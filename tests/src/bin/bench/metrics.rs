@@ -1,5 +1,8 @@
-//! The cost of metrics export: scrape time relative to HAProxy's exporter, memory, and the accuracy of StatsD counters
-//! across reloads.
+//! Measures the agent's metrics export:
+//!
+//! - the time of a Prometheus scrape, relative to HAProxy's built-in exporter
+//! - the additional memory
+//! - the accuracy of StatsD counters across reloads
 
 use std::env;
 use std::fmt::Write as _;
@@ -44,6 +47,7 @@ fn spec() -> String {
          backends:\n  - name: app\n    servers:\n"
     );
     for number in 0..SERVERS {
+        // The last two octets of an address that is unique to this server.
         let (high, low) = (number / 250, number % 250 + 1);
         let server = format!("{{ name: s{number}, address: 10.9.{high}.{low}, port: 8080 }}");
         writeln!(text, "      - {server}").expect("writing to a String cannot fail");
@@ -71,7 +75,8 @@ fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     })
 }
 
-/// Scrapes HAProxy's exporter and the agent alternately. Reports the ratio of their mean times, and the agent's CPU time per scrape.
+/// Scrapes HAProxy's exporter and the agent alternately. Reports the ratio of their mean scrape times, and the agent's
+/// CPU time per scrape.
 fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     let fleet = monitored_fleet();
     fleet.apply_and_wait(1, &spec());
@@ -118,8 +123,8 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Compares the agent's memory with and without metrics export. The environment variable `BASELINE` can name another
-/// `hafleet` binary for the run without export.
+/// Compares the memory of an agent that exports metrics with that of an agent that does not. If the environment
+/// variable `BASELINE` is the path of another `hafleet` binary, the second agent runs that binary.
 fn memory_overhead(scrapes: u32) -> Measurement {
     // Returns the agent's memory after `scrapes` scrape intervals. The agent is scraped only if `is_monitored` is true.
     let resident_mb = |fleet: &Fleet, is_monitored: bool| {

@@ -104,8 +104,8 @@ impl<'a> Repository<'a> {
         fs::write(path, content).expect("a file");
     }
 
-    /// Returns the manual's `sign_in` section, adapted to the fake issuer. `permission` is the YAML that authorizes the
-    /// `apply` job, such as `role: admin`.
+    /// Returns the manual's `sign_in` section, adapted to the fake issuer, and a `files` section with that issuer's CA.
+    /// `permission` is the YAML that authorizes the `apply` job, such as `role: admin`.
     fn sign_in_section(&self, permission: &str) -> String {
         let manual = include_str!("../../../../docs/src/git.md");
         let start = manual
@@ -149,7 +149,8 @@ impl<'a> Repository<'a> {
         self.run_job_triggered_as(job, job)
     }
 
-    /// Runs the command of `job`, but with the claims of the job `trigger` in its ID token.
+    /// Runs the command of `job` as if the event that starts another job had started it. `trigger` is the name of that
+    /// other job, and determines the event and Git reference in the ID token.
     fn run_job_triggered_as(&self, job: &str, trigger: &str) -> CommandOutput {
         // Finds the workflow's YAML block `name`. An empty line ends each block. GitHub's jobs are indented under
         // `jobs:`, whereas GitLab's are top-level keys.
@@ -247,8 +248,8 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     let rejection = repository.comments().concat();
     assert_contains(&rejection, &[file, ": rejected\n"]);
 
-    // Insert 100 copies of that comment under another user's name, which pushes the job's own comment to the API's
-    // second page. The next plan must update only the job's own comment.
+    // Insert 100 copies of that comment under another user's name. The API returns 100 comments per page, so the job's
+    // own comment moves to the second page. The next plan must update only the job's own comment.
     let pad =
         "jq '[range(100) as $id | .[0] + {id: $id, user: {login: \"ada\"}}] + [.[0] + {id: 100}]'";
     let script = format!("{pad} comments.json >new.json; mv new.json comments.json");
@@ -259,7 +260,8 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     assert_eq!(comments[..comments.len() - 1], vec![rejection; 100]);
     assert_contains(&comments[100], &[": changes\n", "+part: shop/cart"]);
 
-    // A pull request could edit the workflow to run the `apply` job. That job then signs in only as a viewer.
+    // A pull request could edit the workflow to run the `apply` job. The job's ID token still names the pull request as
+    // its trigger, so the job signs in only as a viewer.
     let denied = repository.run_job_triggered_as("apply", "plan");
     assert_contains(
         &denied.expect_code(EXIT_REFUSED).stdout,
@@ -298,7 +300,8 @@ fn gitlab_workflow_deploys_the_fleet_and_keeps_the_parts() {
     let spec = spec + &repository.sign_in_section("role: admin");
     fleet.enable_sign_in(&spec);
 
-    // A plan without changes posts no comment. The first plan with changes posts one, and later plans update it.
+    // A plan without changes posts no comment. The first plan with changes posts a comment, and later plans update it.
+    // Each change replaces the spec's *marker*, a response header value that is initially `first`.
     repository.write("fleet/spec.yaml", &spec);
     repository.run_job("plan").expect_code(0);
     assert_eq!(repository.comments(), [""; 0]);
@@ -323,10 +326,11 @@ fn gitlab_workflow_deploys_the_fleet_and_keeps_the_parts() {
     cart.wait_served(&fleet, PORTS[0]);
     repository.run_job("drift").expect_code(0);
 
-    // With `WITH_PARTS`, the parts are compared too.
+    // If `WITH_PARTS` is set, the `drift` job also compares the parts.
     repository.environment.push(("WITH_PARTS", "true"));
     repository.write("fleet/parts/shop/cart.yaml", &cart.part(&fleet, PORTS[1]));
     repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
+    // An unreachable fleet results in a different exit code than drift does.
     fleet.kill_agent(1);
     repository.run_job("drift").expect_code(EXIT_UNREACHABLE);
 }

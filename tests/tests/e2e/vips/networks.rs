@@ -1,7 +1,8 @@
-//! VIPs on imperfect networks. Scenarios that depend on keepalived run with the system's version and with Debian 13's.
+//! Tests of VIPs on imperfect networks. Scenarios that depend on the version of keepalived run twice: with the system's
+//! keepalived and with that of Debian 13.
 //!
-//! A VIP's *holder* is the node that currently has the address. A node's *supervisor* is `hafleet agent vrrp`, which
-//! runs keepalived.
+//! A VIP's *holder* is the node that currently has the VIP, and the other nodes are *standbys*. A node's *supervisor*
+//! is `hafleet agent vrrp`, which runs keepalived.
 
 use std::env;
 use std::net::IpAddr;
@@ -57,7 +58,8 @@ with_each_keepalived!(
     vrrp_id_conflict_is_reported_with_a_remedy,
 );
 
-/// Prepares a dual-stack fleet of three nodes, or returns `None` if `keepalived` is not installed.
+/// Prepares a dual-stack fleet of three nodes, without starting it. Returns `None` if the requested version of
+/// keepalived is not installed.
 fn prepare(keepalived: Keepalived) -> Option<Fleet> {
     let mut path = env::var("PATH").expect("PATH is set");
     let mut program = "keepalived".to_owned();
@@ -92,7 +94,7 @@ fn nft(namespace: &Namespace, commands: &str) {
     namespace.output(Command::new("nft").arg(commands));
 }
 
-/// Returns a spec that serves port 80 on all addresses, with `vips` as the entries of `addresses`.
+/// Returns a spec with a wildcard bind on port 80. `vips` holds the YAML entries of the spec's `addresses` list.
 fn spec_with(fleet: &Fleet, vips: &str) -> String {
     let spec = fleet.spec_on_ports("first", &[80]);
     format!(
@@ -157,6 +159,7 @@ fn unicast_works_without_multicast(fleet: &Fleet) {
     let vips = |unicast| {
         format!("{{ip: {VIP}, unicast: {unicast}}}, {{ip: '{IPV6_VIP}', unicast: {unicast}}}")
     };
+    // With multicast VRRP, the nodes receive no advertisements. The problem `address-twice` (several holders) appears.
     start(fleet, &vips(false));
     let problem = wait_until_reported(fleet, "address-twice");
     assert!(problem.next_step.contains("unicast: true"), "{problem:?}");
@@ -224,7 +227,7 @@ fn joining_node_leaves_a_unicast_vip_alone(fleet: &Fleet) {
 
 fn holder_sends_gratuitous_arp_after_a_split_brain(fleet: &Fleet) {
     start(fleet, &format!("{{ip: {VIP}}}"));
-    // The outcome depends on which node's advertisement arrives first, so the split-brain is repeated.
+    // Repeat the split-brain three times, because the recovery depends on which node's advertisement arrives first.
     for _ in 0..3 {
         wait_for_stable_holder(fleet, VIP, Duration::from_secs(1));
         fleet.network().set_vrrp_allowed(false);
@@ -307,7 +310,7 @@ fn vrrp_id_conflict_is_reported_with_a_remedy(fleet: &Fleet) {
     ] {
         command.arg(option).arg(directory.join(file));
     }
-    // Dropping the namespace kills the process.
+    // The process handle is not needed. The process is killed when the namespace `router` is dropped.
     drop(router.spawn(&mut command));
 
     let problem = wait_until_reported(fleet, "vrrp-id-conflict");
@@ -333,7 +336,8 @@ fn unusable_vips_are_rejected_and_off_subnet_vip_needs_an_interface() {
     let Some(fleet) = &prepare(Keepalived::System) else {
         return;
     };
-    // Give only n3 an extra address and a gateway. Both must be rejected as VIPs, even if n3 is not the leader.
+    // Give n3 an extra IP address, and a route through a gateway. The leader must reject that IP address and the
+    // gateway's as VIPs, even though only n3 has them.
     ip(
         fleet.node(3).namespace(),
         "address add 10.77.0.60/24 dev eth0",
@@ -400,7 +404,7 @@ fn added_vip_does_not_move_an_existing_one() {
         assert_eq!(holders(existing), original_holders);
         one_per_node(added)
     });
-    // Keep checking for 7 s, because rebalancing resumes 5 s after the VRRP elections.
+    // Rebalancing pauses for 5 s after the VRRP elections. Check for 7 s that the existing VIPs still do not move.
     repeat_for(Instant::now(), Duration::from_secs(7), || {
         assert_eq!(holders(existing), original_holders);
     });

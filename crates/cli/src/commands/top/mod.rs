@@ -31,12 +31,13 @@ use crate::failure::{Exit, Failure};
 use crate::options::{Format, Target};
 use crate::print::{self, Printer};
 
-/// The time after which a node is shown as not responding.
+/// The time to wait for each node's statistics. A slower node is shown as not responding.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time after which a refresh is abandoned. The next refresh reconnects, and may reach another agent.
+/// The timeout of a *refresh*, which fetches one snapshot of the fleet. After a timeout, the next refresh reconnects,
+/// and may reach another agent.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(6);
 const KEYBOARD_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The comment that the history shows for a drain or undrain made in `top`.
+/// The comment that is stored with each drain or undrain that the user requests in `top`.
 const OVERRIDE_COMMENT: &str = "top";
 
 pub(crate) async fn run(args: &TopArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
@@ -114,8 +115,8 @@ impl<'a> Poller<'a> {
         let mut evaluation = querier.evaluate(&self.query).await;
         let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
         if evaluation.as_ref().is_err_and(is_rejected) {
-            // Older agents reject the initial query, `query_across_reloads`. Fall back to the basic query, which omits
-            // the traffic that old HAProxy processes serve after a reload.
+            // Agents of earlier releases reject `query_across_reloads`. Fall back to the basic query. It omits the
+            // traffic that replaced HAProxy processes still serve after a reload.
             self.query = Overview::query().map_err(|error| error.to_string())?;
             evaluation = querier.evaluate(&self.query).await;
         }
@@ -143,13 +144,13 @@ async fn print_snapshots(
             Ok(snapshot) => serde_json::to_value(snapshot).map_err(anyhow::Error::from)?,
             Err(error) => serde_json::json!({"error": error}),
         };
-        let is_open = if printer.format() == Format::Yaml {
+        let is_stdout_open = if printer.format() == Format::Yaml {
             let text = serde_saphyr::to_string(&value).map_err(anyhow::Error::from)?;
             print::file_if_open(&format!("---\n{text}"))?
         } else {
             print::line_if_open(&value.to_string())?
         };
-        if !is_open {
+        if !is_stdout_open {
             break;
         }
     }
@@ -210,8 +211,8 @@ async fn run_ui(
     }
 }
 
-/// Waits for the next tick and refreshes. Also returns both mutable references, so that the caller can start the next
-/// refresh without a second borrow.
+/// Waits for the next tick, and then fetches a snapshot. Also hands `poller` and `ticks` back to the caller. The caller
+/// needs them for the next refresh, and cannot borrow them again while it holds this future.
 async fn refresh_after_tick<'a, 'b>(
     poller: &'a mut Poller<'b>,
     ticks: &'a mut tokio::time::Interval,

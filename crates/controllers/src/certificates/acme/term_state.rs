@@ -29,10 +29,10 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The result of a background task.
 pub(super) enum Finished {
     Connect(Arc<Ca>, Box<Result<CaClient, AcmeError>>),
-    /// A preflight check, an order or a query for renewal information.
+    /// The result of a preflight check, an order, or a query for ACME Renewal Information (ARI).
     Scheduled(TaskResult),
     Maintenance(MaintenanceJob, Result<(), AcmeError>),
-    /// The removal of earlier leaders' challenge records from one zone.
+    /// The end of a *sweep*, which removes the DNS-01 challenge records that earlier leaders left in one DNS zone.
     ZoneSweep,
 }
 
@@ -40,15 +40,15 @@ pub(super) enum Finished {
 pub(super) struct TermState {
     pub(super) term: Term,
     pub(super) scheduler: Scheduler,
-    /// The revisions of the spec and the secrets that the scheduler last read.
+    /// The spec revision and the secrets revision that the scheduler last read. The secrets may not exist yet.
     pub(super) synced: Option<(RevisionId, Option<RevisionId>)>,
     /// The jobs at a CA that are not orders, such as revocations and account key rollovers.
     pub(super) maintenance: MaintenanceQueue,
     /// Background tasks, which are aborted when this state is dropped.
     pub(super) running: JoinSet<Finished>,
-    /// The results that [`Self::collect_results`] has not recorded yet.
+    /// The results of finished tasks that [`Self::collect_results`] has not processed yet.
     pub(super) finished: Vec<Finished>,
-    /// The connected CAs, by [`Ca::id`].
+    /// The client of each connected CA, by [`Ca::id`].
     clients: HashMap<String, CaClient>,
     zones: Arc<ChallengeZones>,
     writer: CertificateWriter,
@@ -112,8 +112,9 @@ impl TermState {
                         .record(TaskResult::Connect { ca, result }, now);
                 }
                 Finished::Scheduled(result) => {
-                    // A `CaClient` blocks further orders after an error that affects the whole account. Unblock the
-                    // client, because the scheduler records the error below and then delays those orders itself.
+                    // After an error that affects the whole account, a `CaClient` blocks all further orders. The
+                    // scheduler receives the error below, and applies its own backoff. The client's block is then no
+                    // longer needed, so lift it.
                     if let TaskResult::Order {
                         ca,
                         result: Err(error),
@@ -211,8 +212,8 @@ impl TermState {
             OrderStep::Resume { .. } => None,
         };
         let mut staging_client = staging.and_then(|staging| self.client(staging).ok());
-        // An order may be tried at a staging CA first. An earlier account error may have blocked the staging client.
-        // `collect_results` unblocks only the production client, so unblock the staging client here.
+        // An order may be tried at a staging CA first. A client blocks all orders after an account-wide error, and
+        // `collect_results` lifts that block only for the production CA. Lift it for the staging CA here.
         if let Some(client) = &mut staging_client {
             client.resume_orders();
         }
@@ -234,7 +235,7 @@ impl TermState {
         });
     }
 
-    /// Starts `job` with the spec's settings for its CA, or with default settings if the spec no longer lists the CA.
+    /// Starts `job`. Uses the spec's settings for the job's CA, or default settings if the spec no longer lists it.
     fn spawn_maintenance(&mut self, job: MaintenanceJob, spec: &Spec, account: AcmeAccount) {
         let directory = job.directory(&account).to_owned();
         let mut issuers = spec.certificates.iter().flat_map(|order| &order.issuers);

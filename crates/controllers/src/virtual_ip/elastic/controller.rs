@@ -4,7 +4,9 @@
 //! - The *snapshot* is the state of the addresses in EC2. It is refreshed before every move. It is also refreshed
 //!   periodically, because users can move addresses too.
 //! - A *target* is a node's private IP, with which an address can be associated.
-//! - An address is *working* if clients may be reaching it. It is *stranded* if no node in service holds it.
+//! - A *move* takes two EC2 calls: it disassociates the address, and then associates it with the new target.
+//! - An address is *working* if it may currently be serving clients.
+//! - An address is *stranded* if it is not associated with a node in service.
 //! - A *dry run* is an EC2 call with `DryRun` set, which only tests the permission for a move.
 //! - The *fence* delays a move while another leader may be moving the same address, for example during a partition.
 //! - The *DNS leases* are ownership records in DNS that only one leader can hold. A leader without a quorum must hold
@@ -108,9 +110,11 @@ impl TermState {
     fn update_history(&mut self, nodes: &Nodes) {
         self.history.expire(Instant::now());
         for address in self.snapshot.addresses.values() {
-            // The history records failures per network interface. Clear the failure for the interface that now has the
-            // address, but only if the spec allows the current target. Otherwise the failure is still relevant: it may
-            // be a reverted move from the forbidden target to an allowed target on the same interface.
+            // The history records failures per network interface, and one interface can have several targets. Clear the
+            // failure of the interface that now has the address.
+            //
+            // Keep the failure if the spec forbids the current target. A move to an allowed target on the same
+            // interface may have failed and been reverted, and that failure is still relevant.
             if let Some(target) = self.snapshot.current_target(address)
                 && self.rules.allows(address, target)
             {
@@ -126,8 +130,8 @@ impl TermState {
         }
     }
 
-    /// Records that this leader has associated the address of `planned` with `to`. `None` means that the address was
-    /// left unassociated.
+    /// Records where this leader has put the address of `planned`. `to` is the new association and its target, or
+    /// `None` if the address was left unassociated.
     fn record_association(&mut self, planned: &Move, to: Option<(Association, PrivateAddress)>) {
         let id = &planned.address.id;
         let previous = planned.address.association.clone();
@@ -212,7 +216,7 @@ impl ElasticIpController {
         }
     }
 
-    /// Moves the state for `term` out of `self`, or creates it. Updates that state for the newest spec.
+    /// Takes the `TermState` of `term` out of `self`, or creates a new one. Loads the newest spec into that state.
     fn take_term_state(&mut self, term: Term) -> Result<TermState, String> {
         let term_state = self
             .term_state
@@ -274,7 +278,7 @@ impl ElasticIpController {
             .snapshot_read_at
             .is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
         let mut read_error = None;
-        // Never move an address based on a cached snapshot.
+        // Also refresh the snapshot if it suggests a move, because a move must never be based on cached data.
         if is_refresh_due || !term_state.planner(&nodes).moves().is_empty() {
             match self
                 .fetch_snapshot(term_state, &nodes, service_state.has_quorum)
@@ -361,7 +365,8 @@ impl ElasticIpController {
         let verified = self.verify_moves(term_state, planned).await;
         let has_rejected_move = verified.len() != planned_count;
 
-        // The view may still show a quorum during a new partition. Confirm the term with a quorum before every move.
+        // Just after a partition starts, the membership view may still show a quorum. The quorum must therefore confirm
+        // the term before every move.
         let is_quorum_confirmed = view_has_quorum
             && (verified.is_empty() || self.cluster.confirm_term(term_state.term).await);
         let now = Instant::now().into_std();
@@ -413,8 +418,10 @@ impl ElasticIpController {
         has_rejected_move || has_confirmation_failed || has_attempted_move
     }
 
-    /// Returns whether this leader may revert a failed move (I21). If the move was made with a quorum, the quorum must
-    /// confirm the term again. Otherwise this node must still be the leader and hold the DNS leases.
+    /// Returns whether this leader may revert a failed move (I21).
+    ///
+    /// - If the move was made with a quorum, a quorum must confirm the term again.
+    /// - If it was made without a quorum, this node must still be the leader and hold the DNS leases.
     async fn may_revert(&self, term: Term, had_quorum: bool) -> bool {
         if had_quorum {
             return self.cluster.confirm_term(term).await;
@@ -426,8 +433,8 @@ impl ElasticIpController {
     /// Tests `moves` with dry runs, and returns those that may proceed.
     ///
     /// - Moving a working address always needs a new, successful dry run, because a failed move would cut off clients.
-    /// - Any other move is a failover. A failover skips the dry run if an earlier dry run succeeded, or if the address
-    ///   is unassociated. Otherwise it proceeds unless IAM denies the dry run.
+    /// - Moving any other address is a failover. Only a permission error in the dry run stops a failover. The dry run
+    ///   is skipped if an earlier one succeeded, or if the address is unassociated.
     async fn verify_moves(&self, term_state: &mut TermState, moves: Vec<Move>) -> Vec<Move> {
         let history = &mut term_state.history;
         let (to_test, mut verified): (Vec<_>, Vec<_>) = moves.into_iter().partition(|planned| {
@@ -457,7 +464,8 @@ impl ElasticIpController {
         verified
     }
 
-    /// Runs the most overdue dry runs, so that a missing permission is reported before a failover needs it.
+    /// Runs background dry runs of possible future moves, so that a missing permission is reported before a failover
+    /// needs it. Each possible move is retested periodically, and the most overdue moves are tested first.
     async fn check_permissions(&self, term_state: &mut TermState, nodes: &Nodes) {
         let history = &term_state.history;
         let now = Instant::now();
@@ -523,7 +531,8 @@ impl ElasticIpController {
         });
         let stranded: Vec<_> = stranded.collect();
         let mut obstacles = planner.obstacles(&term_state.allocation_ids);
-        // The AWS failure becomes every address's obstacle if the snapshot is unreadable or no other obstacle is known.
+        // Report the AWS failure as the obstacle of every address in two cases: the snapshot could not be read, or the
+        // planner found no more specific obstacle.
         let affects_all_addresses = read_error.is_some() || obstacles.is_empty();
         if affects_all_addresses && let Some(error) = failure {
             let ids = term_state.allocation_ids.iter();

@@ -1,4 +1,7 @@
-//! Tests with unhealthy containers and failing Docker engines.
+//! Tests of the Docker discovery *source*, with unhealthy containers and failing Docker engines.
+//!
+//! The source emits *updates*, each with either a server list or an error. `fixture.add(N)` starts the container
+//! `server-N`, and `wait_for_servers` identifies that container by N.
 
 use hafleet_discovery::docker::{DockerEngine, DockerSource};
 use hafleet_discovery::source::SourceUpdate;
@@ -10,7 +13,7 @@ use crate::fixture::{Fixture, SETTINGS, start};
 use crate::fixtures::{DockerFixture, DockerProxy};
 use crate::watcher::{SourceWatcher, has_servers};
 
-/// Starts a source whose poll interval is so long that only events trigger updates.
+/// Starts a source whose poll interval is so long that only Docker events trigger updates.
 fn watch_events(fixture: &DockerFixture) -> SourceWatcher {
     SourceWatcher::spawn(fixture.source(NO_POLLING))
 }
@@ -118,7 +121,8 @@ async fn source_reports_each_network_and_skips_host_networking() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_stay_listed_until_the_crashed_engine_restarts() {
-    // Without Docker's live restore feature, the engine stops all containers when it restarts.
+    // Containers keep running after the engine crashes. Without Docker's live restore feature, the engine then stops
+    // all containers when it restarts.
     let Ok(mut fixture) = DockerFixture::without_live_restore().await else {
         return;
     };
@@ -173,7 +177,7 @@ fn server_count(update: &SourceUpdate) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_or_insecure_endpoint_is_an_error() {
+async fn missing_socket_or_remote_plain_tcp_is_an_error() {
     let temp_dir = TempDir::new().unwrap();
     for (engine, expected_in_error) in [
         (DockerEngine::Socket(temp_dir.path().join("none")), "none"),
@@ -222,7 +226,7 @@ async fn connects_over_loopback_tcp_or_with_valid_tls_credentials() {
         watcher.stop().await;
     }
 
-    // A missing key file is an error. So is a certificate file that contains a key.
+    // Two cases must fail: a missing key file, and a certificate file that contains a key instead of a certificate.
     let mut invalid_certificate = tls_engine_with_key("client.key");
     if let DockerEngine::Tls { certificate, .. } = &mut invalid_certificate {
         *certificate = file("server.key");

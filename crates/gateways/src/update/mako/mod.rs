@@ -4,8 +4,10 @@
 //! sandboxed engine runs the resulting Jinja template. Unsupported syntax fails with a line number and a suggestion.
 //!
 //! The translation preserves line numbers, so that the engine's errors point to the right line of the Mako template.
-//! For that reason, comments and other input that renders as nothing become empty `{% if true %}` blocks. In the
-//! generated tags, `{%+` and `+%}` stop the engine from trimming adjacent whitespace.
+//! Input without output, such as a comment, therefore becomes an empty `{% if true %}` block with as many lines.
+//!
+//! The engine normally trims the indentation before a `{% … %}` tag, and one newline after it. Writing `{%+` or `+%}`
+//! disables the trimming on that side.
 
 mod attributes;
 mod expression;
@@ -28,8 +30,9 @@ const CONTROL_KEYWORDS: [&str; 12] = [
 
 /// Returns whether `text` is a Mako template rather than a Jinja template or a plain HAProxy configuration.
 ///
-/// A control line such as `% for` always indicates Mako. `<%` and `${…}` indicate Mako only if the text has no Jinja
-/// tags. A `${…}` that looks like an environment variable does not count.
+/// - A control line such as `% for` always indicates Mako.
+/// - `<%` or a `${…}` expression indicates Mako if the text has no Jinja tags. HAProxy's environment variables, such as
+///   `${NAME}`, do not count as expressions.
 pub(super) fn is_mako(text: &str) -> bool {
     if text.lines().any(is_control_line) {
         return true;
@@ -165,8 +168,8 @@ impl<'a> Translator<'a> {
             .push_str(&format!("{{%+ if true{newlines} %}}{{% endif +%}}"));
     }
 
-    /// Translates a control line (`%`) or comment line (`##`), with its continuation lines. Returns `false` if the line
-    /// is ordinary text, which the caller must then translate.
+    /// Translates the next line if it is a control line (`%`) or comment line (`##`), including its continuation lines.
+    /// Returns whether it was such a line. Any other line is left for the caller to translate.
     fn consume_control_line(&mut self) -> Result<bool, String> {
         let trimmed = self.remaining_input.trim_start_matches([' ', '\t']);
         // `%%` is an escaped percent sign. Emit it here, and leave the rest of the line to the caller.
@@ -188,8 +191,8 @@ impl<'a> Translator<'a> {
             true => "{% if true %}{% endif %}".to_owned(),
             false => self.control_statement(&logical_line.replace("\\\n", " "))?,
         };
-        // To preserve line numbers, emit as many newlines as the input had. The engine trims only one newline after a
-        // `{% … %}` tag, so the other newlines go inside the tag, where they produce no output.
+        // To preserve line numbers, emit as many newlines as the input had. None of them may appear in the rendered
+        // text. One goes after the tag, where the engine trims it. The others go inside the tag.
         let newlines = logical_line.matches('\n').count();
         let (newlines_in_tag, newlines_after_tag) = (newlines.saturating_sub(1), newlines.min(1));
         self.output.push_str(tag.trim_end_matches(" %}"));
@@ -265,7 +268,8 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Checks that the statement `keyword`, such as `endif`, is directly inside an `expected` block, such as `if`.
+    /// Checks that the innermost open block is an `expected` block, such as `if`. `keyword` is the statement that needs
+    /// this block, such as `endif`.
     fn expect_open(&self, expected: &str, keyword: &str) -> Result<(), String> {
         match self.open_blocks.last() {
             Some(block) if block.keyword == expected => Ok(()),
@@ -394,7 +398,8 @@ impl<'a> Translator<'a> {
             self.advance(begin.len() + length + end.len());
             return Ok(());
         }
-        // Python code starts with `<%` and whitespace, or with `<%!`. Anything else is a named tag, such as `<%def>`.
+        // If whitespace or `!` follows the `<%`, the tag contains Python code. Otherwise it is a named tag, such as
+        // `<%def>`.
         let is_python = |rest: &str| rest.starts_with(|c: char| c.is_whitespace() || c == '!');
         let Some(inner) = rest.strip_prefix("<%").filter(|inner| is_python(inner)) else {
             let name = rest.split(['>', ' ', '\n']).next().unwrap_or_default();
@@ -426,7 +431,8 @@ impl<'a> Translator<'a> {
         else {
             return Err(unsupported());
         };
-        // In Jinja, an assignment inside a loop is lost after each iteration, so it cannot change an outer variable.
+        // Reject an assignment inside a loop to a variable from outside the loop. Unlike Mako, Jinja would discard the
+        // new value after each iteration.
         let enclosing_loop = self
             .open_blocks
             .iter()

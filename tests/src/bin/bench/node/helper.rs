@@ -1,8 +1,8 @@
 //! The helper process, which manages one HAProxy for a benchmark. It reads one JSON request per line from standard
 //! input, and writes each response to standard output.
 //!
-//! The helper runs in HAProxy's network namespace. A thread in that namespace would not suffice: `/proc` shows the
-//! network namespace of the process, not that of the calling thread.
+//! `Proxy` reads `/proc/net`, so it must run in HAProxy's network namespace. That needs a separate process, because
+//! `/proc/net` shows the namespace of the process, not that of the calling thread.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
@@ -134,7 +134,8 @@ impl HelperState {
         })
     }
 
-    /// Applies `spec`, and measures the time until `address` responds with `body`. The time includes planning.
+    /// Applies `spec`, and measures the time until an HTTP request to `address` returns `body`. That time includes
+    /// planning the change, but not rendering it.
     async fn apply_and_wait(
         &mut self,
         spec: &str,
@@ -164,8 +165,8 @@ impl HelperState {
         Ok(response)
     }
 
-    /// Serves `count` certificates, and replaces the first one `rounds` times. Measures the time from storing each
-    /// replacement until HAProxy has loaded it.
+    /// Starts HAProxy with `count` certificates, and then replaces the first certificate in each of `rounds` rounds.
+    /// Measures the time from storing each replacement until HAProxy has loaded it.
     async fn replace_certificates(&mut self, count: u32, rounds: u32) -> Result<HelperResponse> {
         let mut certificates = (0..count)
             .map(generate_certificate)
@@ -194,7 +195,8 @@ impl HelperState {
             let plan = proxy.plan_fast(&rendered).await?;
             let revision = Revision::new(Term(1), first_replacement_sequence + u64::from(round));
             let applied = proxy.execute(plan, &rendered, revision).await?;
-            // Skip round 0. It is slower, because the first plan after a reload has to query HAProxy's state.
+            // Round 0 is an extra warm-up round, and is not measured. It is slower, because the first plan for a new
+            // HAProxy process has to query that process's state.
             if round > 0 {
                 times.push(started.elapsed());
             }

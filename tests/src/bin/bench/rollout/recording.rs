@@ -3,7 +3,7 @@
 //! Each node gets 100 requests per second, which a Zipf distribution spreads over the backends. Backends have steady
 //! error rates from 0.1% to 15%. Three kinds of temporary *episodes* add noise:
 //!
-//! - *bursts*: one backend in five occasionally gets five times its usual traffic
+//! - *bursts*: every fifth backend occasionally gets five times its usual traffic
 //! - *incidents*: every ten minutes, one backend fails at least 20% of its requests
 //! - *scanners*: four times an hour, each node gets a misbehaving client
 
@@ -26,8 +26,8 @@ const STEADY_ERROR_RATIOS: [f64; 7] = [0.001, 0.01, 0.001, 0.15, 0.001, 0.03, 0.
 const BURST_PERIOD_SECS: f64 = 200.0;
 const INCIDENT_PERIOD_SECS: f64 = 600.0;
 const SCANNER_PERIOD_SECS: f64 = 900.0;
-// Episodes are drawn from numbered streams of random numbers. Incidents use stream 0, the scanner of node `n` uses
-// stream `n`, and the bursts of backend `i` use stream `100 + i`.
+// A *stream* is an independent series of episodes, and its number seeds the random generator. Incidents use stream 0.
+// The scanner of node `n` (counted from 1) uses stream `n`. The bursts of backend `i` use stream `100 + i`.
 const INCIDENT_STREAM: usize = 0;
 const FIRST_BURST_STREAM: usize = 100;
 
@@ -39,12 +39,12 @@ struct BackendTraffic {
 #[derive(Clone, Copy)]
 struct Scanner {
     rate: f64,
-    /// The index of the backend whose host name the scanner requests.
+    /// The N in the host name `bN.test` that the scanner requests. That host is routed to backend N.
     host: usize,
     path: &'static str,
 }
 
-/// For each second: its time, and the statistics page of each node.
+/// One sample per second. A sample is the time since the start, and each node's statistics as CSV.
 pub(super) type Recording = Vec<(Duration, Vec<String>)>;
 
 /// Returns a spec whose backends all point to one loopback frontend, which chooses the status by path.
@@ -76,8 +76,10 @@ frontends:
     )
 }
 
-/// Each `period` contains one episode of 5 to 60 seconds. If the time `seconds` falls within an episode of `stream`,
-/// returns a random generator for the episode's parameters. Every call during one episode yields the same numbers.
+/// Returns a random generator for the parameters of the episode that is active at the time `seconds`, if there is one.
+///
+/// `stream` has one episode in every `period` seconds, and each episode lasts 5 to 60 seconds. All calls during one
+/// episode return identical generators, so the episode's parameters stay constant.
 fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
     // The seed consists of the stream and the index of the current period, so it is constant within a period.
     let mut rng = StdRng::seed_from_u64(((stream as u64) << 32) + (seconds / period) as u64);
@@ -111,7 +113,8 @@ fn backend_traffic_at(seconds: f64) -> Vec<BackendTraffic> {
 
 fn scanner_at(node: usize, seconds: f64) -> Option<Scanner> {
     let mut rng = episode(node, SCANNER_PERIOD_SECS, seconds)?;
-    // The scanner requests either one of the ten busiest hosts, or the host number `BACKENDS`, which has no route.
+    // The scanner targets either one of the ten busiest backends or an unknown host. No backend has the index
+    // `BACKENDS`, so that index yields a host without a route.
     let host = [BACKENDS, rng.random_range(0..10)][rng.random_range(0..2)];
     Some(Scanner {
         rate: rng.random_range(1.0..20.0),
@@ -120,8 +123,9 @@ fn scanner_at(node: usize, seconds: f64) -> Option<Scanner> {
     })
 }
 
-/// Randomly decides whether a node gets a request in the current time slot, and returns its host index and path. Each
-/// second has [`SLOTS_PER_SECOND`] slots.
+/// Returns the host index and path of a node's request in the current time slot, or `None` for an empty slot.
+///
+/// Each second is divided into [`SLOTS_PER_SECOND`] time slots, and a node gets at most one request per slot.
 fn draw_request(
     scanner: Option<Scanner>,
     backends: &[BackendTraffic],
@@ -154,7 +158,7 @@ fn draw_path(backend: &BackendTraffic, rng: &mut StdRng) -> &'static str {
     }
 }
 
-/// Returns the request generator for [`Clients::start`]. It recomputes the rates of backends and scanners once per second.
+/// Returns the request generator for [`Clients::start`]. The generator recomputes the request rates once per second.
 fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
     // The second for which `backends` and `scanners` are valid. The initial -1 makes the first call compute them.
     let mut second = -1.0;

@@ -18,15 +18,15 @@ use crate::reloads::{ReloadCounter, sleep_for, to_f64};
 const RATE: u32 = 1_500;
 /// The duration of each latency measurement.
 const LOAD_DURATION: Duration = Duration::from_secs(10);
-/// How often [`added_latency`] repeats its comparison.
+/// The number of times that [`latency_increase`] compares the latency with and without spec changes.
 const RUNS: u32 = 5;
 const SMALL_SPEC_BACKENDS: u32 = 10;
 const LARGE_SPEC_BACKENDS: u32 = 1_000;
 const NO_NEW_SERVICES: Range<u32> = 0..0;
-/// [`added_latency`] numbers its services from here, to avoid the numbers of earlier services.
+/// The first service number that [`latency_increase`] uses. Earlier measurements use lower numbers.
 const FIRST_LATENCY_SERVICE: u32 = 2_000;
 
-/// Measures a small and a large spec. `scale` reduces the number of rounds in a quick run.
+/// Runs the measurements with a small and a large spec. `scale` reduces the number of rounds in a quick benchmark.
 pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (backends, percentile, limit_ms) in [
@@ -59,14 +59,16 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
 
         results.push(match backends {
             SMALL_SPEC_BACKENDS => service_churn(&fleet, &mut api, scale(100)),
-            _ => added_latency(&fleet, &mut api, backends),
+            _ => latency_increase(&fleet, &mut api, backends),
         });
     }
     results
 }
 
-/// Returns a spec with `backends` idle services, each with three unreachable servers. For each number N in
-/// `new_services`, the spec also has a service at `/new<N>/`.
+/// Returns a spec with two kinds of services:
+///
+/// - `backends` idle services, which only make the spec larger. Each has three unreachable servers.
+/// - A working service at the path `/new<N>/` for each number N in `new_services`.
 fn spec(fleet: &Fleet, backends: u32, new_services: Range<u32>) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n- name: web\n  binds: [{address: node, port: 8080}]\n  default_backend: app\n  routes:\n",
@@ -166,7 +168,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
 }
 
 /// Measures how much the p99.9 latency rises when one service is added per second. Reports the median of [`RUNS`] runs.
-fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measurement {
+fn latency_increase(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measurement {
     let mut next_service = FIRST_LATENCY_SERVICE;
     // Returns the p99.9 latency in milliseconds over `LOAD_DURATION`.
     let mut tail_latency = |has_changes: bool| {
@@ -182,15 +184,16 @@ fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measureme
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
 
-    let mut added_ms: Vec<_> = (0..RUNS)
+    let mut increases_ms: Vec<_> = (0..RUNS)
         .map(|_| {
             let latency_without_changes = tail_latency(false);
             (tail_latency(true) - latency_without_changes).max(0.0)
         })
         .collect();
-    added_ms.sort_by(f64::total_cmp);
+    increases_ms.sort_by(f64::total_cmp);
     let name =
         format!("added request latency at one new service per second, {backends} backends, p99.9");
-    let note = format!("median of {added_ms:.1?} ms");
-    Measurement::must_be_below(&name, added_ms[added_ms.len() / 2], "ms", 5.0).with_note(note)
+    let note = format!("median of {increases_ms:.1?} ms");
+    Measurement::must_be_below(&name, increases_ms[increases_ms.len() / 2], "ms", 5.0)
+        .with_note(note)
 }
