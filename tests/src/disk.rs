@@ -1,7 +1,9 @@
 //! Small file systems that tests can fill, make read-only, break or freeze.
 //!
-//! A disk is a tmpfs, or ext4 on a loop device if it must fail like a real disk. The functions identify a disk by the
-//! path of its mount point, so callers must spell that path identically in every call.
+//! A disk is normally a tmpfs. A disk that a test breaks or freezes is ext4 on a loop device instead.
+//!
+//! The functions identify a disk by the path of its mount point, so callers must spell that path identically in every
+//! call.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};

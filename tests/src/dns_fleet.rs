@@ -180,7 +180,8 @@ impl DnsFleet {
         );
     }
 
-    /// Returns the term and leader of the last write to [`DNS_NAME`], from its *ownership record* (a TXT record).
+    /// Returns the term and leader that last wrote [`DNS_NAME`]. Each write stores both in the name's *ownership
+    /// record*, a TXT record.
     pub fn owner(&self) -> (u64, String) {
         let ownership = self
             .service

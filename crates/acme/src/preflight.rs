@@ -39,8 +39,10 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub enum PreflightOutcome {
     /// Every name leads to this fleet.
     Confirmed,
-    /// No name failed, but some names were unreachable. For example, a fleet behind a router without hairpin NAT is
-    /// reachable only from outside. `digest` is a hash of the unreachable names and their addresses.
+    /// Some names were unreachable from this node, and all other names lead to this fleet. A CA may still reach them.
+    /// For example, a fleet behind a router without hairpin NAT is reachable only from outside.
+    ///
+    /// `digest` is a hash of the unreachable names and their addresses.
     Inconclusive { digest: String },
     /// Some names do not lead to this fleet. The message lists them.
     Failed(String),
@@ -123,8 +125,10 @@ struct Prober {
 }
 
 impl Prober {
-    /// Resolves and probes `name`. Returns the result and the probed addresses. The DNS cache may be stale. If the
-    /// probe does not reach the fleet, it is repeated with the authoritative name servers' addresses, if those differ.
+    /// Resolves and probes `name`. Returns the result and the probed addresses.
+    ///
+    /// If the probe does not reach the fleet, the cause may be a stale DNS cache. The name is then looked up at its
+    /// authoritative name servers. If they return different addresses, those addresses are probed instead.
     async fn check_name(&self, name: &str) -> (ProbeResult, BTreeSet<IpAddr>) {
         let Some(cached) = self.resolver.addresses(name).await else {
             return (ProbeResult::NoResponse, BTreeSet::new());

@@ -176,8 +176,8 @@ enum ExportError {
 fn is_permanent(status: &tonic::Status) -> bool {
     use tonic::Code;
     match status.code() {
-        // These codes are permanent only if the collector sent them. Transport errors have the same codes, but also
-        // have an `Error::source`.
+        // These codes are permanent only if the collector sent them. tonic also uses them for transport errors, which
+        // can be recognised by their `Error::source`.
         Code::Unknown | Code::Internal => std::error::Error::source(status).is_none(),
         Code::InvalidArgument
         | Code::NotFound
@@ -189,13 +189,13 @@ fn is_permanent(status: &tonic::Status) -> bool {
     }
 }
 
-/// Builds one span for one node's work on a revision, and a child span for each step. That work is `record.part`:
-/// either writing the revision as the leader, or applying it.
+/// Builds a span for `record.part`, and a child span for each of its steps. `record.part` is one node's share of a
+/// trace: the node either wrote the revision as the leader, or applied the revision.
 fn build_spans(record: &TraceRecord) -> Vec<Span> {
     let TraceRecord { revision, id, part } = record;
     let trace_id = id.to_bytes().to_vec();
     let is_root = part.work() == Work::Write;
-    // A span ID is the first 64 bits of a digest, so a retried export produces the same IDs.
+    // Derive span IDs from a digest instead of choosing them randomly, so that a retried export sends the same IDs.
     let span_id = |name: &str| {
         let text = format!("{id} {} {name}", part.node_id);
         let digits = Digest::of(text.as_bytes()).to_string();

@@ -88,7 +88,8 @@ async fn remove_cart(changes: &Changes, user: &str) -> WriteOutcome {
         .map(Response::into_inner)
 }
 
-/// Rolls back `shop/cart`. `expected_digest` is the precondition: `None` accepts any state, and "" expects no part.
+/// Rolls back `shop/cart`, provided that the part currently has `expected_digest`. An empty digest requires that the
+/// part does not exist. `None` skips this check.
 async fn roll_back_cart(
     changes: &Changes,
     user: &str,
@@ -131,7 +132,7 @@ async fn part_texts(changes: &Changes) -> Vec<String> {
     listed.parts.into_iter().map(|part| part.text).collect()
 }
 
-/// Returns the spec's text without the parts.
+/// Returns the text that admins write: the spec without the teams' parts.
 async fn admin_text(changes: &Changes) -> String {
     let response = specs::get(&changes.fleet, by("eve", Default::default())).await;
     response.unwrap().into_inner().spec
@@ -154,7 +155,7 @@ fn errors(written: WriteOutcome) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn former_members_and_outsiders_cannot_change_a_part() {
+async fn only_current_members_and_admins_can_change_a_part() {
     let (_node, changes) = start().await;
     apply_spec(&changes, proposal(SPEC.replace("[ada]", "[amy]")))
         .await
@@ -220,19 +221,19 @@ async fn part_rollback_restores_only_that_part() {
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_writes_keep_the_newest_parts() {
     let (_node, changes) = start().await;
-    let (first, stale_copy) = (revision(&changes), current_spec(&changes));
+    let (first, spec_before_part_change) = (revision(&changes), current_spec(&changes));
     apply_part(&changes, "ada", part("cart", 82)).await.unwrap();
 
     // The admin applies a copy of the spec from before the part change. The apply succeeds and keeps the new part.
     let stale = v1::ApplySpecRequest {
         expected_revision: first.clone(),
-        ..proposal(stale_copy.replace("name: web,", "name: web, maxconn: 77,"))
+        ..proposal(spec_before_part_change.replace("name: web,", "name: web, maxconn: 77,"))
     };
     apply_spec(&changes, stale).await.unwrap();
     assert_eq!(admin_text(&changes).await, changed_spec());
     assert_eq!(part_texts(&changes).await, [part("cart", 82)]);
 
-    // An edit cannot change a team's backend, and an edit of another backend keeps the parts.
+    // An admin cannot use `EditSpec` on a team's backend. Editing any other backend leaves the parts unchanged.
     let remove_server = |backend: &str| {
         let edits = vec![v1::SpecEdit {
             action: v1::spec_edit::Action::Remove.into(),
@@ -297,7 +298,7 @@ async fn expected_revision_stays_valid_after_a_part_change() {
     };
     set_port(8081).await.unwrap();
     assert_eq!(part_texts(&changes).await, [part("cart", 82)]);
-    // An admin's edit has now followed `first`. Unlike a part change, that edit invalidates the expected revision.
+    // The edit above changed the admin's text. Unlike the part change, it makes `first` an outdated expected revision.
     assert_eq!(set_port(8082).await.unwrap_err().code(), Code::Aborted);
 }
 
@@ -321,8 +322,8 @@ async fn grant_change_is_rejected_if_a_part_would_exceed_the_grant() {
     let rejected = errors(apply_spec(&changes, proposal(&narrowed)).await);
     assert!(rejected.starts_with("part shop/cart:4:"), "{rejected}");
 
-    // The narrowed spec is accepted if the request also moves the part's server into the new network. The part's key in
-    // `parts` must match the name in its text.
+    // The narrowed spec is accepted if the same request also moves the part's server into the new network. The request
+    // must list the part under its real name, `shop/cart`.
     let moved = part("cart", 81).replace("10.20.", "10.21.");
     let with_part = |name: &str| v1::ApplySpecRequest {
         parts: [(name.to_owned(), moved.clone())].into(),
@@ -344,7 +345,7 @@ async fn grant_change_is_rejected_if_a_part_would_exceed_the_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn part_change_during_a_canary_must_stay_within_the_candidates_grant() {
     let (_node, changes) = start().await;
-    // Start a canary whose candidate narrows the team's network.
+    // This request starts a rollout whose candidate narrows the team's network. The only node is the canary.
     let request = v1::StartRolloutRequest {
         spec: changed_spec().replace("10.20.0.0/16", "10.20.0.0/24"),
         node_ids: vec![changes.fleet.node.to_string()],
@@ -388,7 +389,8 @@ async fn part_change_during_a_canary_must_stay_within_the_candidates_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn part_change_is_rejected_during_a_last_wave() {
     let (_node, changes) = start().await;
-    // A single-node fleet has no canary. This apply starts the last wave, which is then monitored for 30 s.
+    // `apply` selects no canary in a single-node fleet. It goes straight to the last wave, which writes the spec and
+    // then monitors the fleet for 30 s.
     let monitored = format!("{}rollout: {{settle: 30s}}\n", changed_spec());
     apply_spec(&changes, proposal(monitored)).await.unwrap();
     let rejected = remove_cart(&changes, "ada").await.unwrap_err();

@@ -19,7 +19,7 @@ use hafleet_model::NodeId;
 pub(crate) const MAX_FULL_MESH_NODES: usize = 32;
 /// In a large fleet, a node has on average 8 to 16 neighbours, depending on the fleet size.
 const MAX_AVERAGE_NEIGHBOURS: u64 = 16;
-/// The fleet size above which each node opens proportionally fewer gossip exchanges.
+/// The largest fleet in which nodes start every scheduled gossip exchange. See [`gossip_sample_rate`].
 const MAX_FULL_GOSSIP_NODES: usize = 200;
 /// The number of eligible nodes with the lowest IDs that are hubs. The leader is always a hub too.
 const HUB_COUNT: usize = 3;
@@ -102,10 +102,10 @@ pub(crate) fn gossip_sample_rate(nodes: usize) -> f64 {
     f64::from(full) / f64::from(nodes)
 }
 
-/// Returns the `pair_hash` below which two nodes are neighbours. Hashes are uniform, so two nodes are neighbours with
-/// probability `MAX_AVERAGE_NEIGHBOURS / rounded_nodes`.
+/// Returns the `pair_hash` below which two nodes are neighbours, in a fleet of `nodes` nodes.
 ///
-/// Nodes may count slightly different fleet sizes. Rounding up to a power of two usually gives them the same threshold.
+/// The fleet size is first rounded up to a power of two, so that nodes with slightly different counts usually get the
+/// same threshold. Two nodes are then neighbours with probability `MAX_AVERAGE_NEIGHBOURS / rounded size`.
 fn neighbour_threshold(nodes: usize) -> u64 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     let rounded_nodes = nodes.checked_next_power_of_two().unwrap_or(u64::MAX);

@@ -3,8 +3,10 @@
 //! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
 //! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
 //!
-//! A node's *seeds* are the peer addresses in its `agent.toml`. A node is *new* until it founds a fleet together with
-//! most of its seeds, or a leader admits it. From then on it is an *admitted* member. New nodes are members too.
+//! A node's *seeds* are the peer addresses in its `agent.toml`.
+//!
+//! Each member is either *new* or *admitted*. A node starts as new. It becomes admitted when it founds a fleet together
+//! with most of its seeds, or when a leader admits it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -132,8 +134,8 @@ impl LeadershipStatus {
 pub struct View {
     /// All known nodes including this one, sorted by ID. Dead nodes remain until the fleet removes them.
     pub members: Vec<Member>,
-    /// While this node is new, the seeds that it has never reached. Each may be a node of an existing fleet, and so
-    /// counts as a dead member.
+    /// The seeds that this node has never reached. They are tracked while this node is new. Each of these seeds counts
+    /// as a dead member, because it may belong to an existing fleet.
     pub unreached_seeds: Vec<String>,
     /// Set if this node is new and too few of its seeds are live.
     pub seed_shortfall: Option<SeedShortfall>,
@@ -187,11 +189,14 @@ impl View {
         self.is_quorum(|member| nodes.contains(&member.report.id))
     }
 
-    /// Returns whether the selected members are a majority of all members, and at least half of the admitted members.
-    /// There is no quorum during a [`SeedShortfall`].
+    /// Returns whether the selected members form a quorum. All of these conditions must hold:
     ///
-    /// The second condition matters if new nodes join the minority side of a partition. They must not give that side a
-    /// quorum, because the other side does not know of them and still has a quorum of its own.
+    /// 1. There is no [`SeedShortfall`].
+    /// 2. The selected members are a majority of all members.
+    /// 3. They include at least half of the admitted members.
+    ///
+    /// Condition 3 matters if new nodes join the minority side of a partition. The majority side does not know of the
+    /// new nodes, and keeps its quorum. The new nodes must therefore not give the minority side a quorum too.
     fn is_quorum(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
         let selected = self.counted().filter(|member| is_selected(member)).count();
         let (selected_admitted, admitted) = self.count_admitted(is_selected);
@@ -222,13 +227,15 @@ impl View {
         self.is_quorum(|member| member.liveness.is_live())
     }
 
-    /// Returns whether the quorum is missing only because too many live members are new and not yet admitted.
+    /// Returns whether a majority is live, but there is no quorum because too few admitted members are live.
     pub fn lacks_established_quorum(&self) -> bool {
         self.seed_shortfall.is_none() && self.are_most_live() && !self.has_quorum()
     }
 
-    /// Returns the `(live, total)` node counts that explain a missing quorum. Normally these count the whole fleet. If
-    /// most of the fleet is live, they count the group that has too few live nodes: the seeds or the admitted members.
+    /// Returns the `(live, total)` node counts that explain a missing quorum.
+    ///
+    /// Normally these count the whole fleet. The quorum can also be missing although most of the fleet is live, because
+    /// too few seeds or too few admitted members are live. The counts then refer to that group.
     pub fn quorum_counts(&self) -> (usize, usize) {
         match &self.seed_shortfall {
             Some(shortfall) if self.are_most_live() => (
@@ -244,13 +251,13 @@ impl View {
 
     /// Returns whether `member` belongs to a different fleet. `local_fleet_id` is the ID in this node's documents.
     ///
-    /// Usually this just compares the fleet IDs. That does not work if the member has a fleet ID and this node has
-    /// none. A fleet gets its ID at its first unforced spec write, so this node may simply not have learned the ID yet.
-    /// In that case, the member is foreign only if both of these conditions hold:
+    /// Usually this just compares the fleet IDs. The comparison is inconclusive if the member has a fleet ID and this
+    /// node has none. A fleet gets its ID at its first unforced spec write, so the member may be in the same fleet and
+    /// merely ahead of this node. In that case, the member is foreign only if both of these conditions hold:
     ///
-    /// - A majority of the fleet *opposes* the member's fleet ID. Live nodes without a fleet ID oppose it. So do the
-    ///   live nodes with the most common fleet ID, unless the member has that ID too.
-    /// - Some live node without a fleet ID has a spec, which the member's documents could overwrite.
+    /// - A majority of the fleet *opposes* the member. A live node opposes the member if the node has no fleet ID. If
+    ///   the most common fleet ID is not the member's, the live nodes with that ID also oppose the member.
+    /// - Some live node without a fleet ID has a spec. The member's documents could overwrite that spec.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.fleet_id;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {
@@ -321,8 +328,8 @@ impl View {
         });
         let mut absent: Vec<_> = dead.chain(unreached).collect();
 
-        // A dead seed is usually already in `absent`, as a dead member. List the seeds separately only if most members
-        // are live, because the seeds are then the only reason for the missing quorum.
+        // A seed that was reached and then died is usually in `absent` already, as a dead member. Also list it as a
+        // seed if most members are live, because the seed shortfall is then the only reason for the missing quorum.
         if let Some(shortfall) = &self.seed_shortfall
             && self.are_most_live()
         {
@@ -383,7 +390,7 @@ pub(crate) struct PeerObservation {
     /// Whether to trust gossip even though the peer's port refuses connections. A refusal normally proves that the peer
     /// has exited, but a firewall can also cause it. This flag is set in two cases:
     ///
-    /// - The refusals have lasted for longer than gossip needs to detect an exit.
+    /// - The refusals have lasted so long that gossip would have detected an exit by now.
     /// - The peer is the leader, and another node can reach it.
     pub(crate) is_refusal_outweighed: bool,
     pub(crate) link: Option<LinkState>,
@@ -486,7 +493,7 @@ impl PeerObservation {
     }
 }
 
-/// Groups the live peers by their newest revision of each document: document → revision → peers. Revisions of other
+/// Returns, for each document, the live peers grouped by their newest revision of that document. Revisions of other
 /// fleets are excluded.
 pub(crate) fn held_by_peers(
     view: &View,

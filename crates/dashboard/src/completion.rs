@@ -50,8 +50,8 @@ struct Suggestion {
     help: String,
 }
 
-/// Handles `POST /spec/fits`, which returns suggestions. The form field `before` has the text before the cursor. The
-/// response is the JSON `[["fits", HTML]]`, where `fits` is the element ID of the suggestions panel.
+/// Handles `POST /spec/fits`, which returns the suggestions that fit at the cursor. The form field `before` has the
+/// text before the cursor. The response is the JSON `[[ID, HTML]]`: the suggestions panel's element ID and markup.
 pub(crate) async fn list(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let fields = Fields::parse(&body);
     let get_schema = |mut admin: v1::admin_client::AdminClient<_>| async move {
@@ -70,8 +70,8 @@ pub(crate) fn empty_panel() -> Markup {
     render_panel("", &[])
 }
 
-/// Renders the suggestions panel. `data-begun` holds the typed prefix. When the user chooses a suggestion, the browser
-/// replaces that prefix in the editor.
+/// Renders the suggestions panel. Each button's `data-begun` attribute holds the `prefix` that the user has typed. When
+/// the user chooses a suggestion, the browser replaces that prefix with the suggestion.
 fn render_panel(prefix: &str, suggestions: &[Suggestion]) -> Markup {
     html! {
         section.panel #fits aria-labelledby="fits-title" hidden[suggestions.is_empty()] {
@@ -91,7 +91,7 @@ fn complete(text: &str, schema: &Value) -> (String, Vec<Suggestion>) {
         return (String::new(), Vec::new());
     }
     let closing = closing_delimiters(text.lines().last().unwrap_or_default());
-    // Try to parse the partial word as a field name first, then as a value.
+    // First append a colon, so that the partial word parses as a field name. Then try the word as a value.
     for suffix in [":", ""] {
         let completed = format!("{text}{CURSOR_MARKER}{suffix}{closing}");
         let document = spec::parse_yaml(&completed, MAX_VALUES).ok();

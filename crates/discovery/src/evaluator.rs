@@ -5,7 +5,7 @@
 //!
 //! 1. If a source fails, the servers from its last response remain in use.
 //! 2. A backend keeps its *stored* servers (the servers in the current endpoints) until each of its sources has
-//!    responded. There is one exception: if a source is added beside the existing sources and fails, it is not awaited.
+//!    responded. As an exception, the backend does not wait for a failing source that was added beside existing ones.
 //! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
 //! 4. The [guard](crate::guard) defers a suspiciously large removal until repeated responses confirm it or an operator
 //!    approves it.
@@ -30,11 +30,13 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// A reserved name with two uses. In place of a backend name, it identifies the list of all services, which has its own
-/// removal guard. In `Endpoint::source`, it marks a server as an upstream.
+/// A reserved name with two uses:
+///
+/// - In place of a backend name, it identifies the list of all services. That list has its own removal guard.
+/// - In `Endpoint::source`, it marks a server as an upstream.
 pub const SERVICES: &str = "services";
 
-/// The start of a Docker source's name. The ID of the node that runs the containers follows.
+/// Each node has its own Docker source, whose name is this prefix followed by the node's ID.
 const DOCKER_SOURCE_PREFIX: &str = "docker ";
 
 /// The result of an evaluation: the new endpoints, and everything that was deferred or skipped.
@@ -156,8 +158,8 @@ impl Evaluator {
             self.evaluate_backend(inputs, &backend, &mut evaluation);
         }
 
-        // Just before a backend switches to discovery, the leader copies its static servers into the endpoints. The
-        // backend has no sources yet, so the loop above skipped it. Keep those copies.
+        // Just before a backend switches from static servers to discovery, the leader copies the static servers into
+        // the endpoints. Keep those copies. The loop above skipped such a backend, because it has no sources yet.
         let spec_backends = spec.backends.iter();
         for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
             let copies = static_server_copies(previous, backend);
@@ -232,8 +234,8 @@ impl Evaluator {
     ) -> Vec<Endpoint> {
         let guarded = backend.servers_to_guard(&discovered);
 
-        // Upstreams come from the etcd query for services, which has no `SourceBinding`. Add that query, so that only
-        // responses from etcd can confirm the removal of an upstream.
+        // The guard confirms a removal only after new responses to all `confirming_queries`. If the backend has
+        // upstreams, these must include the etcd query for services. That query has no `SourceBinding`, so add it here.
         let uses_upstreams = backend.bindings.is_empty()
             || guarded.iter().any(|endpoint| endpoint.source == SERVICES);
         let services_query = Query::for_services(inputs.spec).filter(|_| uses_upstreams);
@@ -344,13 +346,15 @@ impl<'a> BackendInputs<'a> {
         }
     }
 
-    /// Implements rule 2 of the module documentation. The rule has its exception so that a newly added, unreachable
-    /// Kubernetes cluster does not block the updates from a working cluster.
+    /// Returns whether the backend must keep its stored servers because some sources have not responded yet (rule 2).
+    ///
+    /// The backend does not wait if the pending sources were added beside existing sources and have all failed. For
+    /// example, a newly added Kubernetes cluster that is unreachable must not block updates from a working cluster.
     fn must_wait_for_sources(&self, desired: &DesiredServers) -> bool {
         if desired.pending_sources.is_empty() {
             return false;
         }
-        // If every stored server still has its source, the pending sources do not replace a working source.
+        // If every stored server's source is still configured, the pending sources are additions, not replacements.
         let pending_are_additions =
             !self.stored.is_empty() && self.stored_with_source.len() == self.stored.len();
         let may_ignore_pending = pending_are_additions && desired.all_pending_have_failed;
@@ -362,7 +366,8 @@ impl<'a> BackendInputs<'a> {
     fn servers_to_guard(&self, discovered: &[Endpoint]) -> Vec<Endpoint> {
         let all_sources_replaced = self.stored_with_source.is_empty();
         let mut guarded = if all_sources_replaced && discovered.is_empty() {
-            // The new sources would leave the backend empty, so protect the servers of the old sources.
+            // The spec has replaced all sources, and the new ones report no servers. Guard the old sources' servers, so
+            // that the backend does not become empty immediately.
             self.stored.clone()
         } else {
             self.stored_with_source.clone()
@@ -461,8 +466,8 @@ impl Evaluation {
         mapped.endpoints
     }
 
-    /// Records each server that has a loopback address although its source lacks `loopback: true`. Such a server can be
-    /// in the endpoints because older releases accepted it.
+    /// Records each server that has a loopback address although its source lacks `loopback: true`. Older releases
+    /// accepted such servers, so the endpoints may still contain some.
     fn record_loopback(
         &mut self,
         spec: &Spec,

@@ -7,7 +7,10 @@
 //! - The item is *flapping*: it keeps disappearing and reappearing.
 //!
 //! The item is then *kept* until an operator approves the removal, or until the item has been missing from enough
-//! consecutive polls. A *poll* is a round in which every source responds.
+//! consecutive polls.
+//!
+//! A *check* is any call of [`RemovalGuard::check`]. A check is also a *poll* if every source has responded since the
+//! previous poll.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -74,7 +77,7 @@ pub enum DeferralReason {
     Flapping,
 }
 
-/// The set of items that `max_shrink` is a percentage of. Removed items stay in this set until the interval ends, so
+/// The items against which `max_shrink` is measured. Removed items stay in the baseline until the interval ends, so
 /// several small removals within one interval add up.
 #[derive(Debug, Clone)]
 struct Baseline<K> {
@@ -91,7 +94,7 @@ pub struct RemovalGuard<K: Ord> {
     /// For each kept item, the number of consecutive polls from which it was missing.
     absent_polls: BTreeMap<K, u32>,
     last_counted_poll: Option<Instant>,
-    /// The times at which each missing item reappeared. Only times within the flap window are stored.
+    /// For each item, the times within the flap window at which it reappeared after being missing.
     reappearances: BTreeMap<K, VecDeque<Instant>>,
     /// The removal time of each recently removed item. If such an item returns, that counts as a reappearance.
     removed_at: BTreeMap<K, Instant>,
@@ -127,7 +130,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
     }
 
     /// Decides which missing items are kept. `current` holds the items in use, and `desired` holds the items that the
-    /// sources now report. Set `is_poll` if every source has responded since the last poll.
+    /// sources now report. `is_poll` specifies whether this check is a poll.
     pub fn check(
         &mut self,
         current: &BTreeSet<K>,
@@ -228,7 +231,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         for key in missing {
             match self.absent_polls.get_mut(key) {
                 Some(polls) => *polls += u32::from(is_counted),
-                // An item's first absence always counts, even outside a poll. Later absences count only in polls.
+                // The count starts at 1 even if this check is not a poll. After that, only polls increase it.
                 None => {
                     self.absent_polls.insert(key.clone(), 1);
                     self.last_counted_poll = Some(now);
@@ -261,8 +264,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         }
         let is_nothing_deferred = self.absent_polls.is_empty();
         if is_nothing_deferred && self.excessive_shrink_reason(desired).is_some() {
-            // A large removal has just been confirmed or approved. Reset the baseline, or else that removal would count
-            // toward `max_shrink` for the rest of the interval.
+            // A removal that exceeds `max_shrink` has just taken effect, after enough polls or an approval. Reset the
+            // baseline, so that this removal no longer counts toward `max_shrink`.
             self.start_interval(desired, now);
         }
     }

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::render::quote_word;
 
-/// The limit on evaluation steps. A template reaches it in under a second. Rendering 10,000 servers uses 5% of it.
+/// The limit on evaluation steps. A runaway template reaches the limit in under a second. Rendering 10,000 servers uses
+/// 5% of the limit.
 const MAX_STEPS: u64 = 10_000_000;
 
 /// The output limit in bytes.
@@ -46,8 +47,9 @@ pub struct CertificateFiles {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Expansion {
     pub text: String,
-    /// For each line of `text`, the 1-based line of the template that produced its line break. An expression such as a
-    /// macro call can insert several lines. All of those map to the expression's line.
+    /// Maps each line of `text` to a 1-based line of the template. If several template lines contribute to an output
+    /// line, the one that produced the line break counts. If an expression such as a macro call outputs several lines,
+    /// they all map to the expression's line.
     pub source_lines: Vec<usize>,
 }
 
@@ -160,15 +162,16 @@ impl From<Error> for TemplateError {
 /// inspects the memory address of each write:
 ///
 /// - Literal template text is a slice of `source`, so its address gives its offset, and thus its line.
-/// - A write from any other address is the value of an expression. The next literal text starts where the expression
-///   ends, so the expression is assigned the line on which that text starts.
+/// - A write from any other address is the value of an expression. Its line is unknown until the next literal text is
+///   written. That text directly follows the expression in `source`, so it starts on the expression's line.
 struct Output<'s> {
     source: &'s [u8],
     /// The offset of each line break in `source`.
     line_breaks: Vec<usize>,
     text: Vec<u8>,
     source_lines: Vec<usize>,
-    /// The number of lines that expressions have written since the last literal text. `source_lines` still lacks them.
+    /// The number of lines that expressions have written since the last literal text. These lines are not yet recorded
+    /// in `source_lines`.
     expression_lines: usize,
 }
 

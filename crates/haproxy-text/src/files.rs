@@ -37,7 +37,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// Returns whether a spec may include files of this kind. It may not if such files can contain secrets.
+    /// Returns whether a spec may include files of this kind. Kinds that can contain secrets are not allowed.
     pub fn is_allowed_in_spec(self) -> bool {
         matches!(self, Authority | FormatPage | List | Lua | Map | Page)
     }
@@ -88,7 +88,8 @@ const FILE_OPTIONS: [(&str, FileKind); 12] = [
 
 /// Returns the file references in `text`, in order.
 ///
-/// Virtual names such as `@system-ca` and `virt@hosts` are skipped. For `opt@hosts.map`, the file is `hosts.map`.
+/// Skips *virtual names*, which do not refer to a file on disk, such as `@system-ca` and `virt@hosts`. Strips the
+/// prefixes `opt@` and `file@`, so `opt@hosts.map` refers to `hosts.map`.
 pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
     let mut files = Vec::new();
     for (index, line) in text.lines().enumerate() {
@@ -212,13 +213,13 @@ fn scan_acls<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
         .iter()
         .skip(if is_named_acl { 3 } else { 0 })
         .peekable();
-    // Whether the next word is in the flag list that follows a sample fetch.
+    // Whether the next word can be an ACL flag, such as `-f`. Flags come between the sample fetch and the patterns.
     let mut in_flags = is_named_acl;
     let mut kind = List;
     while let Some(word) = rest.next() {
         match *word {
             "{" | "!{" => {
-                // Skip the sample fetch.
+                // An anonymous ACL starts here. Skip its sample fetch.
                 rest.next();
                 (in_flags, kind) = (true, List);
             }

@@ -52,7 +52,7 @@ fn parse_recipient(text: &str) -> Option<Box<dyn Recipient>> {
 /// Returns `None` if `recipient` is a low-order point. Such a point is never a real public key, and encrypting to it
 /// makes the `age` crate panic.
 fn check_key_agreement(recipient: &x25519::Recipient) -> Option<()> {
-    // Decode the raw public key from its Bech32 text, and try a key agreement. The agreement fails for such a point.
+    // A key agreement with a low-order point fails. Decode the raw public key from its Bech32 text, and try one.
     let text = recipient.to_string();
     let symbols = text.get("age1".len()..text.len().checked_sub(BECH32_CHECKSUM_LEN)?)?;
     let mut bech32 = data_encoding::Specification::new();

@@ -4,9 +4,9 @@
 //! and `spiffe://<fleet>/person/<role>/<name>` for a user. Parsing is strict: it rejects a port, user info, a query,
 //! and empty or extra segments.
 //!
-//! A *temporary* certificate must never be renewed. Its URI has `temporary` in place of `person`, so agents before
-//! 0.4.0 reject it. The marker is not an X.509 extension, because those agents would ignore an extension and renew the
-//! certificate.
+//! A user who signs in gets a *temporary* certificate, which must never be renewed. Its SPIFFE ID has the marker
+//! `temporary` in place of `person`. Agents before 0.4.0 cannot parse that ID, so they reject the certificate. An X.509
+//! extension would not work as the marker, because those agents would ignore it and renew the certificate.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,8 @@
 //! The policy for server addresses that come from discovery or an API rather than from a user's spec.
 //!
-//! Some services, such as the agent, trust every connection from a node's address. HAProxy connects from such an
-//! address. If one of these services became a backend server, it would trust every client that HAProxy forwards to it.
+//! Some services, such as the agent, trust every connection from a node's address. HAProxy's connections to backend
+//! servers also come from a node's address. Such a service must therefore not become a backend server, or it would
+//! trust every client that HAProxy forwards to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -61,8 +62,10 @@ impl AgentPorts {
         sockets.into_iter().collect()
     }
 
-    /// Returns the node whose agent a connection to `socket` could reach. For a loopback address, returns an arbitrary
-    /// node that listens on the port, because each HAProxy would connect to its own machine.
+    /// Returns the node whose agent listens on `socket`.
+    ///
+    /// With a loopback address, each HAProxy would connect to its own machine. Such an address therefore matches any
+    /// node whose agent uses the port, and one of those nodes is returned.
     pub fn node_at(&self, socket: SocketAddr) -> Option<&NodeId> {
         let nodes = self.0.get(&socket.port())?;
         let address = canonical_ip(socket.ip());
@@ -205,8 +208,9 @@ fn reserved_kind(address: IpAddr) -> Option<&'static str> {
 }
 
 /// Returns the IPv4 address that `address` embeds, or else `address` itself. This keeps IPv6 forms of an IPv4 address
-/// from bypassing the policy. The forms are mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) and 6to4
-/// (RFC 3056).
+/// from bypassing the policy.
+///
+/// The recognised forms are IPv4-mapped (RFC 4291), IPv4-translated (RFC 2765), NAT64 (RFC 6052) and 6to4 (RFC 3056).
 pub(crate) fn canonical_ip(address: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = address else {
         return address;

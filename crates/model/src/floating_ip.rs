@@ -2,7 +2,8 @@
 //! the nodes that would take over are its *standbys*.
 //!
 //! [`plan`] spreads the addresses evenly, so that the nodes' address counts differ by at most one. An address leaves a
-//! healthy holder only to restore that balance. A fleet with a single address therefore has no automatic failback.
+//! healthy holder only to restore that balance. For example, a fleet's only address does not move back when its former
+//! holder recovers.
 
 mod fence;
 
@@ -46,7 +47,8 @@ pub struct FailoverOrder {
 }
 
 impl FailoverOrder {
-    /// The maximum length of `nodes`. Each position in the list needs its own failover priority, and there are four.
+    /// The maximum length of `nodes`. Each node in the list needs a distinct failover priority, and only four
+    /// priorities are available.
     pub const MAX_NODES: usize = 4;
 
     fn unchanged() -> Self {
@@ -83,8 +85,8 @@ impl fmt::Display for MoveReason {
 
 /// Computes the failover order of each address, given the current `holders`.
 ///
-/// Each standby is the holder that this function would choose if all earlier nodes in the order failed. After a
-/// failover, the next plan therefore leaves the address on that standby.
+/// The first standby is the node that this function would choose if the holder failed. The second standby is its choice
+/// if both of those failed, and so on. After a real failover, the next plan therefore leaves the address where it is.
 pub fn plan<A: Ord + Clone>(
     hosts: &BTreeMap<NodeId, FailoverHost<A>>,
     holders: &BTreeMap<A, NodeId>,
@@ -135,7 +137,8 @@ fn move_reason<A: Ord>(
 /// An *assignment*: the holder of each address.
 type Holders<A> = BTreeMap<A, NodeId>;
 
-/// Assignments, cached by the set of failed nodes. Finding the standbys simulates the same failures for many addresses.
+/// Assignments, cached by the set of failed nodes. Standbys are found by simulating node failures, and many addresses
+/// need the same simulation.
 struct AssignmentCache<'h, A> {
     hosts: &'h BTreeMap<NodeId, FailoverHost<A>>,
     by_failed_nodes: BTreeMap<BTreeSet<NodeId>, Holders<A>>,
@@ -158,8 +161,10 @@ impl<A: Ord + Clone> AssignmentCache<'_, A> {
         nodes
     }
 
-    /// Returns the assignment that follows `holders` if the `failed` nodes are excluded. The cache key is `failed`
-    /// alone, so a later call with the same `failed` ignores `holders`.
+    /// Returns the new assignment after the `failed` nodes fail, starting from the assignment `holders`.
+    ///
+    /// The result is cached by `failed` alone. A later call with the same `failed` gets the same result, even if its
+    /// `holders` differ.
     fn excluding(&mut self, failed: &BTreeSet<NodeId>, holders: &Holders<A>) -> Holders<A> {
         if let Some(cached) = self.by_failed_nodes.get(failed) {
             return cached.clone();
@@ -232,8 +237,10 @@ impl<'h, A: Ord + Clone> Assigner<'h, A> {
         *self.held_counts.entry(node).or_default() += 1;
     }
 
-    /// Returns the nodes that can take `address` and are below their capacity. `Failing` nodes are considered only if
-    /// the address is assignable to no `InService` node. If the `InService` nodes are merely full, the result is empty.
+    /// Returns the nodes that can take `address` and are below their capacity.
+    ///
+    /// If the address is assignable to any `InService` node, only `InService` nodes are considered, even if they are
+    /// all full. Otherwise `Failing` nodes are considered.
     fn available_hosts(&self, address: &A) -> Vec<&'h NodeId> {
         let eligible = self.hosts.iter().filter(|(id, host)| {
             !self.failed.contains(*id)

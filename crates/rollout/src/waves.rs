@@ -35,11 +35,13 @@ impl Scope {
     /// busy if its request rate on this node exceeds a quarter of its highest rate on any node. A passive node that
     /// gets only health probes therefore scores nothing.
     ///
-    /// The weights depend on n, the number of proxies, so that one proxy outweighs all proxies of the next lower class:
+    /// With n proxies in total, the weight of a proxy is:
     ///
-    /// - n² for a proxy that was changed, was removed or lost a route;
-    /// - n for any other proxy that the change affects;
-    /// - 1 for an unaffected proxy.
+    /// - n² if the change modifies or removes the proxy, or takes a route away from it;
+    /// - n if the change affects the proxy in another way;
+    /// - 1 if the proxy is unaffected.
+    ///
+    /// One proxy therefore outweighs all proxies of the next lower weight together.
     pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
         let mut max_rate_by_proxy = BTreeMap::new();
         for (proxy, baseline) in baselines.values().flat_map(|baseline| &baseline.proxies) {
@@ -74,7 +76,8 @@ pub enum NextWave {
     All,
 }
 
-/// Returns the next wave, starting at index `from`. Skips waves that would add no node to the `current` canaries.
+/// Returns the first wave, at index `from` or later, that adds a node to the `current` canaries.
+///
 /// The last wave is always [`NextWave::All`]. In every earlier wave, at least one node keeps the old spec.
 pub fn next_wave(
     waves: &[Wave],
@@ -88,7 +91,8 @@ pub fn next_wave(
         .collect();
     for (index, wave) in waves.iter().enumerate().take(last_index).skip(from) {
         let mut nodes = grow_to_wave(wave, &current, eligible);
-        // If the wave would cover every node, keep the lowest-ranked added node on the old spec for comparison.
+        // The canaries need another node to be compared with. If the wave would include every node, leave out the
+        // lowest-ranked node that is not a canary yet.
         if nodes.len() >= eligible.len()
             && let Some(worst) = worst_unselected(eligible, &current)
         {
@@ -164,7 +168,7 @@ fn worst_unselected<'a>(
 mod tests {
     use super::*;
 
-    /// Returns lb1 to lbN. lb1 is the leader, and only lb5 runs another HAProxy version.
+    /// Returns nodes named lb1, lb2 and so on. The leader is lb1, and only lb5 runs a different HAProxy version.
     fn fleet(nodes: usize) -> Vec<EligibleNode> {
         let eligible = |number| EligibleNode {
             node: NodeId::new(format!("lb{number}")).unwrap(),

@@ -1,8 +1,8 @@
 //! The leader's decisions about one DNS name. Calls the pure logic of `hafleet-dns` in the same order as the real
 //! agent, but without backoff or rate limits.
 //!
-//! The name's *ownership record* identifies the leader that wrote last. That leader holds a *lease* on the name, and
-//! extends the lease by rewriting the record.
+//! Besides its address records, the name has an *ownership record*, which identifies the leader that wrote last. That
+//! leader holds a *lease* on the name, and renews the lease by rewriting the ownership record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,7 +54,7 @@ pub(crate) struct Publication {
 }
 
 impl Publication {
-    /// Returns whether the last read showed this leader's own ownership record.
+    /// Returns whether this leader held the lease when it last read the zone.
     pub(crate) fn is_held(&self) -> bool {
         self.is_held
     }
@@ -131,14 +131,13 @@ impl Publication {
             return DnsDecision::NoChange;
         };
 
-        // If no DNS record changes, the lease holder writes only to renew its lease. Renewal is due if either the
-        // ownership record's last change or this leader's last write is at least one renewal interval ago.
+        // If the address records are up to date, the lease holder writes only when its lease is due for renewal. The
+        // lease's age is the longer of two times: since the ownership record changed, and since this leader last wrote.
         let time_since_renewal = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
         if changes.is_empty() && self.is_held && time_since_renewal < renewal_interval(LEASE) {
             return DnsDecision::NoChange;
         }
 
-        // `with_fence` adds the new ownership record, and makes the batch fail if the old record has changed (I9).
         self.last_write_at = now;
         let next_ownership = match &current.ownership {
             Some(ownership) => ownership.successor(term, &local_id, nonce),
@@ -151,12 +150,16 @@ impl Publication {
                 ca_fingerprint: Some(ROOT_CA.to_owned()),
             },
         };
+        // `with_fence` adds `next_ownership` to the batch. The batch fails if another leader has replaced the ownership
+        // record since this leader read it (I9).
         DnsDecision::Write(with_fence(NAME, &current, changes, &next_ownership).changes)
     }
 }
 
-/// If a rival leader owns the name, returns the term that this leader must exceed. That is the rival's term, or the
-/// next term if both leaders have the same one. Only a higher term breaks such a tie.
+/// Returns the term that this leader must exceed if a rival leader owns the name.
+///
+/// Normally that is the rival's term. If both leaders have the same term, the rival is treated as having the next term.
+/// This leader then claims a new term, which breaks the tie.
 fn superseding_term(lease: &Lease, local_term: Term) -> Option<Term> {
     match lease {
         Lease::Superseded { term, .. } => Some(*term),

@@ -33,8 +33,8 @@ pub struct WriteResult {
 impl WriteResult {
     /// Returns the result for a write request whose content equals the `current` revision.
     ///
-    /// Writes nothing if a quorum is known to have stored `current`. Otherwise a fork could still replace `current`, so
-    /// this function commits the same content as a new revision by `author`.
+    /// Normally a quorum has already stored `current`, and nothing is written. If that cannot be confirmed, a fork
+    /// could still replace `current`. This function then commits the same content as a new revision by `author`.
     pub async fn confirm_existing(cluster: &Cluster, current: &Document, author: &str) -> Self {
         let confirmed = cluster
             .ensure_committed(current, author, CONFIRM_TIMEOUT)
@@ -164,8 +164,8 @@ pub fn describe_role(role: &Role) -> String {
 pub fn write_failure(error: WriteError) -> Failure {
     let message = with_causes(&error);
     match error {
-        // Nothing was written, so a retry is safe. `NoLeader` is used because it makes the caller retry. A failed
-        // `Expect::Absent` means that a concurrent write created the document's first revision.
+        // In these three cases nothing was written, so a retry is safe. They all map to `NoLeader`, because callers
+        // retry on that failure. In the third case, a concurrent write has created the document's first revision.
         WriteError::NotLeader { .. }
         | WriteError::Superseded
         | WriteError::PreconditionFailed {

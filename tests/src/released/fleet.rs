@@ -52,8 +52,8 @@ impl RestoredFleet {
     pub fn start(release: &Release, now: Timestamp) -> Self {
         let scratch = ScratchDir::new();
         let fleet_dir = scratch.directory("fleet");
-        // Omit HAProxy's certificates and keepalived's configuration, so that the agents must regenerate them from
-        // their stores.
+        // Do not unpack HAProxy's certificates or keepalived's configuration. This forces each agent to regenerate
+        // those files from its store.
         let status = Command::new("tar")
             .args([
                 "--no-same-owner",
@@ -243,7 +243,8 @@ impl Drop for RestoredFleet {
     }
 }
 
-/// Adds an interface in 192.0.2.0/24 to `namespace`. The fleet of [`Release::extended`] has a VIP in that subnet.
+/// Adds an interface in 192.0.2.0/24 to `namespace`. Some archived fleets have a VIP in that subnet (see
+/// [`Release::extended`]).
 pub fn add_vip_subnet(namespace: &Namespace) {
     for arguments in [
         "link add eth0 up type veth peer name peer0",

@@ -55,7 +55,8 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let create_token =
         |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &create_token(&bob), "n8").expect_code(0);
-    // Create three unused join tokens. Revoking `bob` must cancel his two tokens, but not the token of `ada`.
+    // Create three unused join tokens. `bob` gets one from node 1 and one from node 2, and `ada` gets the third.
+    // Revoking `bob` must cancel only his two tokens.
     let (token_from_node_1, token_from_node_2) = (
         create_token(&fleet.client_as("bob", &[1])),
         create_token(&bob),
@@ -167,7 +168,8 @@ fn restarted_node_rejects_an_admin_revoked_during_its_downtime() {
     let eve = fleet.client_as("eve", &[3]);
     std::thread::scope(|scope| {
         scope.spawn(|| fleet.restart_agent(3));
-        // Retry without a delay, to hit the brief interval before the restarted node has fetched the revocation list.
+        // `eve` must never succeed, even just after the restart, when node 3 has not yet fetched the revocation list.
+        // Retry without a delay, so that some attempts fall in that brief window.
         let deadline = std::time::Instant::now() + FLEET_TIMEOUT;
         loop {
             let attempt = issue_user(&fleet, &eve, "backdoor", &["--role", "admin"]);
@@ -188,7 +190,7 @@ fn temporary_access_cannot_be_extended() {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.create_intermediate_ca();
     let (ada, guest) = (fleet.client(), fleet.client_as("guest", &[1]));
-    // Unlike `--expires-in`, `--valid-for` does not limit access. It only shortens a certificate, which can be renewed.
+    // `--valid-for` does not make access temporary. It shortens the certificate's lifetime, but still allows renewal.
     let renewable_certificate =
         issue_user(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
     assert!(
@@ -219,7 +221,8 @@ fn temporary_access_cannot_be_extended() {
         .run(&["pki", "token", "create"])
         .expect_failure(EXIT_REFUSED, &["cannot create join tokens"]);
 
-    // `contractor` can grant access that ends before its own. That access expires even while it is in use.
+    // `contractor` can grant access that ends before the contractor's own access. The guest's access then expires,
+    // although the guest keeps using it.
     let issued = issue_user(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
     assert!(issued.stdout.contains("access ends at"), "{issued}");
     guest.run(&["nodes"]).expect_code(0);

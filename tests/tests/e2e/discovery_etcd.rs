@@ -12,8 +12,8 @@ use hafleet_tests::etcd::Etcd;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::server_list::spec_with_source;
 
-/// Returns whether a source skipped an invalid entry. In the API, `left_out` lists the skipped entries, and the field
-/// `what` is an entry's name.
+/// Returns whether a discovery source skipped an invalid entry. The API lists such entries in `left_out`, with each
+/// entry's name in `what`.
 fn has_skipped_entry(sources: &v1::ListSourcesResponse) -> bool {
     sources
         .sources
@@ -91,7 +91,7 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     let fleet = Fleet::builder().start();
     let etcd = start_etcd(&fleet);
     let servers = fleet.start_servers(8101..8103);
-    // The service matches on the path, because the test's requests have only the node's address in their `Host` header.
+    // Route to the service by path prefix (`url_beg`), because the test's requests have no host name to match.
     etcd.put("/haproxy/services/shop/url_beg", "/");
     etcd.put("/haproxy/services/shop/port", "8101");
     etcd.put(
@@ -101,7 +101,7 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     let revision = fleet.apply(1, &services_spec(&etcd));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..1]);
 
-    // Another process on node 2 uses the port of a new service. The node skips that port and reports the conflict.
+    // Occupy port 9000 on node 2, then add a TCP service on that port. Node 2 skips the port and reports the conflict.
     let node_address = fleet.node(2).address();
     let listener = fleet
         .node(2)

@@ -1,5 +1,6 @@
-//! Tests of the intermediate CA, which lets any node admit new nodes, and issue or revoke certificates. Commands and
-//! the API also call this CA the `issuer`. `--authority` is the directory of the root CA.
+//! Tests of the intermediate CA. With that CA, any node can admit new nodes, and can issue and revoke certificates.
+//!
+//! In commands and in the API, `issuer` means the intermediate CA. `--authority` gives the directory of the root CA.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -32,7 +33,7 @@ fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
     })
 }
 
-fn assert_no_token_while_join_port_is_taken(fleet: &Fleet) {
+fn assert_token_command_fails_if_join_port_is_in_use(fleet: &Fleet) {
     let address = fleet.node(3).address();
     let port_holder = (fleet.node(3).namespace()).run(|| TcpListener::bind((address, JOIN_PORT)));
     let rejected = fleet.client_for(3).run(&["node", "token", "n4"]);
@@ -68,7 +69,7 @@ fn any_node_issues_and_revokes_certificates() {
     let repeated = run_with_root_ca(&fleet, &["issuer"]);
     assert!(repeated.stdout.contains("already"), "{repeated}");
 
-    assert_no_token_while_join_port_is_taken(&fleet);
+    assert_token_command_fails_if_join_port_is_in_use(&fleet);
 
     // A node joins with a token from n3, which received the intermediate CA only by replication.
     let token = fleet.client_for(3).run(&["node", "token", "n4"]);
@@ -106,7 +107,7 @@ fn any_node_issues_and_revokes_certificates() {
     let forwarded = fleet.client_as("bob", &[4]).run(&["node", "reload", "n1"]);
     forwarded.expect_code(0);
 
-    // Declining the prompt revokes nothing. After the actual revocation on n3, the other nodes reject bob too.
+    // Declining the prompt revokes nothing. Then revoke bob through n3, and check that other nodes reject him too.
     let revoke = ["pki", "revoke", "--person", "bob"];
     let warning = "the certificates of bob will be revoked permanently";
     let exit_code =
@@ -134,8 +135,8 @@ fn any_node_issues_and_revokes_certificates() {
         assert_eq!(exit_code, Some(EXIT_REFUSED), "{args:?}");
     }
 
-    // carol revokes n2, which replaces the intermediate CA. Her own admin certificate comes from the old CA, but she
-    // must keep her access.
+    // The admin carol revokes n2, which replaces the intermediate CA. The old intermediate CA issued her certificate,
+    // but she must keep her access.
     let carol = fleet.ca().directory().with_file_name("carol");
     let args = ["pki", "issue", "--person", "carol", "--role", "admin"];
     let issued = fleet
@@ -178,8 +179,9 @@ fn late_joiner_promptly_rejects_a_revoked_user() {
     run(&[&issue[..], &["--out", path_str(&bob)]].concat());
     run(&["pki", "revoke", "--person", "bob"]);
 
-    // n3 must load the intermediate CA to learn of the revocation. It receives the encrypted CA first, and the key that
-    // decrypts it later. n3 must load the CA as soon as that key arrives, not at its next periodic check 60 s later.
+    // n3 learns of the revocation only when it loads the intermediate CA. It receives the encrypted CA first, and the
+    // decryption key later. n3 must load the CA as soon as the key arrives. Its next periodic check is 60 s away, which
+    // would exceed the timeout below.
     fleet.node(3).start_agent();
     wait_until("n3 rejects bob", Duration::from_secs(30), || {
         let output = fleet.client_as("bob", &[3]).run(&["nodes"]);
@@ -189,7 +191,7 @@ fn late_joiner_promptly_rejects_a_revoked_user() {
 
 #[test]
 #[ignore = "needs root"]
-fn intermediate_ca_from_init_is_not_replaced_without_an_agent() {
+fn intermediate_ca_saved_by_init_is_kept_while_no_agent_runs() {
     let site = Site::new();
     let Some(machine) = site.boot_with_services(1, &[]) else {
         return;

@@ -40,7 +40,7 @@ fn member_plans_applies_removes_and_rolls_back_a_part() {
     let (shop, blog) = (fleet.member_of("shop"), fleet.member_of("blog"));
     let (old_part, new_part) = (cart.part(&fleet, 8101), cart.part(&fleet, 8102));
 
-    // A member applies and plans a part, but cannot use the host of another team.
+    // A member applies and plans a part, but cannot route a host name that is granted to another team.
     let first_revision = expect_committed(&shop.apply(&old_part, &["--wait", "30s"]));
     assert!(cart.is_served(&fleet, 8101));
     let file = fleet.scratch().file("cart.yaml", &new_part);
@@ -102,9 +102,11 @@ fn failed_part_is_rolled_back_unless_already_replaced() {
         (fleet.status_of(1)).is_ok_and(|status| status.problems.iter().all(is_unrelated_to_cart))
     });
 
-    // With `--rollback-on-failure`, `command` keeps running while it watches the slow health check. Two changes arrive
-    // during that time. First `blog` applies a broken part, which must not affect `command`. Then `shop` replaces its
-    // own part with a broken one. `command` must report that failure, but must not roll back the newer part.
+    // `command` applies a healthy part, and then watches its health check for a long time because of the 20 s interval.
+    // Two changes arrive meanwhile:
+    // 1. `blog` applies a broken part. That must not affect `command`.
+    // 2. `shop` replaces the healthy part with `broken`. `command` must report the outage. It must not roll back,
+    //    because the stored part is no longer the part that it applied.
     let slowly_checked_part = with_health_check(&cart.part(&fleet, 8102), "20s");
     thread::scope(|scope| {
         let command = scope.spawn(|| shop.apply(&slowly_checked_part, &ROLLBACK_ON_FAILURE));
@@ -126,15 +128,16 @@ fn outage_that_a_stalled_agent_reports_late_is_rolled_back() {
     fleet.apply_and_wait(1, &fleet.spec_with_teams("first", &["shop"]));
     let cart = Service::new("shop", "cart");
     let _server = fleet.start_servers([8101]);
-    // Stall a follower other than n1. The command connects to n1, so it would notice a stall there.
+    // Choose the follower whose agent will be stalled (suspended). Avoid n1, because the command connects to n1.
     let stalled = fleet.all_except(&[1, fleet.wait_leader()])[0];
     let shop = fleet.member_of("shop");
     let part = with_health_check(&cart.part(&fleet, 8101), "200ms");
     thread::scope(|scope| {
         let command = scope.spawn(|| shop.apply(&part, &ROLLBACK_ON_FAILURE));
         cart.wait_served(&fleet, 8101);
-        // The command watches the health checks for 2.6 s. The agent stalls from 0.7 s to 3.3 s, so it can report the
-        // outage only after that period. The command must wait for that report.
+        // The command watches the health checks for 2.6 s: three checks at 200 ms, plus 2 s for the agents to report.
+        // The agent stalls from 0.7 s to 3.3 s, so its report of the outage arrives after the watch has ended. The
+        // command must still wait for that report.
         thread::sleep(Duration::from_millis(700));
         fleet.suspend_agent(stalled);
         // Make the backend server unreachable from the stalled node only.
@@ -150,7 +153,8 @@ fn outage_that_a_stalled_agent_reports_late_is_rolled_back() {
 #[ignore = "needs root"]
 fn failed_part_does_not_roll_back_a_concurrent_spec_change() {
     let (fleet, cart, _) = start_fleet();
-    // Responses also carry `interval` in a header, so that `wait_served` can tell the two specs apart.
+    // Returns a spec with an extra backend that is health-checked at `interval`. The spec also puts `interval` in a
+    // response header, so that `wait_served` can tell which spec is running.
     let spec = |interval: &str| {
         let address = fleet.outside_address();
         let backend = format!(
@@ -165,7 +169,8 @@ fn failed_part_does_not_roll_back_a_concurrent_spec_change() {
     let (admin, shop) = (fleet.client(), fleet.member_of("shop"));
     fleet.apply_and_wait(1, &spec("1s"));
     thread::scope(|scope| {
-        // The admin's command watches the changed health check for 8 s. The broken part is applied during that time.
+        // The admin's command watches the changed health check for 8 s. `shop` applies a broken part during that time.
+        // The admin's command must still succeed.
         let command = scope.spawn(|| admin.apply(&spec("2s"), &ROLLBACK_ON_FAILURE));
         fleet.wait_served("2s");
         let broken = with_health_check(&cart.part(&fleet, DEAD_PORT), "200ms");

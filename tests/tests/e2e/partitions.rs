@@ -52,8 +52,8 @@ fn wait_for_publishing_leader(fleet: &Fleet, route53: &Route53Recorder) -> usize
     fleet.wait_formed();
     wait_for("the leader has published all nodes", DNS_TIMEOUT, || {
         let (leader, last) = (fleet.wait_leader(), route53.last_applied());
-        // After a partition heals, both sides may claim new terms. Require a batch from the leader's current term,
-        // because only such a batch stops the other side from writing to DNS.
+        // After the previous round's partition has healed, several nodes may claim new terms. Wait for a batch from the
+        // leader's current term, because only that batch stops the other nodes from writing to DNS.
         let term = fleet.status_of(leader)?.leadership.unwrap_or_default().term;
         let is_from_leader = last.as_ref().is_some_and(|batch| {
             let batch_term = batch.term_and_leader().map(|(term, _)| term);
@@ -73,8 +73,8 @@ fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition
         leader = wait_for_publishing_leader(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
-        // The lease is renewed after 2/3 of its TTL. Wait until 4 s before the renewal. In those 4 s, the peers elect a
-        // successor, but the old leader does not yet detect that it is isolated.
+        // The leader renews its lease after 2/3 of the TTL. Start the partition 4 s earlier. When the renewal is due,
+        // the peers have elected a successor, but the old leader has not yet detected that it is isolated.
         let last_write_at = route53.last_applied().unwrap().responded_at;
         repeat_for(
             last_write_at,
@@ -207,7 +207,7 @@ fn partition_before_a_lease_renewal_keeps_the_majority_in_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn isolated_leader_does_not_remove_the_first_lost_peer_from_dns() {
+fn isolated_leader_does_not_unpublish_just_the_disconnected_peer() {
     let (elastic, route53) = ElasticIpFleet::start_with_route53(ELASTIC_IP_COUNT, ZONE);
     let fleet = &elastic.fleet;
     let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
@@ -217,8 +217,9 @@ fn isolated_leader_does_not_remove_the_first_lost_peer_from_dns() {
         panic!("the fleet has three nodes");
     };
 
-    // The leader immediately detects that `disconnected_peer` has closed its connection. Packets to and from
-    // `silent_peer` are dropped, which the leader detects only after a timeout.
+    // Isolate the leader so that it notices the loss of its two peers at different times. `disconnected_peer` restarts,
+    // which closes its connection, so the leader notices immediately. The packets of `silent_peer` are only dropped,
+    // so the leader notices after a timeout.
     fleet.network().partition(
         fleet.node(leader).address(),
         fleet.node(silent_peer).address(),
@@ -253,7 +254,7 @@ fn isolated_leader_does_not_remove_the_first_lost_peer_from_dns() {
 
 #[test]
 #[ignore = "needs root"]
-fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
+fn minority_with_new_nodes_has_no_quorum_until_the_majority_is_terminated() {
     let mut fleet = Fleet::builder().nodes(5).prepare();
     let outside = fleet.outside_address();
     let (cloud, instances) = fleet.outside().run(|| {
@@ -291,8 +292,8 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     let revision = fleet.apply(1, &fleet.spec("first"));
     fleet.wait_applied(&[1, 2, 3], &revision);
 
-    // Separate nodes 1, 4 and 5 from nodes 2 and 3. The larger side is still the minority: it has only one of the three
-    // original members, and the new nodes 4 and 5 must not count toward the quorum.
+    // Separate nodes 1, 4 and 5 from nodes 2 and 3. The side with three nodes is the minority, because it has only one
+    // of the three original members. The new nodes 4 and 5 must not give that side a quorum.
     for minority in [1, 4, 5] {
         for majority in [2, 3] {
             fleet.network().partition(

@@ -115,7 +115,8 @@ fn agent_of_another_root_ca_is_rejected() {
     fleet.wait_applied(&[1, 2], &second_revision);
     fleet.wait_served_by(&[1, 2], "second");
     let log = fleet.node(3).log_tail(usize::MAX);
-    // Match the field name too, because a bare revision such as 1.1 also occurs in timestamps (51.146).
+    // n3 must not have applied either revision. Search for `revision=1.1`, for example, because `1.1` alone also
+    // occurs in timestamps such as `51.146`.
     for revision in [first_revision, second_revision] {
         let applied = format!("revision={revision}");
         assert!(!log.contains(&applied), "{log}");
@@ -133,7 +134,7 @@ fn agent_does_not_start_with_another_nodes_certificate() {
     wait_until("the agent exits", Duration::from_secs(20), || {
         agent.exit_status().is_some()
     });
-    // The exit status is not a success.
+    // The agent must exit with an error.
     assert_eq!(
         agent
             .exit_status()
@@ -171,8 +172,8 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     let opening_frame = bytes_field(1, &bytes_field(1, address.as_bytes()));
     let gossip = |body: &[u8]| bytes_field(2, body);
     let frame_with_excessive_length = vec![0x12, 0xff, 0xff, 0xff, 0x0f];
-    // Each entry is a gossip stream. A valid stream starts with `opening_frame`. The first three streams lack that
-    // frame, and the other streams send garbage after it.
+    // Each entry lists the messages of one gossip stream. A valid stream starts with `opening_frame`. The first three
+    // streams lack that message. The other streams start correctly, and then send garbage.
     let streams: Vec<Vec<Vec<u8>>> = vec![
         vec![random_bytes(100)],
         vec![vec![]],

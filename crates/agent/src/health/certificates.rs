@@ -28,8 +28,8 @@ struct ExpiryWarning<'a> {
     expiry_ms: i64,
 }
 
-/// Makes each problem about failing ACME orders list all affected certificates. The leader gossips only one
-/// certificate name per problem. The other names come from `progress`, which every node has in its secrets.
+/// Adds the names of all affected certificates to each problem about failing ACME orders. The leader gossips only one
+/// name per problem. The other names come from `progress`, the state of all orders, which is in the secrets document.
 pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &AcmeProgress) {
     for problem in problems {
         let kind = match problem.id.as_str() {
@@ -42,8 +42,8 @@ pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &Acm
             .iter()
             .filter(|(_, order)| order.problem == Some(kind));
         let names = abridged(affected.map(|(name, _)| name), MAX_LISTED_CERTIFICATES);
-        // The symptom ends with the gossiped name, `subject`. Replace that name with the full list. The list is empty
-        // if the leader is older than 0.4.0, because such a leader stores no progress.
+        // `problem.subject` is the one gossiped name, and the symptom ends with it. Replace that ending with `names`.
+        // A leader older than 0.4.0 stores no progress, so `names` is empty and the symptom stays as it is.
         if let Some(summary) = problem.symptom.strip_suffix(&problem.subject)
             && !names.is_empty()
         {
@@ -64,7 +64,7 @@ impl HealthSnapshot<'_> {
     /// Reports TLS certificates that expire soon, and host names without a certificate. Identical warnings from several
     /// nodes become one problem.
     fn served_certificate_problems(&self) -> Vec<Problem> {
-        // Both maps have a warning as the key, and the nodes that report it as the value.
+        // Each map lists, for each distinct warning, the nodes that report it.
         let mut expiring: BTreeMap<_, Vec<String>> = BTreeMap::new();
         let mut uncovered: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for member in self.live_balancers() {

@@ -4,7 +4,8 @@
 //! that the canary nodes run. The rollout's *last wave* starts when the candidate becomes the fleet's spec. During that
 //! wave, the rollout can still be rolled back.
 //!
-//! A *feed update* is an edit by a job that replaces one file regularly.
+//! A *feed* is a file in the spec's `files` section that a job replaces regularly, such as a deny list. Each
+//! replacement is a *feed update*.
 
 mod candidate;
 mod deny_lists;
@@ -131,7 +132,8 @@ impl SpecWriter {
             CommitCause::Edits(edits) => feed_file(edits).map(RevisionLabel::Feed),
             CommitCause::Replace | CommitCause::Revert => None,
         };
-        // An identical text counts as unchanged only if `expect` is met. Otherwise, step 3 must report the conflict.
+        // The commit is a no-op if the text is identical and the precondition `expect` holds. If `expect` does not
+        // hold, the commit must reach step 3, which reports the conflict.
         let is_unchanged = |current: &Arc<Document>| {
             current.body() == text
                 && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
@@ -146,8 +148,9 @@ impl SpecWriter {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. A candidate is active only while the spec has the text on which the candidate is based. If a leftover
-            // candidate is based on `text`, step 3 would reactivate it, so roll it back first.
+            // 1b. A candidate is a patch against one spec text, and is active whenever the spec has that text. The
+            // overrides may still hold an old, inactive candidate that was made against `text`. Roll that candidate
+            // back now, so that step 3 does not reactivate it.
             if let CandidateEffect::None = candidate_effect {
                 spec.warnings.extend(
                     self.store
@@ -173,7 +176,7 @@ impl SpecWriter {
                 .write(request)
                 .await
                 .map_err(write_failure)?;
-            // 4a. If step 1a could not change the candidate, record the end of its rollout.
+            // 4a. If step 1a could not apply the change to the candidate, the rollout ends. Record that.
             if let CandidateEffect::Ends(ending) = candidate_effect {
                 spec.warnings.push(self.end_canary(ending, author).await);
             }
@@ -182,8 +185,8 @@ impl SpecWriter {
             WriteResult::from(written)
         };
 
-        // 4b. If this commit has replaced the spec of a rollout in its last wave, record the end of that rollout.
-        // After a revert, the caller records the end instead.
+        // 4b. A new revision ends any rollout that is in its last wave, so record the end of that rollout. For a
+        // revert, the caller records the end instead.
         let revision = Some(written.header.id.revision);
         if let Some(rollout) = last_wave_rollout
             && rollout.promoted() != revision
@@ -246,14 +249,14 @@ impl SpecWriter {
             let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
             expect_spec(expected, &newest)?;
             let mut overrides = stored.clone();
-            // `submitted` is the digest of the candidate before any edits, so it identifies the rollout throughout.
+            // Compare `submitted_digest`, the digest of the candidate as first submitted. Later edits do not change it.
             let has_other_candidate =
                 |previous: &Arc<Rollout>| previous.submitted_digest != rollout.submitted_digest;
             if stored.rollout.as_ref().is_some_and(has_other_candidate) {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));
-            // `rollout.nodes` is empty while the rollout waits for the candidate's discovery sources to be polled.
+            // A rollout may first have to poll the candidate's discovery sources. Until then it has no canary nodes.
             let comment = match node_names(&rollout.nodes).as_str() {
                 "" => "poll the discovery sources of a candidate spec".to_owned(),
                 names => format!("start a canary on {names}"),

@@ -2,7 +2,7 @@
 //! traffic after the change: passed, failed or inconclusive.
 //!
 //! *Legacy* agents (release 0.3.0) produce no verdict. They only report *unanswered* requests, which are requests that
-//! got no response from a server. Such a report can also fail the change.
+//! got no response from a server. The CLI evaluates those reports itself, and may conclude that the change has failed.
 //!
 //! As in HAProxy, a *proxy* is a frontend or a backend.
 
@@ -61,7 +61,8 @@ pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Resul
 
 /// Waits until `deadline` for the verdict on `revision`. All nodes must already run that revision.
 ///
-/// The analysis ignores `excluded_proxies` (`--accept`). If `part` is set, it covers only that part's backends.
+/// The analysis ignores `excluded_proxies`, which the user lists with `--accept`. If `part` is set, the analysis covers
+/// only that part's backends.
 pub(super) async fn wait(
     client: &mut Client,
     revision: Revision,
@@ -82,8 +83,8 @@ pub(super) async fn wait(
         let leader_verdict = match client.admin.get_rollout(request).await {
             Ok(response) => match response.into_inner().analysis {
                 Some(analysis) if analysis.verdict() == Verdict::Unspecified => None,
-                // Skip the legacy check below in two cases. A failed verdict is final, and a fleet with parts has no
-                // legacy agents.
+                // The legacy agents' reports are irrelevant if the verdict is already a failure. They are also
+                // irrelevant for a part, because a fleet with parts has no legacy agents.
                 Some(analysis) if analysis.verdict() == Verdict::Failed || part.is_some() => {
                     return Ok(analysis);
                 }
@@ -124,8 +125,10 @@ enum LegacyAnalysis {
     Done,
 }
 
-/// Checks the reports of legacy agents. `revision` has failed if a proxy's requests have been unanswered since that
-/// revision, and the fleet's status has a critical problem for that proxy.
+/// Checks the reports of legacy agents. `revision` has failed if some proxy meets both of these conditions:
+///
+/// - The proxy started to have unanswered requests when `revision` changed it.
+/// - The fleet's status has a critical problem for the proxy.
 async fn legacy_analysis(
     client: &mut Client,
     revision: Revision,
@@ -141,8 +144,8 @@ async fn legacy_analysis(
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
         is_live && !node.witness && node.own_configuration.is_none()
     });
-    // The API field `answers` lists a node's proxies with unanswered requests. `began_with` is the revision that had
-    // just changed such a proxy when its failures started.
+    // `answers.unanswered` lists a node's proxies with unanswered requests. If a proxy's failures started just after a
+    // revision changed the proxy, `began_with` is that revision.
     let mut request_outcomes = nodes.filter_map(|node| node.answers.as_ref());
     let unanswered = request_outcomes
         .clone()

@@ -1,6 +1,6 @@
 //! The demo's directory: a root CA, a certificate and configuration for each agent, and an admin identity.
 //!
-//! A directory given with `--dir` is locked first, and emptied only after the demo's prerequisites have been checked.
+//! If the user gives a directory with `--dir`, the demo locks it, checks the prerequisites, and only then empties it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -24,10 +24,10 @@ use crate::options::Target;
 /// The frontend port in the default spec.
 pub(super) const TRAFFIC_PORT: u16 = 8080;
 const FIRST_NODE_OCTET: u8 = 11;
-/// The number of nodes with consecutive addresses: 127.0.0.11 to 127.0.0.20. The next addresses are skipped, because
-/// the backend servers use 127.0.0.21 to 127.0.0.24.
+/// The number of nodes before a gap in the node addresses. These nodes get 127.0.0.11 to 127.0.0.20. The gap avoids the
+/// backend servers, which use 127.0.0.21 to 127.0.0.24.
 const NODES_BEFORE_GAP: u8 = 10;
-/// The number of skipped addresses. The eleventh node gets 127.0.0.35.
+/// The number of addresses in the gap. The eleventh node therefore gets 127.0.0.35.
 const GAP_SIZE: u8 = 14;
 
 pub(super) struct DemoNode {

@@ -50,9 +50,10 @@ pub(crate) struct SpecFile {
     cfg_files: Vec<SourceFile>,
     /// Whether the user named the spec's directory instead of its file.
     is_directory: bool,
-    /// The part files that have been read. They are sent to the fleet only if `with_parts` is set.
+    /// The part files that have been read. Reading a part does not by itself include it; see `with_parts`.
     pub(crate) parts: part_file::PartFiles,
-    /// Whether `parts` are *included*. Included parts are merged into the spec, and replace all of the fleet's parts.
+    /// Whether `parts` are *included*. Only included parts are merged into the spec and sent with it. They replace all
+    /// of the fleet's parts.
     pub(crate) with_parts: bool,
     /// The part's name, if `text` is a part instead of a spec.
     part_id: Option<PartId>,
@@ -191,8 +192,8 @@ impl SpecFile {
         !self.cfg_files.is_empty()
     }
 
-    /// Joins the haproxy.cfg files and wraps them in a spec, which becomes `text`. Settings that a haproxy.cfg cannot
-    /// express are copied from `current`.
+    /// Joins the haproxy.cfg files, wraps them in a spec, and stores that spec in `self.text`. Settings that a
+    /// haproxy.cfg cannot express are copied from the spec `current`.
     fn wrap_in_spec(&mut self, current: &Spec) {
         let mut joined = String::new();
         for file in &self.cfg_files {
@@ -207,8 +208,8 @@ impl SpecFile {
     /// Completes a haproxy.cfg with settings from the fleet's spec: DNS records, ACME certificates, the rollout policy
     /// and others that a haproxy.cfg cannot express.
     ///
-    /// Returns the revision of the fleet's spec. The caller must make its write conditional on that revision. Returns
-    /// `None` if the input is not a haproxy.cfg or the fleet has no spec.
+    /// Returns the revision of the fleet's spec. The caller must make its write conditional on that revision, so that
+    /// it cannot overwrite newer settings. Returns `None` if the input is not a haproxy.cfg or the fleet has no spec.
     pub(crate) async fn inherit_fleet_settings(
         &mut self,
         client: &mut Client,
@@ -347,7 +348,8 @@ impl SpecFile {
         translated + rest
     }
 
-    /// Splits `message` after its first "line N of haproxy_cfg (…)", and rewrites that location as `FILE:LINE`.
+    /// Rewrites the first "line N of haproxy_cfg (…)" in `message` as `FILE:LINE`. Returns the rewritten text up to and
+    /// including that location, and the rest of the message.
     fn translate_first_location<'a>(&self, message: &'a str) -> Option<(String, &'a str)> {
         let (before, after) = message.split_once(&format!(" of {HAPROXY_CFG_FIELD} ("))?;
         let (before, joined_line) = before.rsplit_once("line ")?;

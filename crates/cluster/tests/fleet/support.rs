@@ -165,7 +165,7 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// Starts `count` nodes that use each other as seeds, with timing ten times as fast as in production.
+    /// Starts `count` nodes that use each other as seeds. Their timers run ten times as fast as in production.
     pub(crate) async fn launch(count: usize) -> Self {
         let timing = Timing {
             fast_election_delay: Duration::from_millis(300),

@@ -61,7 +61,7 @@ impl BackendSummary {
         }
     }
 
-    /// Returns the value in the column `sort` and a tie-breaker. Larger values are listed first.
+    /// Returns `(value, tie-breaker)` for the column named by `sort`. Backends with larger values are listed first.
     fn sort_key(&self, sort: &str) -> (f64, f64) {
         // A backend without the metric is listed last.
         let metric = |value: Option<f64>| value.unwrap_or(-1.0);
@@ -207,7 +207,7 @@ fn summary(context: &PageContext<'_>, backends: &BackendSummaries) -> Markup {
     let missing: BTreeSet<_> = missing.map(|node| node.node_id.as_str()).collect();
     let facts = [
         html! { @if !missing.is_empty() { "no data from " b { (formatting::names(missing.into_iter())) } } },
-        // A request that matches no route fails without appearing in any backend, so also link to all failing requests.
+        // A request that matches no route belongs to no backend, so the table omits it. This link covers it too.
         html! { @if traffic::may_watch(context) { a href="traffic?status=5xx" { "All failing requests" } } },
     ];
     super::title(&headline, &facts)

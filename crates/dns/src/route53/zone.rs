@@ -91,7 +91,7 @@ impl Route53Zone {
         Ok((sets.collect(), next))
     }
 
-    /// Builds the error for a malformed response, which is treated like no response.
+    /// Builds the error for a malformed response. Such a response is handled as if Route 53 were unreachable.
     fn unreachable_error(&self, reason: &str) -> ProviderError {
         ProviderError::Unreachable {
             what: self.api.zone.clone(),
@@ -119,8 +119,9 @@ impl Provider for Route53Zone {
     }
 
     /// Reads the zone's first page. If the zone has more pages, also reads the pages that start at each of `names`.
-    /// Those pages also show whether a name has subdomains, because Route 53 lists subdomains directly after their
-    /// parent (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
+    ///
+    /// The result shows whether each name has subdomains, because Route 53 lists subdomains directly after their parent
+    /// (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
     async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let (mut sets, second_page) = self.list_page(&PageCursor::default()).await?;
         let is_complete = second_page.is_none();

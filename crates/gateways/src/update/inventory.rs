@@ -45,8 +45,10 @@ impl Inventory {
     }
 }
 
-/// Queries EC2 for the instances of all security groups. Fails if any of `previous_regions` can no longer be queried.
-/// Those regions supplied servers in the last update, so skipping one of them would remove its servers.
+/// Queries EC2 for the instances of all security groups.
+///
+/// `previous_regions` are the regions that supplied servers in the last update. Fails if one of them can no longer be
+/// queried, because skipping it would remove its servers.
 pub(super) async fn instances(
     settings: &Settings,
     previous_regions: &BTreeSet<String>,
@@ -100,8 +102,9 @@ async fn query_instances(
 /// Queries all regions. Returns their instances, and a warning if regions were skipped. Adds each region that responded
 /// to `query.regions`, so that the caller can reuse `query` for the same regions.
 ///
-/// A region that denies the request is skipped, because organizations block unused regions (AWS Organizations User
-/// Guide, "Service control policies"). The query fails if all regions deny it, or if any of `previous_regions` does.
+/// A region that denies the request is skipped, because organizations often block unused regions (AWS Organizations
+/// User Guide, "Service control policies"). A denial is an error only if the region is in `previous_regions`, or if all
+/// regions deny the request.
 async fn query_all_regions(
     ec2: &dyn Ec2Api,
     query: &mut InstanceQuery,
@@ -126,7 +129,7 @@ async fn query_all_regions(
             return Ok((found, Some(warning.to_owned())));
         }
         Err(cause) => {
-            // An instance query reports credential and network problems more clearly, so prefer its error.
+            // Try an instance query only for its error, which describes credential and network problems more clearly.
             query_instances(ec2, &query_for(BOOTSTRAP_REGION)).await?;
             let message = format!(
                 "cannot list the EC2 regions: {cause}; nothing was changed (specify the regions with --region)"
@@ -261,8 +264,8 @@ mod tests {
         ] {
             assert!(last_32_seconds.contains(value), "{last_32_seconds:?}");
         }
-        // EC2 allows 200 filter values. Test a delay of 29 days and 1 second, which exceeds the maximum `--delay` of
-        // 28 days.
+        // EC2 allows 200 filter values. Even a delay of 29 days and 1 second stays within that limit, and `--delay` is
+        // at most 28 days.
         assert!(filter_values(30 * 24 * 3600 - 86_399).len() <= 200);
         assert!(filter_values(90).contains("2026-02-28T23:59:*"));
     }

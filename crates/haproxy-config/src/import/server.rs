@@ -82,7 +82,8 @@ impl ParsedServer {
         if sni_name.is_some() && sni_name == options.get("verifyhost").map(String::as_str) {
             options.remove("verifyhost");
         }
-        // Drop this `init-addr`, which hafleet renders anyway. It lets HAProxy start if a host name does not resolve.
+        // `init-addr last,libc,none` lets HAProxy start if a host name does not resolve. hafleet always renders that
+        // option for host names, so the spec does not need it.
         if as_strs(&self.other_words) == ["init-addr", "last,libc,none"] {
             self.other_words.clear();
         }
@@ -230,8 +231,8 @@ impl ParsedServer {
             Some(sni) => Some(literal_sni(sni)?),
             None => None,
         };
-        // The spec's `server_name` sets `sni`, `verifyhost` and `check-sni`, so all three must agree. `normalize` has
-        // removed `verifyhost` if it equals the SNI, so a remaining `verifyhost` differs from the SNI.
+        // The spec's `server_name` sets `sni`, `verifyhost` and `check-sni`, so all three must agree. Any `verifyhost`
+        // here disagrees, because `normalize` has already removed a `verifyhost` that equals the SNI.
         if value("verifyhost").is_some() || (self.is_checked() && value("check-sni") != sni_name) {
             return None;
         }

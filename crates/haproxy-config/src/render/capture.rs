@@ -4,7 +4,8 @@
 //! match only while [`CAPTURE_MAP`] has a *lease*: an entry whose key is a time range in Unix microseconds. The entry's
 //! value N means "sample one request in N". The agent adds leases at runtime, so the map's file stays empty.
 //!
-//! A record is a JSON array of strings. Its format avoids log aliases such as `%Tr`, which delay the user's log lines.
+//! A record is a JSON array of strings. Its format string uses no log aliases such as `%Tr`, because they would make
+//! HAProxy delay the user's log lines.
 
 use hafleet_model::Spec;
 use hafleet_model::spec::{Diagnostic, Frontend, Mode};
@@ -24,11 +25,13 @@ const SPEC_PATH: &str = "traffic_capture";
 
 const RING_SETTINGS: [&str; 3] = ["format raw", "maxlen 8192", "size 1048576"];
 
-/// Saves the request's fields before other rules rewrite them. `field(-1,@)` removes any userinfo from the host. The
-/// `path` fetch is avoided, because HAProxy 2.6 returns part of the query for `http://host?a=/b`.
+/// Starts the record. It saves the request's fields in a variable before other rules can rewrite them.
 ///
-/// The rule has two conditions. The first finds the lease for the current time, and stores the lease's value N in a
-/// variable. The second randomly matches one request in N.
+/// The rule has two conditions. The first finds the lease for the current time, and stores the lease's value N in
+/// `txn.hafleet_capture_n`. The second randomly matches one request in N.
+///
+/// `field(-1,@)` removes any userinfo from the host. The path is cut from `url`, because in HAProxy 2.6 the `path`
+/// fetch returns part of the query for `http://host?a=/b`.
 const REQUEST_RULE: &str = concat!(
     r#"http-request set-var-fmt(txn.hafleet_capture) '"%[date(0,us)]","%[var(txn.hafleet_capture_n)]","#,
     r#""%[method,bytes(0,16),json]","%[req.fhdr(host),field(-1,@),bytes(0,255),json]","%[url,field(1,?),bytes(0,512),json]"'"#,
@@ -42,8 +45,8 @@ const TIMER_FIELDS: &str = r#","%[req.timer.queue]","%[bc.timer.connect]","%[res
 
 const FORMAT_ACTION: &str = "http-after-response set-var-fmt(txn.hafleet_capture)";
 const IF_SAMPLED: &str = "if { var(txn.hafleet_capture) -m found }";
-/// Writes the record to the ring, as a side effect of `debug()`. A request that was not sampled writes nothing, because
-/// its variable is unset.
+/// Writes the record to the ring, as a side effect of `debug()`. For a request that was not sampled, the variable is
+/// unset and nothing is written.
 const WRITE_RULE: &str = "http-after-response set-var(txn.hafleet_capture) var(txn.hafleet_capture),debug(capture,hafleet_capture)";
 
 /// The fields that an HAProxy version can capture.
@@ -119,7 +122,7 @@ pub fn is_capture_line(line: &str) -> bool {
     line.contains("(txn.hafleet_capture)")
 }
 
-/// Writes the ring section if any rule needs it. The section must follow `global` and precede the first frontend.
+/// Renders the ring section if any rule needs it. The section must follow `global` and precede the first frontend.
 pub(super) fn write_ring(lines: &mut Lines, spec: &Spec, level: CaptureLevel) {
     let mut frontends = spec.frontends.iter();
     let is_used = frontends.any(|frontend| frontend.mode == Mode::Http)
@@ -133,7 +136,8 @@ pub(super) fn write_ring(lines: &mut Lines, spec: &Spec, level: CaptureLevel) {
     }
 }
 
-/// Writes the rules that complete the record. They come after the user's rules, so that they capture the final status.
+/// Renders the rules that complete the record and write it to the ring. They come after the user's rules, so that the
+/// record has the final status code.
 pub(super) fn write_response_rules(lines: &mut Lines, path: &str, level: CaptureLevel) {
     if let Some(format) = level.record_format() {
         let line = lines.line(path, FORMAT_ACTION).word(format);

@@ -24,7 +24,8 @@ use crate::text::{is_host_name, is_name, split};
 const NO_CHECK_SSL: &str = "no-check-ssl";
 /// Resolves a host name at startup. If that fails, the server stays down but HAProxy still starts.
 const INIT_ADDR: &str = "init-addr last,libc,none";
-/// Disables automatic SNI for traffic and health checks.
+/// Disables *automatic SNI* for traffic and health checks. Since 3.3, HAProxy by default sends the client's host name
+/// as SNI to TLS servers.
 const NO_AUTO_SNI: &str = "no-sni-auto no-check-sni-auto";
 
 /// A server from a backend's `servers` list, with the settings that are compared with the running HAProxy.
@@ -43,11 +44,12 @@ pub struct RenderedServer {
     pub can_set_weight: bool,
     /// The operator's override; `ready` by default.
     pub admin: AdminState,
-    /// The options that cannot change at runtime, in HAProxy syntax. This is everything except the IP address, port,
-    /// weight, `maxconn`, admin state and `check_options`.
+    /// The options that cannot change at runtime, in HAProxy syntax. This is the `server` line without the name, IP
+    /// address and port, weight, `maxconn` and `check_options`.
     pub fixed_options: Arc<str>,
     pub is_checked: bool,
-    /// The health check options. If the Runtime API cannot toggle the check, they are in `fixed_options` instead.
+    /// The health check options, if the Runtime API can enable and disable the check. Otherwise this field is empty,
+    /// and those options are part of `fixed_options`.
     pub check_options: Arc<str>,
     /// The health check port, if it differs from `port`.
     pub check_port: Option<u16>,
@@ -56,7 +58,7 @@ pub struct RenderedServer {
     pub inherits_maxconn: bool,
     /// How long the server's weight ramps up after it recovers.
     pub slow_start: Option<Duration>,
-    /// Whether the Runtime API can add and remove the server, in HAProxy versions with dynamic servers.
+    /// Whether the Runtime API can add and remove this server, provided that the HAProxy version has those commands.
     pub is_dynamic: bool,
     /// Whether [`NO_AUTO_SNI`] is valid only in the configuration file. In HAProxy 3.3, `add server` rejects it.
     is_auto_sni_file_only: bool,
@@ -70,7 +72,8 @@ impl RenderedServer {
         self.source.tls.is_some()
     }
 
-    /// Returns whether the server got weight 0 because the spec marks it as a backup and sets `prefer_own_zone`.
+    /// Returns whether the server is a backup in a backend with `prefer_own_zone`. Such a server is rendered with
+    /// weight 0, whatever its weight in the spec.
     pub(super) fn is_last_resort(&self) -> bool {
         self.weight == 0 && self.source.weight > 0
     }
@@ -98,7 +101,7 @@ impl RenderedServer {
         let endpoint = match self.address {
             Some(address) => SocketAddr::new(address, self.port).to_string(),
             None => {
-                // Remove the leading `host:port` and `INIT_ADDR`.
+                // A server with a host name has `host:port` and `INIT_ADDR` at the start of its options. Remove both.
                 let init_addr_words = INIT_ADDR.split(' ').count();
                 options.drain(..=init_addr_words);
                 format!("{}:{}", self.source.address, self.port)
@@ -143,8 +146,11 @@ pub(super) struct ServerSettings {
     pub(super) ca_files: Arc<BTreeSet<String>>,
 }
 
-/// Renders `server`, whose spec path is `path`. If the backend hashes by server ID, `id` places the server on the hash
-/// ring. `neighbour` is any server that was already rendered. To save memory, the result reuses its equal strings.
+/// Renders `server`.
+///
+/// - `path` is the server's field path in the spec.
+/// - `id` places the server on the hash ring, if the backend hashes by server ID.
+/// - `neighbour` is any server that was already rendered. To save memory, the two servers share equal option strings.
 pub(super) fn render_server(
     lines: &mut Lines,
     path: &str,
@@ -291,8 +297,9 @@ fn intern(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
 
 fn append_maxconn<'l>(line: Line<'l>, maxconn: Option<u32>, settings: &ServerSettings) -> Line<'l> {
     match maxconn {
-        // If the server later loses its `maxconn`, only a reload can restore the limit from `default-server`. The
-        // keyword is therefore part of the reload signature, and only its value is left out.
+        // Here the server's `maxconn` overrides a limit from `default-server`. If a later spec removes the override,
+        // only a reload can restore that limit. The keyword is therefore part of the reload signature, but its value
+        // is not.
         Some(limit) if settings.has_default_maxconn => line.literal("maxconn").runtime_value(limit),
         _ => line
             .outside_signature(true)

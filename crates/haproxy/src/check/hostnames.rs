@@ -1,7 +1,10 @@
-//! Resolves a configuration's hostnames for HAProxy, which *checks* (validates) it in a sandbox without a network.
+//! Resolves a configuration's hostnames on behalf of HAProxy. HAProxy *checks* (validates) the configuration in a
+//! sandbox that has no network, so it cannot query DNS itself. There are two kinds of hostnames:
 //!
-//! With `haproxy -dr`, an unresolvable server hostname is only a warning. For a hostname elsewhere, as in `log` or
-//! `peer`, HAProxy rejects the line. The agent then replaces the hostname with its address and runs the check again.
+//! - A *server hostname* is the address of a backend server. With `haproxy -dr`, it causes only a warning. The agent
+//!   removes that warning if it can resolve the hostname.
+//! - Any other hostname, as in `log` or `peer`, makes HAProxy reject the line. The agent then replaces the hostname
+//!   with its address and runs the check again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +14,7 @@ use hafleet_model::spec::{Diagnostic, SpecPermission};
 use super::Severity;
 use crate::text::is_host_name;
 
-/// Stands in for every hostname if the user is not permitted to trigger DNS queries. It is reserved by RFC 5737.
+/// The address of every hostname if the user is not permitted to trigger DNS queries. RFC 5737 reserves this address.
 const PLACEHOLDER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 /// Precedes a server's hostname in HAProxy's messages.
 const UNRESOLVED_SERVER: &str = "could not resolve address '";
@@ -144,7 +147,7 @@ struct UnresolvedName<'a> {
     /// The line in the configuration file, counted from 1.
     line: usize,
     name: &'a str,
-    /// The whole token that contains the hostname, such as `logs.example.com:514`.
+    /// The whole configuration word that contains the hostname, such as `logs.example.com:514`.
     word: &'a str,
 }
 
@@ -183,10 +186,10 @@ fn is_non_numeric_hostname(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_alphabetic()) && is_host_name(text)
 }
 
-/// Replaces `word` in `line`. Returns `None` unless exactly one word of the line matches.
+/// Returns `line` with `word` replaced. Returns `None` if `word` matches no word of the line, or several words.
 ///
-/// `word` comes from an HAProxy message, in which variables are already expanded. If `line` does not contain `word`
-/// literally, every word that contains a variable counts as a match.
+/// `word` comes from an HAProxy message, in which variables are already expanded. For example, `logs:514` may appear in
+/// the line as `${LOGS}:514`. If the line has no literal match, `word` therefore matches any word with a variable.
 fn replace_word(line: &str, word: &str, replacement: &str) -> Option<String> {
     let is_word = |part: &str| part.trim_matches(['"', '\'']) == word;
     let mut parts: Vec<&str> = line.split(' ').collect();

@@ -70,7 +70,7 @@ impl Executable {
     }
 }
 
-/// The reason why root must not or cannot run a process's executable.
+/// The reason why hafleet refuses to run a process's executable as root.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecutableError {
     /// A user other than root could replace the executable.
@@ -103,7 +103,8 @@ impl HaproxyInstance {
                 Self::inspect(*root, &children.collect::<Vec<_>>())
             })
             .collect();
-        // Without a master, a draining old process looks like another instance. Keep only the newest per configuration.
+        // After a reload without a master, the old process keeps draining and looks like a separate instance. Among
+        // such instances with the same configuration files, keep only the newest.
         let is_newest = |instance: &Self, all: &[Self]| {
             let mut same_config = all.iter().filter(|other| other.files == instance.files);
             same_config.all(|other| other.process.started <= instance.process.started)
@@ -155,7 +156,7 @@ impl HaproxyInstance {
         self.listen_addresses.iter().map(SocketAddr::port).collect()
     }
 
-    /// Returns whether only root can modify the instance's executable. An instance in a container is always trusted.
+    /// Returns whether the instance is trusted: either only root can modify its executable, or it runs in a container.
     pub fn is_trusted(&self) -> bool {
         self.container.is_some() || self.executable().is_ok()
     }
@@ -168,7 +169,8 @@ impl HaproxyInstance {
     pub fn executable(&self) -> Result<Executable, ExecutableError> {
         let inaccessible = ExecutableError::Inaccessible;
         let running = File::open(format!("/proc/{}/exe", self.worker.pid)).map_err(inaccessible)?;
-        // `path` is filled in below from the open file's descriptor, so both fields refer to the same executable.
+        // `path` is a placeholder. The real path is read from the open file's descriptor below, so that the path and
+        // the open file refer to the same executable.
         let executable = Executable {
             path: PathBuf::new(),
             open_file: running,
@@ -216,7 +218,7 @@ impl HaproxyInstance {
         first_responsive(self.socket_locator().sockets(text)).await
     }
 
-    /// Returns whether the configuration `text` or the master provides a runtime socket.
+    /// Returns whether the configuration `text` defines a runtime socket, or the instance has a master CLI socket.
     pub fn has_runtime_socket(&self, text: &str) -> bool {
         !self.socket_locator().sockets(text).is_empty()
     }
@@ -261,11 +263,11 @@ pub(crate) fn is_haproxy(process: ProcessId) -> bool {
     name == Some(OsStr::new(PROGRAM_NAME)) && !is_check_or_version
 }
 
-/// Returns whether the HAProxy `process` is a master, which has workers and no client connections.
+/// Returns whether the HAProxy `process` is a master. A master manages workers and has no client connections.
 pub(crate) fn is_master(process: ProcessId) -> bool {
     let arguments = process.command_line();
     let parent = process.parent().and_then(ProcessId::of);
-    // Workers have the same command line as their master.
+    // Workers have the same command line as their master, so only the parent process tells them apart.
     has_master_worker_flag(&arguments) && !parent.is_some_and(is_haproxy)
 }
 

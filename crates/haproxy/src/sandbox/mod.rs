@@ -4,14 +4,16 @@
 //! the files that a configuration names. Neither program may therefore run with the agent's privileges.
 //!
 //! The agent re-executes its own binary with the argument [`SUBCOMMAND`], and sends a [`SandboxRequest`] on standard
-//! input. In the child, [`serve`] applies these restrictions, and then executes HAProxy or expands the template:
+//! input. In the child, [`serve`] restricts the process, and then executes HAProxy or expands the template. Three
+//! submodules apply the restrictions:
 //!
 //! - `privileges` limits memory and CPU time, and prevents gaining privileges. If the agent is root, the child runs as
 //!   `nobody`. It keeps only the Linux capability that is needed to read root's private key files.
 //! - `filesystem` uses Landlock to deny writes, TCP, and reads outside the [`ReadAccess`] paths.
 //! - `seccomp` denies the system calls that connect, start processes or modify files.
 //!
-//! In a dry run, which tests routing with real requests, HAProxy is also allowed to respond to its clients.
+//! A *dry run* starts HAProxy to test a spec's routing with real requests. In a dry run, HAProxy is also allowed to
+//! respond to its clients.
 //!
 //! Input that exceeds a limit or causes a crash kills only the child.
 
@@ -146,7 +148,8 @@ enum Launcher {
 }
 
 impl Sandbox {
-    /// Returns a sandbox that re-executes the running binary. Requests fail unless its `main` starts with [`serve`].
+    /// Returns a sandbox that re-executes the running binary. The binary's `main` must call [`serve`] first, or else
+    /// all requests fail.
     pub fn current_exe() -> Self {
         Self(Launcher::CurrentExe)
     }
@@ -191,8 +194,8 @@ impl Sandbox {
     /// Starts a child to find out which restrictions this machine supports. This takes some milliseconds.
     ///
     /// # Errors
-    /// Fails if no child can be started or the mandatory restrictions cannot be applied. No spec can be checked on such
-    /// a machine.
+    /// Fails if no child can be started, or if the child cannot apply a mandatory restriction. In either case, this
+    /// machine cannot validate any spec.
     pub fn layers(&self) -> io::Result<SandboxLayers> {
         if self.is_disabled() {
             return Ok(SandboxLayers::default());

@@ -147,7 +147,8 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         assert_eq!(admin_state(2, "app", "a").await, AdminState::Drain);
         assert_eq!(admin_state(2, "other", "b").await, AdminState::Maint);
 
-        // If a user starts HAProxy manually, only `maint` is preserved, because haproxy.cfg has no drain keyword.
+        // If a user starts HAProxy manually, only `maint` is preserved, because haproxy.cfg has no drain keyword. The
+        // manual process uses the same configuration file as process 2, and therefore the same runtime socket.
         kill(applied.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(applied.pid)).await;
         let mut start = std::process::Command::new("haproxy");
@@ -181,8 +182,8 @@ fn admin_states_survive_restarts_and_are_not_drift() {
 fn maxconn_from_default_server_is_not_drift() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // Each case has extra fields for server `b`, followed by the expected apply method, the number of the active
-        // process, and the effective `maxconn` of `b`.
+        // The cases are applied in order. Each case is `(extra fields of server b, expected apply method, number of the
+        // running process, expected maxconn of server b)`.
         let cases = [
             (", maxconn: 3", ApplyMethod::Start, 1, "3"),
             (", maxconn: 4", ApplyMethod::Runtime, 1, "4"),

@@ -81,10 +81,11 @@ const CASES: [Case; 15] = [
     },
 ];
 
-/// Builds a spec with one server. `maxconn` is the global setting, and changing it forces a reload.
+/// Builds a spec with one server, called `name`. The argument `maxconn` is the global limit, not the server's. Changing
+/// it forces a reload.
 ///
-/// The frontend `origin` acts as that server, on port 9000 without TLS and on port 9443 with TLS. Its response reports
-/// whether the connection used TLS, and the SNI.
+/// The server points back at the same HAProxy, where the frontend `origin` plays the application. `origin` listens on
+/// port 9000 without TLS and on port 9443 with TLS. Its response has the SNI and shows whether TLS was used.
 fn spec(maxconn: u64, name: &str, case: Case) -> String {
     let fields = case.server;
     let check = match case.health_check {
@@ -116,7 +117,7 @@ async fn settled_snapshot(
         let is_check_pending =
             check_status.is_empty() || check_status == "INI" || check_status.starts_with('*');
         let has_result = !is_checked || !is_check_pending;
-        // It takes several checks to reach UP or DOWN.
+        // Between UP and DOWN, the status is transitional for several checks, such as `UP 1/3`.
         let is_settled = ["UP", "DOWN", "no check"].contains(&stat.status());
         let fields = [
             "status",
@@ -180,7 +181,7 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
                 "{case:?}: {expected:?}"
             );
 
-            // Renaming the server makes the agent add it through the Runtime API.
+            // Renaming the server makes `apply` add it through the Runtime API. Adding 100 gives an unused revision.
             let added_at_runtime = apply(
                 &mut proxy,
                 &spec(maxconn, &runtime_server, case),

@@ -31,7 +31,8 @@ pub enum Capability {
 }
 
 impl Capability {
-    /// This version's value of `NodeReport::capabilities`. Older capabilities are gossiped as `supports_*` flags.
+    /// The capabilities that this version lists in `NodeReport::capabilities`. It also has the older capabilities, but
+    /// reports those through separate `supports_*` flags.
     pub const SUPPORTED: [Self; 4] = [
         Self::UnlimitedAliases,
         Self::TrafficAnalysis,
@@ -39,9 +40,11 @@ impl Capability {
         Self::RestoreHold,
     ];
 
-    /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`. A plain path such
-    /// as `.backends[].proto` matches a field with any value. A path with the suffix `: object` matches only a mapping.
-    /// A path with a suffix such as `: "ldap"` matches only that string.
+    /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`:
+    ///
+    /// - `PATH`, such as `.backends[].proto`, matches the field with any value.
+    /// - `PATH: object` matches only if the value is a mapping.
+    /// - `PATH: "ldap"` matches only if the value is the quoted string.
     pub const SPEC_FIELDS: &[(Self, &[&str])] = &[
         (Self::Spec02, FIELDS_0_2),
         (Self::Spec03, FIELDS_0_3),
@@ -62,8 +65,8 @@ impl Capability {
 impl NodeReport {
     /// Returns whether the node's agent has `capability`.
     ///
-    /// `Spec02` and `Spec03` are inferred from unrelated flags that releases 0.2.0 and 0.3.0 introduced. The version
-    /// number cannot be used, because 0.3.0 reports itself as 0.2.0.
+    /// `Spec02` and `Spec03` have no flags of their own. They are inferred from other flags that first appeared in
+    /// releases 0.2.0 and 0.3.0. The version number cannot be used, because 0.3.0 reports itself as 0.2.0.
     pub fn supports(&self, capability: Capability) -> bool {
         match capability {
             Capability::Spec02 => self.supports_fleet_ids,

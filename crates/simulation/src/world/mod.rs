@@ -39,7 +39,8 @@ const GOSSIP_INTERVAL: Millis = 1_000;
 const RESTART_DELAY: Millis = 1_000;
 /// How long a stopping leader waits for a successor.
 const HANDOVER_DELAY: Millis = 500;
-/// The start delay of a last node that is not a [`LastNode::Founder`]. The other nodes form the fleet meanwhile.
+/// How much later the node with the highest index starts, unless it is a [`LastNode::Founder`]. The other nodes form
+/// the fleet meanwhile.
 const NON_FOUNDER_START_DELAY: Millis = 6_000;
 const MAX_PUBLISH_INTERVAL: Millis = 3_000;
 /// The delay before a refresh that a node requests between two ticks.
@@ -50,8 +51,8 @@ const MAX_CLOUD_LATENCY: Millis = 400;
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
-/// A scheduled event. An `epoch` identifies one run of a node's process. The node ignores an event if the run with that
-/// epoch has ended.
+/// A scheduled event. A node's process gets a new `epoch` each time it starts. An event with an `epoch` is ignored if
+/// that process has since exited.
 #[derive(Debug)]
 enum Event {
     /// Executes the plan's action with this index.
@@ -191,7 +192,7 @@ type StepResult = Result<(), Violation>;
 
 impl<'p> World<'p> {
     fn new(plan: &'p Plan) -> Self {
-        // XOR with an arbitrary constant, so that the run does not repeat the random sequence that generated the plan.
+        // The same seed generated the plan. XOR it with an arbitrary constant to get a different random sequence.
         let mut rng = Rng::new(plan.seed ^ 0x5eed);
         Self {
             plan,
@@ -272,7 +273,8 @@ impl<'p> World<'p> {
             self.schedule_at(at, Event::Start { node });
         }
         if let (Some(at), Some(joining)) = (self.plan.late_join_at, self.machines.last_mut()) {
-            // The last node joins late, without the revocation list. A revoked node immediately pushes to it (I11).
+            // The node with the highest index joins late, without the revocation list. A revoked node immediately
+            // pushes a revision to the joining node, which must reject it (I11).
             joining.has_revocation_list = false;
             self.schedule_at(
                 at,
@@ -509,7 +511,7 @@ impl<'p> World<'p> {
                         self.checker
                             .check_write(id, node, process, &receipt, now)
                             .map_err(|failure| self.violation(failure))?;
-                        // A rollout command may have queued a spec write to follow this write.
+                        // Some rollout commands write the overrides and then the spec. Start any such second write.
                         process.on_written(id, receipt.committed);
                     }
                     Err(error) => {

@@ -135,7 +135,7 @@ fn scrape_stays_small_with_two_thousand_servers() {
     });
     prometheus.wait_series("a scrape is small", "scrape_samples_scraped < 20000", 1);
 
-    // Both `?scope=backend` and compression shrink the response to a fraction of its full size.
+    // `?scope=backend` and compression each shrink the response to a fraction of its full size.
     let scrape_size = |query: &str, extra_args: &[&str]| {
         let mut curl = Command::new("curl");
         let token = format!("Authorization: Bearer {SCRAPE_TOKEN}");

@@ -18,8 +18,8 @@ const OUTLIER_FACTOR: u64 = 3;
 /// A problem is critical if at least this fraction of the requests gets no response from a server. A web page takes
 /// about 20 requests, so a rate of 5 % affects most page loads.
 const CRITICAL_UNANSWERED: f64 = 0.05;
-/// 5xx responses are critical at this fraction of the requests, if there are at least [`CRITICAL_5XX_COUNT`] of them.
-/// The thresholds are high because some 5xx responses are normal.
+/// A problem is also critical if at least this fraction of the requests gets a 5xx response, and there are at least
+/// [`CRITICAL_5XX_COUNT`] such responses. Both thresholds are high, because some 5xx responses are normal.
 const CRITICAL_5XX_FRACTION: f64 = 0.5;
 const CRITICAL_5XX_COUNT: u64 = 20;
 
@@ -50,8 +50,10 @@ struct Incident<'a> {
     is_unanswered: bool,
 }
 
-/// Returns one problem for each failing proxy. Skips a backend that is down or that fails only on outlier nodes. The
-/// problems `backend-down` and `lb-worse` already cover those cases.
+/// Returns one problem for each failing proxy, except for the backends that another problem already covers:
+///
+/// - `backend-down` covers a backend that is down.
+/// - `lb-worse` covers a backend that fails only on outlier nodes.
 fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
     let mut down_backends = BTreeSet::new();
     let mut incidents_by_proxy: BTreeMap<Proxy<'_>, Vec<Incident<'_>>> = BTreeMap::new();
@@ -155,7 +157,7 @@ fn incident_problem(
         .iter()
         .map(|incident| incident.failures.since_ms)
         .min();
-    // If a node blames a spec revision for its incident, that revision replaces the generic cause.
+    // A node sets `change` if the failures started with a spec revision. Report that revision as the cause.
     let (cause, remedy) = match incidents
         .iter()
         .find_map(|incident| incident.failures.change)
@@ -191,8 +193,9 @@ fn remedy_for_change(
     let Some((spec, parent)) = newest.and_then(|spec| Some((spec, spec.parent?))) else {
         return format!("hafleet spec diff {change}");
     };
-    // If the revision changed a team's part, roll back only that part. The revision's header usually names the part.
-    // If the spec and all parts were applied together from a directory, only the change history identifies the part.
+    // If the revision changed a team's part, suggest rolling back only that part. Usually the revision's header names
+    // the part. It names no part if the spec and all parts were applied together. In that case, `find_change` looks up
+    // the part that changed this proxy.
     let backend_change =
         (snapshot.find_change)(proxy, since_ms).filter(|found| found.header.id == spec.id);
     let changed_part = backend_change.and_then(|found| found.part);
@@ -200,7 +203,8 @@ fn remedy_for_change(
     format!("{} --wait 30s", rollback_command(parent.revision, part))
 }
 
-/// A node whose connections to a backend fail more often or are slower than its peers' connections in the same minute.
+/// A node that performed worse than its peers for one backend, in the same minute. The node had either more connection
+/// failures or higher latency.
 struct Outlier<'a> {
     member: &'a Member,
     stats: &'a BackendPerformance,
@@ -212,8 +216,10 @@ enum OutlierKind {
     Latency { own_ms: u64, peer_ms: u64 },
 }
 
-/// Returns the outliers that are not drained. Nodes are compared per backend, so nodes without requests, such as newly
-/// started ones, are skipped. Nodes that do not run the fleet's spec are skipped too.
+/// Compares the nodes for each backend, and returns the outliers that are not drained.
+///
+/// A node without requests to a backend, such as a newly started node, is left out of that backend's comparison. A node
+/// that runs a local configuration instead of the fleet's spec is left out of all comparisons.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
     for member in serving_nodes(snapshot).filter(|member| member.report.local_config.is_none()) {
@@ -269,8 +275,9 @@ fn compare_with_peers(
         return Some(OutlierKind::Failures { peer_attempts });
     }
 
-    // Latency is only comparable within a zone. `latency_range_ms` is the range of a node's recent mean latencies.
-    // This node's minimum must exceed the peers' maximum both by a factor and by an absolute margin, `SLOW_MS`.
+    // Compare latency only with peers in the same zone. Each node reports the lowest and highest of its recent mean
+    // latencies. `member` is an outlier only if its lowest value is far above the highest value of any peer: at least
+    // `OUTLIER_FACTOR` times as high, and at least `SLOW_MS` higher.
     let same_zone = peers
         .iter()
         .filter(|(peer, _)| peer.report.zone == member.report.zone);

@@ -4,8 +4,8 @@
 //! The roll works in batches. It first checks that the backend can spare the batch's servers. It then drains those
 //! servers, puts them into maintenance and runs their commands. Once their health checks pass, they return to service.
 //!
-//! A server is *out of service* if it was deliberately drained or put into maintenance. A server is *idle* if no load
-//! balancer has it in rotation, for whatever reason, such as failed health checks.
+//! A server is *out of service* if it was deliberately drained or put into maintenance. *Idle* is a broader term: no
+//! load balancer sends traffic to the server, for example because it is out of service or fails its health checks.
 //!
 //! [`journal`] persists the progress, so that a roll can be resumed after any interruption. [`fleet_client`]
 //! communicates with the fleet, and [`snapshot`] interprets the server states.
@@ -70,8 +70,8 @@ impl Roll<'_> {
     async fn run(mut self, args: &RollArgs) -> Result<(), Failure> {
         let snapshot = self.fleet.snapshot().await?;
         if snapshot.names().is_empty() {
-            // The backend is empty or does not exist. If it does not exist, the safety check fails with an error that
-            // lists the existing backends.
+            // The backend is either empty or unknown. Run the safety check only for its error message: for an unknown
+            // backend, that message lists the existing backends.
             let at_a_time = 1;
             self.check_safety(at_a_time, &snapshot).await?;
             return Err(Failure::invalid(format!(
@@ -81,8 +81,8 @@ impl Roll<'_> {
         }
         self.select_servers(args, &snapshot)?;
         let skipped = self.servers_to_skip(&snapshot).await?;
-        // An interrupted run of this roll may have left servers out of service. If such a server no longer exists, the
-        // user's command has replaced it, so mark it as done.
+        // An earlier, interrupted run may have left servers out of service. If such a server no longer exists, assume
+        // that the user's command has replaced it, and mark the server as done.
         let out_of_service = self.journal.record.out_of_service.clone();
         self.complete_replaced(&out_of_service).await?;
         let remaining = self.remaining_servers(&snapshot, &skipped);
@@ -150,7 +150,8 @@ impl Roll<'_> {
         self.run_batch(batch, snapshot).await
     }
 
-    /// Records which servers to roll. Without `--server`, a resumed roll keeps its list, and a new roll selects all.
+    /// Records in the journal which servers to roll. These are the servers given with `--server`. Without that option,
+    /// a new roll selects all servers, and a resumed roll keeps its earlier selection.
     fn select_servers(
         &mut self,
         args: &RollArgs,

@@ -65,8 +65,10 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     };
     watcher.wait_for(is_denied).await;
 
-    // A referral must be an error: it contains no records, but the name may still have some. Skip one error, as above.
+    // A referral only points to other name servers, and does not show that the name has no records. It must therefore
+    // be an error rather than an empty response.
     fixture.set_mode(ServerMode::Referring);
+    // Skip one error, as above.
     watcher.wait_for_error().await;
     let error = watcher.wait_for_error().await;
     assert!(error.to_string().contains("referral"), "{error}");
@@ -169,7 +171,7 @@ async fn fails_over_to_the_next_name_server() {
     let source = DnsFixture::source_with_resolvers(&resolvers, NAME, DnsRecord::A, SETTINGS);
     let mut watcher = SourceWatcher::spawn(Box::new(source));
 
-    // Each name server in turn fails in three ways, while the other is healthy.
+    // Make one name server fail in three ways while the other stays healthy. Then swap their roles.
     for (failing, healthy) in [(&first, &second), (&second, &first)] {
         healthy.set_mode(ServerMode::Healthy);
         for mode in [

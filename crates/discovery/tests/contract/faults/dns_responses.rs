@@ -164,7 +164,8 @@ async fn srv_targets_are_resolved_to_servers() {
             )
         })
         .collect();
-    // Server ID, address and weight. SRV weight 0 becomes 1, and only the best (lowest) priority is used.
+    // Each entry is `(server ID, address, weight)`. SRV weight 0 becomes 1. `later.test` is missing, because only the
+    // records with the lowest priority value are used.
     let expected = [
         ("one.test:80", "192.0.2.1", 10),
         ("two.test:80:192.0.2.2", "192.0.2.2", 1),

@@ -35,8 +35,11 @@ struct MonitoredFleet {
 
 /// Runs four three-node fleets for `seconds`, with all cores busy. Each fleet publishes DNS records.
 ///
-/// The fleet `busy` has no other fault. The agents of `throttled` are limited to 5% of a core, `distant` has a slow and
-/// lossy network, and the agents of `paused` are periodically suspended. The busy cores make these faults more severe.
+/// The fleet `busy` has no other fault. The other three each have one, which the busy cores make more severe:
+///
+/// - In `throttled`, each agent is limited to 5% of a core.
+/// - `distant` has a slow and lossy network.
+/// - In `paused`, the agents are periodically suspended.
 pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let duration = Duration::from_secs(seconds.into());
     let [mut busy, mut throttled, mut distant, mut paused] =
