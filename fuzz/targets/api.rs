@@ -26,7 +26,7 @@ use hafleet_identity::{
     Principal, Role, RootCa, UidLookup, UserName,
 };
 use hafleet_model::{FleetName, NodeId};
-use hafleet_query::{Evaluation, Part};
+use hafleet_query::{Evaluation, PartialResult};
 use http_body_util::{BodyExt as _, Full};
 use libfuzzer_sys::{Corpus, fuzz_target};
 use prost::Message;
@@ -184,9 +184,10 @@ impl Harness {
 fn check_response(name: &str, bytes: &[u8]) -> bool {
     match name {
         "NodePart" => {
-            if let Some(part) = decode_as::<v1::NodePart, Part>(bytes) {
+            if let Some(part) = decode_as::<v1::NodePart, PartialResult>(bytes) {
                 let converted = v1::NodePart::from(part.clone());
-                let converted = Part::try_from(converted).expect("NodePart does not round-trip");
+                let converted =
+                    PartialResult::try_from(converted).expect("NodePart does not round-trip");
                 assert_eq!(converted.message, part.message);
             }
         }

@@ -1,11 +1,11 @@
 //! Fuzzes opening a corrupt store. The store may open, possibly in an earlier state, or fail with an error that names
 //! the file. It must never return a document body that differs from the body that was written.
 //!
-//! The first byte of an input selects the kind of corruption:
+//! An input has one of three forms:
 //!
-//! - `d`: flips bits. The rest consists of four-byte edits: a three-byte file offset, and an XOR mask for that byte.
-//! - `x`: truncates the file. The next three bytes are the new length.
-//! - Anything else: inserts a record with a valid checksum. The first line names the table, and the rest is the record.
+//! - `d`, then four-byte edits: flips bits. Each edit is a three-byte file offset, and an XOR mask for that byte.
+//! - `x`, then a three-byte length: truncates the file.
+//! - A line that names a table or a metadata key, then a record: inserts the record there, with a valid checksum.
 
 #![no_main]
 #![allow(

@@ -14,7 +14,7 @@ use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{CanaryState, LocalConfiguration};
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Digest, DocumentKind, NodeId};
-use hafleet_query::{Part, PartRequest};
+use hafleet_query::{PartRequest, PartialResult};
 use hafleet_rollout::Baseline;
 use hafleet_state::{
     Activation, Author, Features, LeaderLoop, Outcome, PartError, Reconcile as _, Traces, now_ms,
@@ -48,8 +48,13 @@ struct IdleFleet;
 
 #[async_trait]
 impl NodeStatistics for IdleFleet {
-    async fn query(&self, _: &NodeId, _: &PartRequest, _: Duration) -> Result<Part, PartError> {
-        Ok(Part::default())
+    async fn query(
+        &self,
+        _: &NodeId,
+        _: &PartRequest,
+        _: Duration,
+    ) -> Result<PartialResult, PartError> {
+        Ok(PartialResult::default())
     }
 
     fn baseline(&self) -> Baseline {

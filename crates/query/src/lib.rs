@@ -4,7 +4,7 @@
 //! map-reduce:
 //!
 //! 1. The query describes the data that it needs from each load balancer as a [`PartRequest`].
-//! 2. *Map*: each node condenses its local [`NodeReading`] into a small [`Part`] with [`PartRequest::extract`]. This
+//! 2. *Map*: each node condenses its local [`NodeReading`] into a small [`PartialResult`] with [`PartRequest::extract`]. This
 //!    partial result is unrelated to a team's part of the spec.
 //! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Check::answer`] or
 //!    [`Expression::answer`].
@@ -39,7 +39,7 @@ pub use hafleet_statistics::{
 };
 pub use info::ProcessInfo;
 pub use overview::Overview;
-pub use part::{GatheredParts, NodeReading, Part, PartRequest};
+pub use part::{GatheredParts, NodeReading, PartRequest, PartialResult};
 pub use performance::{Performance, PerformanceTracker};
 pub use problem::{Level, Problem};
 pub use server::ServerState;

@@ -64,7 +64,7 @@ impl PartRequest {
     }
 
     /// Extracts the requested data from `reading` (the map step).
-    pub fn extract(&self, reading: &NodeReading) -> Part {
+    pub fn extract(&self, reading: &NodeReading) -> PartialResult {
         let stats = &reading.statistics;
         let mut message = reading.node.clone();
         if let Some(backend) = &self.backend {
@@ -103,7 +103,7 @@ impl PartRequest {
             message.certificate_count =
                 u32::try_from(reading.certificates.len()).unwrap_or(u32::MAX);
         }
-        Part {
+        PartialResult {
             message,
             age: reading.age,
             problems: if self.problems {
@@ -168,7 +168,7 @@ pub struct NodeReading {
 
 /// One load balancer's contribution to a query.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Part {
+pub struct PartialResult {
     /// The part as a protobuf message. Its `age`, `problems`, `table` and `info` fields are unset, because this struct
     /// holds those values in parsed form.
     pub message: NodePart,
@@ -179,7 +179,7 @@ pub struct Part {
     pub info: ProcessInfo,
 }
 
-impl Part {
+impl PartialResult {
     /// Returns the number of client connections, including those on old processes.
     pub(crate) fn connections(&self) -> Option<u64> {
         let current_process_connections = self.message.connections?;
@@ -217,7 +217,7 @@ impl Part {
 /// The responses of all load balancers to a [`PartRequest`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GatheredParts {
-    pub parts: Vec<Part>,
+    pub parts: Vec<PartialResult>,
     /// The load balancers that did not respond with usable data.
     pub missing: Vec<Missing>,
     /// The latest spec revision known to any node, as `TERM.SEQUENCE`. Empty if there is no spec yet, or if the query

@@ -3,7 +3,7 @@
 
 use jiff::Timestamp;
 
-use crate::part::{Part, PartRequest};
+use crate::part::{PartRequest, PartialResult};
 use crate::statistics::{Columns, RowKind, Selection};
 use crate::{Evaluation, ProcessInfo, v1};
 
@@ -68,8 +68,8 @@ impl From<PartRequest> for v1::GetPartRequest {
     }
 }
 
-impl From<Part> for v1::NodePart {
-    fn from(part: Part) -> Self {
+impl From<PartialResult> for v1::NodePart {
+    fn from(part: PartialResult) -> Self {
         Self {
             age: Some(part.age.into()),
             table: part.table_csv(),
@@ -82,7 +82,7 @@ impl From<Part> for v1::NodePart {
     }
 }
 
-impl TryFrom<v1::NodePart> for Part {
+impl TryFrom<v1::NodePart> for PartialResult {
     type Error = InvalidResponseError;
 
     fn try_from(mut message: v1::NodePart) -> Result<Self, InvalidResponseError> {
@@ -148,7 +148,7 @@ mod tests {
         let stats = "# pxname,svname,status,weight,bck,type,\napp,s1,UP 1/3,1,0,2,\napp,BACKEND,UP,1,0,1,\n";
         let stats = Statistics::parse(stats).unwrap();
         let tally = Tally::from_statistics(&stats, "app", |server| server == "s1").unwrap();
-        let part = Part {
+        let part = PartialResult {
             message: v1::NodePart {
                 node_id: "lb1".into(),
                 drained: true,
@@ -167,7 +167,7 @@ mod tests {
             problems: None,
         };
         assert_eq!(
-            Part::try_from(v1::NodePart::from(part.clone())).unwrap(),
+            PartialResult::try_from(v1::NodePart::from(part.clone())).unwrap(),
             part
         );
     }

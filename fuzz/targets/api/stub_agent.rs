@@ -16,8 +16,8 @@ use hafleet_gateways::lb_agent::{LbAgent, PostedConfig, Scope};
 use hafleet_identity::{Caller, Identity};
 use hafleet_model::{Revision, Term};
 use hafleet_query::{
-    Check, CheckResult, Evaluation, Expression, GatheredParts, NodeReading, Part, PartRequest,
-    ProcessInfo, Statistics,
+    Check, CheckResult, Evaluation, Expression, GatheredParts, NodeReading, PartRequest,
+    PartialResult, ProcessInfo, Statistics,
 };
 use tonic::{Request, Response, Status};
 
@@ -68,13 +68,13 @@ impl LbAgent for StubAgent {
             "# pxname,svname,type,status,weight,check_desc,last_chk\n\
              {backend},one,2,UP,100,Layer4 check passed,\n{backend},BACKEND,1,UP,100,,\n"
         );
-        let part = |id: &str| Part {
+        let part = |id: &str| PartialResult {
             message: v1::NodePart {
                 node_id: id.to_owned(),
                 ..v1::NodePart::default()
             },
             table: Statistics::parse(&page).ok(),
-            ..Part::default()
+            ..PartialResult::default()
         };
         let parts = match scope {
             Scope::ThisNode => vec![part("lb1")],
@@ -102,7 +102,7 @@ impl QueryHandler for StubAgent {
         Ok(expression.answer(&GatheredParts::default(), MAX_MISSING_NODES))
     }
 
-    async fn part(&self, query: PartRequest) -> Result<Part, Failure> {
+    async fn part(&self, query: PartRequest) -> Result<PartialResult, Failure> {
         let page = "# pxname,svname,type,status\napp,one,2,UP\n";
         Ok(query.extract(&NodeReading {
             node: v1::NodePart::default(),

@@ -560,8 +560,8 @@ fn only_root_and_listed_local_users_may_write() {
     // so that the socket is closed before the agent accepts the connection.
     fleet.suspend_agent(1);
     let config = config_with("closed");
-    // The body is one byte shorter than its `Content-Length`. If the request were complete, the agent might discard it
-    // together with the closed connection, without checking the caller.
+    // After a complete request, the HTTP server may notice the closed connection and skip the handler. Declare one more
+    // byte than is sent, so that the request is incomplete and the handler gets to check the caller.
     let request = format!(
         "POST /reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{config}",
         config.len() + 1

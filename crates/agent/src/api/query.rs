@@ -19,8 +19,8 @@ use hafleet_kit::block_in_place;
 use hafleet_model::report::{ApplyState, NodeReport};
 use hafleet_model::{DocumentKind, NodeId, with_causes};
 use hafleet_query::{
-    Check, CheckResult, Evaluation, Expression, GatheredParts, Missing, NodeReading, Part,
-    PartRequest, Problem, ProcessInfo, Statistics,
+    Check, CheckResult, Evaluation, Expression, GatheredParts, Missing, NodeReading, PartRequest,
+    PartialResult, Problem, ProcessInfo, Statistics,
 };
 use hafleet_rollout::Baseline;
 use hafleet_state::{Fleet, PartError, Peer, Permits};
@@ -84,7 +84,7 @@ impl QueryHandler for QueryApi {
             .map_err(|error| Failure::Internal(error.to_string()))
     }
 
-    async fn part(&self, request: PartRequest) -> Result<Part, Failure> {
+    async fn part(&self, request: PartRequest) -> Result<PartialResult, Failure> {
         self.local_part(&request).await.map_err(Failure::Internal)
     }
 }
@@ -96,7 +96,7 @@ impl NodeStatistics for QueryApi {
         node: &NodeId,
         request: &PartRequest,
         timeout: Duration,
-    ) -> Result<Part, PartError> {
+    ) -> Result<PartialResult, PartError> {
         let view = self.fleet.view();
         let member = view.member(node);
         let member = member
@@ -137,9 +137,9 @@ impl QueryApi {
     /// Returns this node's assessment of the fleet's health as a single part.
     fn gather_health(&self, caller: &Caller) -> GatheredParts {
         let caller = caller_certificate(caller);
-        let part = Part {
+        let part = PartialResult {
             problems: Some(self.status.problems(&self.fleet.view(), caller.as_ref())),
-            ..Part::default()
+            ..PartialResult::default()
         };
         GatheredParts {
             parts: vec![part],
@@ -159,9 +159,9 @@ impl QueryApi {
                         .missing
                         .push(missing_node(&member.report.id, dead_reason(reason)));
                 }
-                Liveness::Live | Liveness::Suspect { .. } => gathered.parts.push(Part {
+                Liveness::Live | Liveness::Suspect { .. } => gathered.parts.push(PartialResult {
                     message: part_from_report(&view, member),
-                    ..Part::default()
+                    ..PartialResult::default()
                 }),
             }
         }
@@ -173,7 +173,7 @@ impl QueryApi {
         member: &Member,
         request: &PartRequest,
         timeout: Duration,
-    ) -> Result<Part, PartError> {
+    ) -> Result<PartialResult, PartError> {
         if let Liveness::Dead { reason } = &member.liveness {
             return Err(PartError::no_response(dead_reason(reason)));
         }
@@ -200,7 +200,7 @@ impl QueryApi {
     }
 
     /// Computes this node's part, or returns the reason why it is unavailable.
-    async fn local_part(&self, request: &PartRequest) -> Result<Part, String> {
+    async fn local_part(&self, request: &PartRequest) -> Result<PartialResult, String> {
         let view = self.fleet.view();
         let local_member = view.local_member().ok_or("this node is still starting")?;
         let observation = self.local.observation.borrow().clone();

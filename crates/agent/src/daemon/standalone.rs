@@ -137,8 +137,8 @@ impl Standalone {
 
     /// Restarts HAProxy if it is down.
     ///
-    /// HAProxy may also be running an incomplete configuration, because some resources were missing when it started. In
-    /// that case, reloads the complete configuration once those resources are available.
+    /// If something that the configuration needs is missing, such as a file, HAProxy starts without it. A later call
+    /// reloads the complete configuration once nothing is missing.
     async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;

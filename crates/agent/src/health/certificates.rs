@@ -30,7 +30,7 @@ struct ExpiryWarning<'a> {
 
 /// Adds the names of all affected certificates to each problem about failing ACME orders. The leader gossips only one
 /// name per problem. The other names come from `progress`, the state of all orders, which is in the secrets document.
-pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &AcmeProgress) {
+pub(super) fn add_failing_certificate_names(problems: &mut [Problem], progress: &AcmeProgress) {
     for problem in problems {
         let kind = match problem.id.as_str() {
             "certificate-missing" => OrderProblem::Missing,

@@ -37,9 +37,9 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
 use super::activity::ActivityHistory;
-use super::certificates::name_failing_certificates;
+use super::certificates::add_failing_certificate_names;
 use super::change_history::ChangeHistory;
-use super::teams::{name_owners, team_statuses};
+use super::teams::{add_owning_teams, team_statuses};
 use super::{HealthSnapshot, detect_problems};
 
 /// A stream that yields the current status and then one status per change.
@@ -186,10 +186,10 @@ impl StatusSource {
         });
         let secrets = self.fleet.secrets.decrypt_newest().unwrap_or_default();
         if let Some(account) = secrets.acme() {
-            name_failing_certificates(&mut problems, &account.progress);
+            add_failing_certificate_names(&mut problems, &account.progress);
         }
         if let Some(loaded) = &loaded {
-            name_owners(&mut problems, &loaded.spec);
+            add_owning_teams(&mut problems, &loaded.spec);
         }
         problems
     }
@@ -221,8 +221,8 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.canary.is_some() && !is_designated_canary {
-                // The rollout has ended for this node, but its report still shows the candidate. Hide the candidate. An
-                // API client that waits for all nodes to run the fleet's spec would otherwise skip this node.
+                // The rollout has ended, but the node's report is outdated and still shows the candidate. Hide the
+                // candidate, because API clients do not wait for a node that has `own_configuration` set.
                 status.own_configuration = None;
                 status.tries.clear();
             }

@@ -56,7 +56,7 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
 
 /// Extends the cause of each problem that concerns a team's backend or server. The added text names the team and the
 /// last author of the part.
-pub(super) fn name_owners(problems: &mut [Problem], spec: &Spec) {
+pub(super) fn add_owning_teams(problems: &mut [Problem], spec: &Spec) {
     for problem in problems {
         // The subject of such a problem is `BACKEND` or `BACKEND/SERVER`.
         let backend = problem.subject.split('/').next().unwrap_or_default();

@@ -1,5 +1,5 @@
 //! The `Query` service, which runs checks and expressions across the fleet. A [`QueryHandler`] executes the validated
-//! requests. Here, a [`Part`] is one node's contribution to a query, and is unrelated to the teams' parts.
+//! requests. Here, a [`PartialResult`] is one node's contribution to a query, and is unrelated to the teams' parts.
 
 pub mod convert;
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hafleet_identity::{Caller, Identity};
-use hafleet_query::{Check, CheckResult, Evaluation, Expression, Part, PartRequest};
+use hafleet_query::{Check, CheckResult, Evaluation, Expression, PartRequest, PartialResult};
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::StdError;
@@ -61,7 +61,7 @@ pub trait QueryHandler: Send + Sync + 'static {
     ) -> Result<Evaluation, Failure>;
 
     /// Collects this node's contribution to a query.
-    async fn part(&self, part_request: PartRequest) -> Result<Part, Failure>;
+    async fn part(&self, part_request: PartRequest) -> Result<PartialResult, Failure>;
 }
 
 /// Creates a `Query` client with the same message size limits as the server.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hafleet_model::NodeId;
-use hafleet_query::{Part, PartRequest};
+use hafleet_query::{PartRequest, PartialResult};
 use hafleet_rollout::Baseline;
 use hafleet_state::{Fleet, PartError};
 use tokio::sync::watch;
@@ -29,13 +29,13 @@ use status::RolloutStatus;
 /// The statistics of the fleet's HAProxy processes.
 #[async_trait]
 pub trait NodeStatistics: Send + Sync {
-    /// Queries the HAProxy of `node`. A [`Part`] is one node's response to a query, not a team's part of the spec.
+    /// Queries the HAProxy of `node`. A [`PartialResult`] is one node's response to a query, not a team's part of the spec.
     async fn query(
         &self,
         node: &NodeId,
         request: &PartRequest,
         timeout: Duration,
-    ) -> Result<Part, PartError>;
+    ) -> Result<PartialResult, PartError>;
 
     /// Returns the recent traffic of this node.
     fn baseline(&self) -> Baseline;

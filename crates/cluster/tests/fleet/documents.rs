@@ -135,9 +135,9 @@ async fn write_without_quorum_requires_force() {
     assert!(!receipt.committed);
     assert_eq!(receipt.stored_by, std::slice::from_ref(&leader));
 
-    // Without a quorum's acknowledgement, the revision is committed only once all three nodes have stored it. Two nodes
-    // are not enough, because the third might hold a write by another leader. Check the status while only the survivor
-    // has the revision, and again after a second node has fetched it.
+    // A node that fetches the revision later sends no acknowledgement. The revision therefore counts as committed only
+    // once all three nodes have it. Until then, the last node might hold a write by another leader.
+    // Check the status while only the survivor has the revision, and again after a second node has fetched it.
     let newest = survivor.newest(DocumentKind::Spec).unwrap();
     let revision_id = newest.revision_id();
     let short_wait = Duration::from_millis(50);

@@ -10,7 +10,7 @@ use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
 use hafleet_model::spec::load;
 use hafleet_model::{Endpoints, Revision};
-use hafleet_query::{Part, Statistics};
+use hafleet_query::{PartialResult, Statistics};
 
 use super::*;
 
@@ -105,9 +105,9 @@ impl Elb for MockAgent {
             "# pxname,svname,scur,status,weight,check_status,type,\n{}",
             self.stats_rows
         );
-        let part = Part {
+        let part = PartialResult {
             table: Some(Statistics::parse(&page).unwrap()),
-            ..Part::default()
+            ..PartialResult::default()
         };
         GatheredParts {
             parts: vec![part],

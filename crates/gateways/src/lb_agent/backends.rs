@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_query::statistics::{Columns, Row};
-use hafleet_query::{GatheredParts, Missing, Part, PartRequest, RowKind, Selection, ServerState};
+use hafleet_query::{
+    GatheredParts, Missing, PartRequest, PartialResult, RowKind, Selection, ServerState,
+};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
@@ -190,7 +192,7 @@ struct BackendReport<'a> {
 }
 
 impl<'a> BackendReport<'a> {
-    fn new(backend: &str, part: &'a Part) -> Self {
+    fn new(backend: &str, part: &'a PartialResult) -> Self {
         let rows = || {
             let tables = part.table.iter();
             tables

@@ -83,7 +83,7 @@ impl BackendTemplates {
             return;
         };
         for (name, backend_lines) in self.by_name {
-            lines.repeat_as_section(&format!("defaults {name}"), [&inherited, &backend_lines]);
+            lines.backend_template(&format!("defaults {name}"), [&inherited, &backend_lines]);
         }
     }
 }

@@ -156,9 +156,9 @@ impl Lines {
         }
     }
 
-    /// Writes a backend template, which consists of `header` and copies of earlier lines. The reload signature omits
-    /// this section.
-    pub(super) fn repeat_as_section(&mut self, header: &str, excerpts: [&Excerpt; 2]) {
+    /// Writes a backend template: `header`, followed by two `excerpts` of earlier lines. The first excerpt has the
+    /// inherited defaults, and the second has the backend's settings. The reload signature omits the template.
+    pub(super) fn backend_template(&mut self, header: &str, excerpts: [&Excerpt; 2]) {
         // The empty line and the header come from no particular field, so their origin is the empty path.
         self.push("", None, String::new());
         self.push(header, None, String::new());
@@ -169,8 +169,8 @@ impl Lines {
         }
     }
 
-    /// Writes a server's line, with an `id` option if `id` is set. The ID must equal the server's position in its
-    /// backend, counted from 1, which is the ID that HAProxy assigns by default.
+    /// Writes a server's line, with an `id` option if `id` is set. Explicit IDs make HAProxy start faster with a large
+    /// backend. `id` must be the ID that HAProxy would assign: the server's position in its backend, counted from 1.
     ///
     /// The caller updates the reload signature separately, with [`Self::add_server_to_signature`].
     pub(super) fn server(&mut self, origin: Origin, line: &ServerLine, id: Option<usize>) {

@@ -27,7 +27,7 @@ impl CertificatesCheck {
 
 /// Computes the check's result from the nodes' responses, `gathered.parts`. Each certificate in a response gets a
 /// *verdict*, which consists of a status (`standing`) and a message (`words`).
-pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> CheckResult {
+pub(super) fn run(gathered: &GatheredParts, check: &CertificatesCheck) -> CheckResult {
     // Each node reports its total number of certificates, but lists only those that are unreadable or close to expiry.
     let mut total = 0_u64;
     let mut verdicts = Vec::new();

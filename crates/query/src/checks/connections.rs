@@ -2,14 +2,14 @@
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::{GatheredParts, Part};
+use crate::part::{GatheredParts, PartialResult};
 use crate::v1::ConnectionsCheck;
 
-/// Compares the total number of connections with the thresholds. Each [`Part`] is one node's response, and becomes one
-/// line of the result, called a *verdict*.
-pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> CheckResult {
+/// Compares the total number of connections with the thresholds. The result also has one *verdict* per node: a line
+/// with that node's connection count.
+pub(super) fn run(gathered: &GatheredParts, check: &ConnectionsCheck) -> CheckResult {
     let (warn, crit) = (check.warn, check.crit);
-    let connections = |part: &Part| part.connections().unwrap_or_default();
+    let connections = |part: &PartialResult| part.connections().unwrap_or_default();
     let sum = gathered
         .parts
         .iter()
@@ -47,9 +47,10 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Chec
         pluralize(sum, "connection"),
         pluralize(gathered.parts.len() as u64, "load balancer")
     );
-    let answer = from_verdicts(verdicts.collect(), summary, vec![perfdata]);
+    let result = from_verdicts(verdicts.collect(), summary, vec![perfdata]);
+    // `standing` is the protobuf field for the overall status.
     CheckResult {
         standing: status.into(),
-        ..answer
+        ..result
     }
 }

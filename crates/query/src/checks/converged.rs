@@ -6,7 +6,7 @@ use crate::part::GatheredParts;
 use crate::v1::NodePart;
 
 /// Computes the check's result. A `part` is one node's response, and a `verdict` is that node's status and message.
-pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
+pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
     let newest = &gathered.newest_revision;
     if newest.is_empty() {
         return unknown_result("no node has a spec yet");

@@ -32,7 +32,7 @@ impl CheckResult {
 
 /// Summarises the problems that are listed in `gathered`. This function detects no problems itself: the agent that
 /// handles the query has already done that.
-pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
+pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
     let reported = gathered
         .parts
         .iter()

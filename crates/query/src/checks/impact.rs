@@ -1,15 +1,15 @@
 //! The `restart-impact` check: whether backends stay up if the given servers restart at the same time.
 //!
-//! A [`Part`] is one load balancer's data for the check. It has a [`Tally`] for each affected backend, which counts
+//! A [`PartialResult`] is one load balancer's data for the check. It has a [`Tally`] for each affected backend, which counts
 //! the backend's servers by state. The `remaining_*` counts exclude the servers that restart.
 
 use super::{from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum, Verdict};
-use crate::part::{GatheredParts, Part};
+use crate::part::{GatheredParts, PartialResult};
 use crate::server::ServerState;
 use crate::tally::{Tally, count, total};
 
-pub(super) fn answer(gathered: &GatheredParts, servers: &[String]) -> CheckResult {
+pub(super) fn run(gathered: &GatheredParts, servers: &[String]) -> CheckResult {
     let names = servers.join(", ");
     if gathered.lacks_backends() {
         return unknown_result(format!("no load balancer has a server named {names}"));
@@ -59,7 +59,7 @@ pub(super) fn answer(gathered: &GatheredParts, servers: &[String]) -> CheckResul
     from_verdicts(verdicts, summary, vec![fewest_up])
 }
 
-fn node_verdicts(part: &Part) -> Vec<Verdict> {
+fn node_verdicts(part: &PartialResult) -> Vec<Verdict> {
     if part.message.tallies.is_empty() {
         return vec![part.verdict((CheckStatus::Ok, "has none of these servers".to_owned()))];
     }

@@ -1,4 +1,4 @@
-//! The built-in checks. Each node sends its data for a check as a [`Part`], which is unrelated to a team's spec part.
+//! The built-in checks. Each node sends its data for a check as a [`PartialResult`], which is unrelated to a team's spec part.
 //! The check turns each part into a *verdict* with a Nagios-style status ([`CheckStatus`]). The [`CheckResult`] has the
 //! worst status of all verdicts. From worst to best, the statuses are CRITICAL, UNKNOWN, WARNING and OK.
 //!
@@ -20,7 +20,7 @@ use std::str::FromStr;
 use jiff::Timestamp;
 
 use crate::answer::{CheckResult, CheckStatus, Datum, MAX_VERDICTS, Verdict};
-use crate::part::{GatheredParts, Part, PartRequest};
+use crate::part::{GatheredParts, PartRequest, PartialResult};
 use crate::suggestion::suggestion;
 use crate::tally::Tally;
 pub use crate::v1::check_request::Check;
@@ -63,14 +63,14 @@ impl Check {
     /// result is UNKNOWN unless it is already CRITICAL.
     pub fn answer(&self, gathered: &GatheredParts, allow_missing: u32) -> CheckResult {
         let mut answer = match self {
-            Self::RollingRestart(check) => restart::answer(gathered, check),
-            Self::RestartImpact(check) => impact::answer(gathered, &check.servers),
-            Self::Up(check) => up::answer(gathered, check),
-            Self::Converged(_) => converged::answer(gathered),
-            Self::Connections(check) => connections::answer(gathered, check),
-            Self::Certificates(check) => certificates::answer(gathered, check),
-            Self::Security(_) => security::answer(gathered),
-            Self::Health(_) => health::answer(gathered),
+            Self::RollingRestart(check) => restart::run(gathered, check),
+            Self::RestartImpact(check) => impact::run(gathered, &check.servers),
+            Self::Up(check) => up::run(gathered, check),
+            Self::Converged(_) => converged::run(gathered),
+            Self::Connections(check) => connections::run(gathered, check),
+            Self::Certificates(check) => certificates::run(gathered, check),
+            Self::Security(_) => security::run(gathered),
+            Self::Health(_) => health::run(gathered),
         };
         answer.check = self.name().to_owned();
         answer.missing.clone_from(&gathered.missing);
@@ -130,7 +130,7 @@ fn backend_verdicts(
             "unknown backend {backend:?}; {hint}"
         ))));
     }
-    let verdict = |part: &Part| {
+    let verdict = |part: &PartialResult| {
         // A tally holds one backend's server counts. Only `backend` was requested, so a part has at most one tally.
         part.verdict(match part.message.tallies.first() {
             Some(tally) => evaluate(tally),

@@ -10,7 +10,7 @@ use crate::server::ServerState;
 use crate::tally::{Tally, count, total};
 use crate::v1::RollingRestartCheck;
 
-pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> CheckResult {
+pub(super) fn run(gathered: &GatheredParts, check: &RollingRestartCheck) -> CheckResult {
     let (backend, at_a_time) = (&check.backend, check.at_a_time);
     let min_up = Percentage(check.min_up_millionths);
     let verdicts = match backend_verdicts(gathered, backend, |tally| {

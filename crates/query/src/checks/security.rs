@@ -1,12 +1,12 @@
 //! The `security` check, which reports missing protections. Each node audits itself, and lists its problems in its
-//! partial result, a [`Part`]. A node's status is UNKNOWN if its agent is too old to run the audit.
+//! partial result, a [`PartialResult`]. A node's status is UNKNOWN if its agent is too old to run the audit.
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::{GatheredParts, Part};
+use crate::part::{GatheredParts, PartialResult};
 use crate::problem::{Level, Problem};
 
-pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
+pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
     let verdicts = gathered
         .parts
         .iter()
@@ -40,7 +40,7 @@ pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     }
 }
 
-fn evaluate(part: &Part) -> (CheckStatus, String) {
+fn evaluate(part: &PartialResult) -> (CheckStatus, String) {
     match &part.problems {
         None => (
             CheckStatus::Unknown,

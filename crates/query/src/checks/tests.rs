@@ -46,13 +46,13 @@ fn node(id: &str) -> NodePart {
     }
 }
 
-fn part(id: &str, tallies: Vec<Tally>) -> Part {
-    Part {
+fn part(id: &str, tallies: Vec<Tally>) -> PartialResult {
+    PartialResult {
         message: NodePart {
             tallies,
             ..node(id)
         },
-        ..Part::default()
+        ..PartialResult::default()
     }
 }
 
@@ -63,7 +63,7 @@ fn missing(id: &str) -> Missing {
     }
 }
 
-fn gathered_parts(parts: Vec<Part>, missing: Vec<Missing>) -> GatheredParts {
+fn gathered_parts(parts: Vec<PartialResult>, missing: Vec<Missing>) -> GatheredParts {
     GatheredParts {
         parts,
         missing,
@@ -172,7 +172,7 @@ fn restart_impact_depends_on_the_remaining_servers() {
 
 /// Checks whether 80% of the servers in the backend `app` stay up while one server restarts.
 fn check_rolling_restart(
-    parts: Vec<Part>,
+    parts: Vec<PartialResult>,
     missing_nodes: Vec<Missing>,
     allow_missing: u32,
 ) -> CheckResult {
@@ -246,7 +246,7 @@ fn backend_absent_from_one_node_is_critical_but_absent_from_all_is_unknown() {
 
 #[test]
 fn stale_data_counts_as_missing() {
-    let old = Part {
+    let old = PartialResult {
         age: Duration::from_secs(12),
         ..part("lb1", vec![])
     };
@@ -261,13 +261,13 @@ fn stale_data_counts_as_missing() {
 
 #[test]
 fn connections_are_summed_and_compared_with_thresholds() {
-    let part_with = |id: &str, current: u64, old: u64| Part {
+    let part_with = |id: &str, current: u64, old: u64| PartialResult {
         message: NodePart {
             connections: Some(current),
             old_connections: old,
             ..node(id)
         },
-        ..Part::default()
+        ..PartialResult::default()
     };
     let run_check = |warn, crit, missing_nodes: Vec<Missing>| {
         let parts = vec![part_with("lb1", 100, 3), part_with("lb2", 20, 0)];
@@ -396,13 +396,13 @@ fn certificates_check_warns_before_expiry() {
 #[test]
 fn converged_requires_the_latest_revision_on_every_node() {
     // `applied` is empty if the node has applied no revision. `error` is empty if nothing failed.
-    let running = |id: &str, applied: &str, error: &str| Part {
+    let running = |id: &str, applied: &str, error: &str| PartialResult {
         message: NodePart {
             applied_revision: applied.into(),
             apply_error: error.into(),
             ..node(id)
         },
-        ..Part::default()
+        ..PartialResult::default()
     };
     let run_check = |parts, missing_nodes| {
         let gathered = GatheredParts {
@@ -488,13 +488,13 @@ fn problem(id: &str, level: Level, node: &str) -> Problem {
 
 #[test]
 fn security_check_reports_worst_problem_level_or_unknown_for_old_agents() {
-    let security_part = |id: &str, problems: Option<Vec<Problem>>| Part {
+    let security_part = |id: &str, problems: Option<Vec<Problem>>| PartialResult {
         message: NodePart {
             agent_version: "0.1.0".into(),
             ..node(id)
         },
         problems,
-        ..Part::default()
+        ..PartialResult::default()
     };
     let warning_on = |node| problem("secrets-open", Level::Warning, node);
     let two_nodes_with_warning = || {
@@ -589,7 +589,7 @@ fn health_result_can_be_filtered_by_problem_prefix() {
         problem("haproxy-down", Level::Critical),
         problem("source-fails", Level::Warning),
     ];
-    let part = Part {
+    let part = PartialResult {
         problems: Some(problems),
         ..part("lb1", Vec::new())
     };

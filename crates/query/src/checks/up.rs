@@ -8,7 +8,7 @@ use crate::server::ServerState;
 use crate::tally::{Tally, count};
 use crate::v1::{LeastServers, UpCheck};
 
-pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
+pub(super) fn run(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
     let backend = &check.backend;
     let evaluate_tally = |tally: &Tally| evaluate_with_thresholds(tally, check);
     let verdicts = match backend_verdicts(gathered, backend, evaluate_tally) {

@@ -1,6 +1,6 @@
 //! The functions that hafleet adds to CEL: list helpers such as `sum`, and fleet-wide checks such as `up`.
 //!
-//! The checks read one [`Part`] per node. Here, a part is a node's response to a query, with that node's statistics and
+//! The checks read one [`PartialResult`] per node. Here, a part is a node's response to a query, with that node's statistics and
 //! status. It is unrelated to a team's part of the spec.
 
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use cel::Value;
 
 use crate::answer::CheckStatus;
 use crate::checks::{Check, Percentage};
-use crate::part::{GatheredParts, Part, backend_suggestions};
+use crate::part::{GatheredParts, PartialResult, backend_suggestions};
 use crate::tally::Tally;
 use crate::v1::{ConvergedCheck, NodePart, RestartImpactCheck, RollingRestartCheck, UpCheck};
 
@@ -90,7 +90,7 @@ pub(super) fn call(
         ),
         (Function::Connections, []) => {
             budget.charge_steps(gathered.parts.len())?;
-            let connections = gathered.parts.iter().filter_map(Part::connections);
+            let connections = gathered.parts.iter().filter_map(PartialResult::connections);
             let sum = connections.fold(0, u64::saturating_add);
             Ok(Value::Int(i64::try_from(sum).unwrap_or(i64::MAX)))
         }
@@ -111,7 +111,7 @@ fn run_check(
     budget.charge_steps(
         gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART,
     )?;
-    let with_tallies = |part: &Part| Part {
+    let with_tallies = |part: &PartialResult| PartialResult {
         message: NodePart {
             tallies: part.table.as_ref().map(&count_servers).unwrap_or_default(),
             backends: part
@@ -122,7 +122,7 @@ fn run_check(
             ..part.message.clone()
         },
         age: part.age,
-        ..Part::default()
+        ..PartialResult::default()
     };
     let gathered = GatheredParts {
         parts: gathered.parts.iter().map(with_tallies).collect(),

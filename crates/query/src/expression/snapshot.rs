@@ -1,4 +1,4 @@
-//! Converts each load balancer's data (a [`Part`]) to CEL values. Data that the expression does not use is omitted.
+//! Converts each load balancer's data (a [`PartialResult`]) to CEL values. Data that the expression does not use is omitted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cel::Value;
 use cel::objects::{Key, Map};
 
-use crate::part::Part;
+use crate::part::PartialResult;
 use crate::server::ServerState;
 use crate::statistics::{Row, RowKind, Statistics};
 use crate::{columns, info};
@@ -21,7 +21,7 @@ const FIELD_BYTES: usize = 192;
 
 /// Builds the CEL variable `lbs`, which has one record per load balancer, and charges its memory to `budget`.
 pub(super) fn lbs(
-    parts: &[Part],
+    parts: &[PartialResult],
     dependencies: &Dependencies,
     budget: &mut Budget,
 ) -> Result<Value, EvalError> {
@@ -35,7 +35,7 @@ pub(super) fn lbs(
     Ok(Value::List(Arc::new(lbs)))
 }
 
-fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
+fn lb_record(part: &PartialResult, dependencies: &Dependencies) -> Value {
     let node = &part.message;
     let mut fields = Fields::new();
     let strings = [

@@ -39,8 +39,8 @@ const GOSSIP_INTERVAL: Millis = 1_000;
 const RESTART_DELAY: Millis = 1_000;
 /// How long a stopping leader waits for a successor.
 const HANDOVER_DELAY: Millis = 500;
-/// How much later the node with the highest index starts, unless it is a [`LastNode::Founder`]. The other nodes form
-/// the fleet meanwhile.
+/// The start delay of a node that replaces a machine or comes from another fleet. During the delay, the other nodes
+/// (the *founders*) form the fleet.
 const NON_FOUNDER_START_DELAY: Millis = 6_000;
 const MAX_PUBLISH_INTERVAL: Millis = 3_000;
 /// The delay before a refresh that a node requests between two ticks.
@@ -273,8 +273,8 @@ impl<'p> World<'p> {
             self.schedule_at(at, Event::Start { node });
         }
         if let (Some(at), Some(joining)) = (self.plan.late_join_at, self.machines.last_mut()) {
-            // The node with the highest index joins late, without the revocation list. A revoked node immediately
-            // pushes a revision to the joining node, which must reject it (I11).
+            // In this scenario, the last node starts at `late_join_at`, without the revocation list. A revoked node
+            // immediately pushes a revision to the joining node, which must reject it (I11).
             joining.has_revocation_list = false;
             self.schedule_at(
                 at,

@@ -12,7 +12,7 @@ use hafleet_cluster::Cluster;
 use hafleet_identity::ConnectError;
 use hafleet_model::NodeId;
 use hafleet_model::spec::Diagnostic;
-use hafleet_query::{Part, PartRequest};
+use hafleet_query::{PartRequest, PartialResult};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -44,8 +44,8 @@ pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failu
     })
 }
 
-/// The reason why a node did not return its [`Part`], which is that node's partial result of a fleet-wide query.
-/// A [`Part`] is unrelated to a team's part of the spec.
+/// The reason why a node did not return its [`PartialResult`], which is that node's partial result of a fleet-wide query.
+/// A [`PartialResult`] is unrelated to a team's part of the spec.
 #[derive(Debug)]
 pub struct PartError {
     pub message: String,
@@ -245,7 +245,7 @@ impl Peer {
         self,
         part_request: &PartRequest,
         timeout: Duration,
-    ) -> Result<Part, PartError> {
+    ) -> Result<PartialResult, PartError> {
         let request = request_with_timeout(v1::GetPartRequest::from(part_request.clone()), timeout);
         let mut query = hafleet_api::query::client(self.channel);
         let response = query.get_part(request).await;

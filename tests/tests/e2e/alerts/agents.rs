@@ -81,7 +81,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
         Box::new(move || fs::write(&file, &original).expect("cert.pem should be writable"))
     })
     // The fixture checks that a problem's severity matches its effect on clients. Measure that effect on node 1.
-    .with_client_probe(|fixture| fixture.fails_on(&[1], 8080)),
+    .with_client_probe(|fixture| fixture.has_errors_on(&[1], 8080)),
 ];
 
 /// Scenarios that stop or replace an agent. Unlike the other groups, these scenarios run one at a time, because they

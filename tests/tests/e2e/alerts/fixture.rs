@@ -39,7 +39,7 @@ pub(crate) const fn scenario(id: &'static str, trigger: Trigger) -> Scenario {
     Scenario {
         id,
         timeout: DEFAULT_REPORT_TIMEOUT,
-        has_client_impact: |fixture| fixture.fails_on_any_node(8080),
+        has_client_impact: |fixture| fixture.has_errors_on_any_node(8080),
         trigger,
     }
 }
@@ -306,7 +306,7 @@ impl<'f> Fixture<'f> {
     }
 
     /// Sends four requests to `port` on each of the nodes `numbers`, and returns whether any request fails.
-    pub(crate) fn fails_on(&self, numbers: &[usize], port: u16) -> bool {
+    pub(crate) fn has_errors_on(&self, numbers: &[usize], port: u16) -> bool {
         let timeout = Duration::from_secs(2);
         let has_failure = |number: &usize| {
             let address = (self.fleet.node(*number).address(), port).into();
@@ -315,8 +315,8 @@ impl<'f> Fixture<'f> {
         numbers.iter().any(has_failure)
     }
 
-    pub(crate) fn fails_on_any_node(&self, port: u16) -> bool {
-        self.fails_on(&self.fleet.node_numbers(), port)
+    pub(crate) fn has_errors_on_any_node(&self, port: u16) -> bool {
+        self.has_errors_on(&self.fleet.node_numbers(), port)
     }
 
     pub(crate) fn stop_server<'s>(&'s self, port: u16) -> Undo<'s> {

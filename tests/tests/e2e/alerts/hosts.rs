@@ -19,17 +19,17 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
         haproxy.signal(Signal::STOP);
         Box::new(move || haproxy.signal(Signal::CONT))
     })
-    .with_client_probe(|fixture| fixture.fails_on(&[2], 8080)),
+    .with_client_probe(|fixture| fixture.has_errors_on(&[2], 8080)),
     scenario("clock-apart", |fixture| {
         set_clock(fixture, 60, "server weight app/s0 9");
         Box::new(|| set_clock(fixture, 0, "server weight app/s0"))
     })
     .with_timeout(CLOCK_REPORT_TIMEOUT)
-    .with_client_probe(|fixture| fixture.fails_on(&[3], 8080)),
+    .with_client_probe(|fixture| fixture.has_errors_on(&[3], 8080)),
 ];
 
-/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s, and whenever an override changes. To
-/// skip the wait, `weight_command` changes a server's weight override. With `HAFLEET_LONG`, the test waits instead.
+/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks only every 30 s, or when an override changes. Short
+/// runs therefore trigger a comparison with `weight_command`, which changes a weight override.
 fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight_command: &str) {
     clock::set_offset(fixture.fleet.node(3).settings(), seconds);
     if !is_long_run() {
@@ -57,7 +57,7 @@ pub(crate) const FULL_DISKS: &[Scenario] = &[
 ];
 
 pub(crate) const LOST_ADDRESS: &[Scenario] = &[
-    // Node 3 is withdrawn from DNS, so the client probe checks only nodes 1 and 2.
+    // The client probe determines whether clients get errors. It skips node 3, which is withdrawn from DNS.
     scenario("address-lost", |fixture| {
         let address = fixture.fleet.node(3).address();
         fixture.run_on_node(3, &format!("ip address del {address}/24 dev eth0"));
@@ -67,7 +67,7 @@ pub(crate) const LOST_ADDRESS: &[Scenario] = &[
             fixture.run_on_node(3, &format!("ip address add {address}/24 dev eth0"));
         })
     })
-    .with_client_probe(|fixture| fixture.fails_on(&[1, 2], 8080)),
+    .with_client_probe(|fixture| fixture.has_errors_on(&[1, 2], 8080)),
 ];
 
 /// An override is reported as "forgotten" if it is over a day old and has no expiry. These scenarios must run together,

@@ -60,17 +60,17 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
 /// sending requests to the frontend of the broken backend.
 pub(crate) const HEALTH_CHECKS: &[Scenario] = &[
     scenario("backend-down", |fixture| fixture.stop_server(8102))
-        .with_client_probe(|fixture| fixture.fails_on_any_node(8081)),
+        .with_client_probe(|fixture| fixture.has_errors_on_any_node(8081)),
     scenario("backend-down-on-some", |fixture| {
         block_server_from_node_3(fixture, 8103)
     })
-    .with_client_probe(|fixture| fixture.fails_on_any_node(8082)),
+    .with_client_probe(|fixture| fixture.has_errors_on_any_node(8082)),
     scenario("server-down", |fixture| fixture.stop_server(8104))
-        .with_client_probe(|fixture| fixture.fails_on_any_node(8083)),
+        .with_client_probe(|fixture| fixture.has_errors_on_any_node(8083)),
     scenario("lb-differs", |fixture| {
         block_server_from_node_3(fixture, 8106)
     })
-    .with_client_probe(|fixture| fixture.fails_on_any_node(8084)),
+    .with_client_probe(|fixture| fixture.has_errors_on_any_node(8084)),
 ];
 
 pub(crate) const DISCOVERY: &[Scenario] = &[

@@ -1,6 +1,6 @@
 //! Polls the HAProxy statistics of the canaries and of their *peers*: nodes on the old spec that serve as a comparison.
 //!
-//! The polls use the API of fleet-wide queries. In that API, a [`Part`] is one node's response, not a team's part of
+//! The polls use the API of fleet-wide queries. In that API, a [`PartialResult`] is one node's response, not a team's part of
 //! the spec.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use hafleet_model::NodeId;
 use hafleet_model::overrides::NodeDrain;
 use hafleet_model::rollout::Rollout;
 use hafleet_query::statistics::Columns;
-use hafleet_query::{Part, PartRequest, Selection, Statistics};
+use hafleet_query::{PartRequest, PartialResult, Selection, Statistics};
 use hafleet_rollout::{Observation, Sample};
 use hafleet_state::PartError;
 
@@ -138,7 +138,7 @@ pub(super) fn pid_request() -> PartRequest {
 /// Converts a node's poll `response` to an observation. The observation also lists the node's *degraded* backends,
 /// which have servers that are not up. That list comes from the gossip report of `member`.
 pub(super) fn observation(
-    response: Result<Part, PartError>,
+    response: Result<PartialResult, PartError>,
     member: Option<&Member>,
     is_candidate: bool,
 ) -> Observation {

@@ -15,7 +15,7 @@ use hafleet_kit::Account;
 use hafleet_model::spec::{Diagnostic, Diagnostics};
 use hafleet_model::{FleetName, NodeId, Term};
 use hafleet_query::v1::NodePart;
-use hafleet_query::{Missing, Part, Statistics};
+use hafleet_query::{Missing, PartialResult, Statistics};
 use http::Request;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -71,13 +71,13 @@ impl LbAgent for MockAgent {
         let node_count = if scope == Scope::Fleet { usize::MAX } else { 1 };
         let part = |(node_id, rows): &(&str, &str)| {
             let csv = format!("# pxname,svname,type,status,weight,check_desc,last_chk\n{rows}");
-            Part {
+            PartialResult {
                 message: NodePart {
                     node_id: (*node_id).to_owned(),
                     ..NodePart::default()
                 },
                 table: Some(Statistics::parse(&csv).unwrap()),
-                ..Part::default()
+                ..PartialResult::default()
             }
         };
         GatheredParts {

@@ -115,8 +115,8 @@ impl DocumentSchema for Part {
         errors
     }
 
-    /// Returns the valid field that the user probably meant by the unknown field `name`. This is stricter than for a
-    /// spec, because an unknown field in a part is usually not a typo, but a spec field that teams may not use.
+    /// Returns the valid field that the user probably meant by the unknown field `name`. The spelling must be very
+    /// close, because an unknown field in a part is usually not a typo, but a spec field that teams may not use.
     fn intended_field<'a>(path: &str, name: &str, valid: &[&'a str]) -> Option<&'a str> {
         let intended = unknown_field::intended_field(path, name, valid.iter().copied());
         intended.filter(|field| field.contains(name) || strsim::osa_distance(field, name) <= 2)
@@ -189,7 +189,7 @@ fn backend_errors(part: &Part) -> Vec<Diagnostic> {
     errors
 }
 
-/// Runs the validation that applies to every spec on `part`, by wrapping the part in a minimal spec.
+/// Wraps `part` in a minimal spec, and returns the errors from validating that spec.
 ///
 /// `part` may refer to files, and to backends of other parts. The wrapper has placeholders for them, and the merge
 /// checks these references later. The merge also checks certificates, because they depend on the team's ACME CAs.

@@ -177,7 +177,7 @@ impl Fixture {
                 .for_each(|number| self.fleet.kill_agent(number));
         }
         let label = match agents {
-            Agents::Running => "machine lost until its VIP responds elsewhere, max",
+            Agents::Running => "time from a machine's loss until its VIP responds elsewhere, max",
             Agents::Killed => "the same without agents, max",
         };
         let mut times = Vec::new();
@@ -202,7 +202,7 @@ impl Fixture {
     /// Blocks VRRP for 2 s, so that several nodes take the VIP. Measures the time from unblocking VRRP until the VIP
     /// has a single holder and responds.
     fn vrrp_outage(&self, rounds: u32) -> Vec<Measurement> {
-        let label = "VRRP restored after 2 s until the VIP responds, max";
+        let label = "time from the end of a 2 s VRRP outage until the VIP responds, max";
         let mut times = Vec::new();
         for round in 1..=rounds {
             self.fleet.network().set_vrrp_allowed(false);
@@ -269,8 +269,8 @@ impl Fixture {
 
     /// Measures the longest *overlap*: a period in which two nodes that can reach each other hold the same VIP.
     ///
-    /// Each round injects three faults, each into the holder at that time. It kills keepalived, restarts
-    /// `hafleet agent vrrp`, and partitions the holder from the other nodes.
+    /// Each round injects three faults: it kills keepalived, restarts `hafleet agent vrrp`, and partitions a node.
+    /// A fault always targets the node that currently holds the VIP.
     fn duplicate_holders(self: &Arc<Self>, rounds: u32) -> Vec<Measurement> {
         let monitor = HolderMonitor::start(Arc::clone(self));
         for round in 1..=rounds {
