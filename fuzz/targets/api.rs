@@ -184,11 +184,11 @@ impl Harness {
 fn check_response(name: &str, bytes: &[u8]) -> bool {
     match name {
         "NodePart" => {
-            if let Some(part) = decode_as::<v1::NodePart, PartialResult>(bytes) {
-                let converted = v1::NodePart::from(part.clone());
+            if let Some(partial) = decode_as::<v1::NodePart, PartialResult>(bytes) {
+                let converted = v1::NodePart::from(partial.clone());
                 let converted =
                     PartialResult::try_from(converted).expect("NodePart does not round-trip");
-                assert_eq!(converted.message, part.message);
+                assert_eq!(converted.message, partial.message);
             }
         }
         "EvaluateAnswer" => {

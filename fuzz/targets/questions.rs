@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use hafleet_query::v1::{NodePart, RollingRestartCheck};
-use hafleet_query::{Check, Expression, GatheredParts, NodeReading, ProcessInfo, Statistics};
+use hafleet_query::{Check, Expression, GatheredResults, NodeReading, ProcessInfo, Statistics};
 use jiff::Timestamp;
 use libfuzzer_sys::{Corpus, fuzz_target};
 
@@ -27,8 +27,8 @@ fuzz_target!(|input: &str| -> Corpus {
         return Corpus::Keep;
     };
 
-    // A query is a map-reduce. Each node extracts a `part` (a partial result) from its `NodeReading`, which is a
-    // snapshot of its HAProxy. `answer` then combines the partial results. Here the fleet has one node.
+    // A query is a map-reduce. Each node extracts a partial result from its `NodeReading`, which is a snapshot of its
+    // HAProxy. `answer` then combines the partial results. Here the fleet has one node.
     let reading = NodeReading {
         node: NodePart::default(),
         statistics,
@@ -38,12 +38,12 @@ fuzz_target!(|input: &str| -> Corpus {
         counters: None,
         age: Duration::ZERO,
     };
-    let single_node = |part| GatheredParts {
-        parts: vec![part],
-        ..GatheredParts::default()
+    let single_node = |partial| GatheredResults {
+        partial_results: vec![partial],
+        ..GatheredResults::default()
     };
-    let part = expression.part_request().extract(&reading);
-    let _ = expression.answer(&single_node(part), MAX_MISSING_NODES);
+    let partial = expression.partial_result_request().extract(&reading);
+    let _ = expression.answer(&single_node(partial), MAX_MISSING_NODES);
 
     // Run a built-in check on the same statistics. It requires half of the servers to stay up.
     let check = Check::RollingRestart(RollingRestartCheck {
@@ -51,8 +51,10 @@ fuzz_target!(|input: &str| -> Corpus {
         at_a_time: 1,
         min_up_millionths: 500_000,
     });
-    let part = check.part_request(Timestamp::UNIX_EPOCH).extract(&reading);
-    let result = check.answer(&single_node(part), MAX_MISSING_NODES);
+    let partial = check
+        .partial_result_request(Timestamp::UNIX_EPOCH)
+        .extract(&reading);
+    let result = check.answer(&single_node(partial), MAX_MISSING_NODES);
     let _ = result.plugin_output();
     Corpus::Keep
 });

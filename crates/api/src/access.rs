@@ -230,7 +230,7 @@ const ADMIN_METHODS: Methods = &[
 const QUERY_METHODS: Methods = &[
     ("Check", VIEWER, LOCAL),
     ("Evaluate", VIEWER, LOCAL),
-    // `GetPart` returns one node's data for a check or query. It is unrelated to the parts of teams.
+    // `GetPart` returns one node's partial result of a check or query.
     ("GetPart", AccessRule::NodeOrRole(Role::Viewer), LOCAL),
 ];
 

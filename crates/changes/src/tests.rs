@@ -14,10 +14,11 @@ use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{CanaryState, LocalConfiguration};
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Digest, DocumentKind, NodeId};
-use hafleet_query::{PartRequest, PartialResult};
+use hafleet_query::{PartialResult, PartialResultRequest};
 use hafleet_rollout::Baseline;
 use hafleet_state::{
-    Activation, Author, Features, LeaderLoop, Outcome, PartError, Reconcile as _, Traces, now_ms,
+    Activation, Author, Features, LeaderLoop, Outcome, PartialResultError, Reconcile as _, Traces,
+    now_ms,
 };
 
 use crate::apply::{Applied, Proposal};
@@ -51,9 +52,9 @@ impl NodeStatistics for IdleFleet {
     async fn query(
         &self,
         _: &NodeId,
-        _: &PartRequest,
+        _: &PartialResultRequest,
         _: Duration,
-    ) -> Result<PartialResult, PartError> {
+    ) -> Result<PartialResult, PartialResultError> {
         Ok(PartialResult::default())
     }
 

@@ -3,10 +3,10 @@
 //! A query is either a built-in [`Check`] or a Common Expression Language (CEL) [`Expression`]. Both run as a
 //! map-reduce:
 //!
-//! 1. The query describes the data that it needs from each load balancer as a [`PartRequest`].
-//! 2. *Map*: each node condenses its local [`NodeReading`] into a small [`PartialResult`] with [`PartRequest::extract`]. This
-//!    partial result is unrelated to a team's part of the spec.
-//! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Check::answer`] or
+//! 1. The query describes the data that it needs from each load balancer as a [`PartialResultRequest`].
+//! 2. *Map*: each node condenses its local [`NodeReading`] into a small [`PartialResult`] with
+//!    [`PartialResultRequest::extract`].
+//! 3. *Reduce*: the querying node collects the partial results in [`GatheredResults`] and calls [`Check::answer`] or
 //!    [`Expression::answer`].
 //!
 //! A check produces a [`CheckResult`] in the format of a Nagios plugin, with a [`CheckStatus`] of OK, WARNING, CRITICAL
@@ -23,7 +23,7 @@ pub mod expression;
 pub mod info;
 pub mod losses;
 pub mod overview;
-pub mod part;
+pub mod partial_result;
 pub mod performance;
 pub mod problem;
 pub mod server;
@@ -39,7 +39,7 @@ pub use hafleet_statistics::{
 };
 pub use info::ProcessInfo;
 pub use overview::Overview;
-pub use part::{GatheredParts, NodeReading, PartRequest, PartialResult};
+pub use partial_result::{GatheredResults, NodeReading, PartialResult, PartialResultRequest};
 pub use performance::{Performance, PerformanceTracker};
 pub use problem::{Level, Problem};
 pub use server::ServerState;

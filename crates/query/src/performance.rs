@@ -44,7 +44,7 @@ impl Performance {
             (Some(a), Some(b)) => Some(a + b),
             _ => a.or(b),
         };
-        let total_ms = |part: &Self| part.response_ms.map(|ms| ms * part.responses);
+        let total_ms = |summand: &Self| summand.response_ms.map(|ms| ms * summand.responses);
         let responses = self.responses + other.responses;
         *self = Self {
             response_ms: sum(total_ms(self), total_ms(&other)).map(|ms| ms / responses),
@@ -89,9 +89,9 @@ impl Performance {
 }
 
 impl Sum for Performance {
-    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+    fn sum<I: Iterator<Item = Self>>(summands: I) -> Self {
         let mut total = Self::default();
-        parts.for_each(|part| total.add(part));
+        summands.for_each(|summand| total.add(summand));
         total
     }
 }

@@ -1,9 +1,8 @@
-//! Conversions between query types and their protobuf messages. Here, a *part* is one node's contribution to a query,
-//! not a team's part of the spec.
+//! Conversions between query types and their protobuf messages.
 
 use jiff::Timestamp;
 
-use crate::part::{PartRequest, PartialResult};
+use crate::partial_result::{PartialResult, PartialResultRequest};
 use crate::statistics::{Columns, RowKind, Selection};
 use crate::{Evaluation, ProcessInfo, v1};
 
@@ -44,8 +43,8 @@ fn name_selection(columns: Columns) -> v1::NameSelection {
     }
 }
 
-impl From<PartRequest> for v1::GetPartRequest {
-    fn from(request: PartRequest) -> Self {
+impl From<PartialResultRequest> for v1::GetPartRequest {
+    fn from(request: PartialResultRequest) -> Self {
         let table = |table: Selection| v1::StatisticsSelection {
             frontends: table.kinds.contains(&RowKind::Frontend),
             backends: table.kinds.contains(&RowKind::Backend),
@@ -69,15 +68,15 @@ impl From<PartRequest> for v1::GetPartRequest {
 }
 
 impl From<PartialResult> for v1::NodePart {
-    fn from(part: PartialResult) -> Self {
+    fn from(partial: PartialResult) -> Self {
         Self {
-            age: Some(part.age.into()),
-            table: part.table_csv(),
-            info: part.info.to_text(&Columns::All),
-            problems: part.problems.map(|problems| v1::ProblemList {
+            age: Some(partial.age.into()),
+            table: partial.table_csv(),
+            info: partial.info.to_text(&Columns::All),
+            problems: partial.problems.map(|problems| v1::ProblemList {
                 problems: problems.into_iter().map(Into::into).collect(),
             }),
-            ..part.message
+            ..partial.message
         }
     }
 }
@@ -144,11 +143,11 @@ mod tests {
     use crate::{Statistics, Tally};
 
     #[test]
-    fn part_round_trips_through_protobuf() {
+    fn partial_result_round_trips_through_protobuf() {
         let stats = "# pxname,svname,status,weight,bck,type,\napp,s1,UP 1/3,1,0,2,\napp,BACKEND,UP,1,0,1,\n";
         let stats = Statistics::parse(stats).unwrap();
         let tally = Tally::from_statistics(&stats, "app", |server| server == "s1").unwrap();
-        let part = PartialResult {
+        let partial = PartialResult {
             message: v1::NodePart {
                 node_id: "lb1".into(),
                 drained: true,
@@ -167,8 +166,8 @@ mod tests {
             problems: None,
         };
         assert_eq!(
-            PartialResult::try_from(v1::NodePart::from(part.clone())).unwrap(),
-            part
+            PartialResult::try_from(v1::NodePart::from(partial.clone())).unwrap(),
+            partial
         );
     }
 }

@@ -43,7 +43,7 @@ pub use documents::timed::Timed;
 pub use features::Features;
 pub use fleet::{Fleet, store_failure};
 pub use leader_task::{LeaderLoop, LeaderTask, leader_term};
-pub use peers::{PartError, Peer, PeerCallError};
+pub use peers::{PartialResultError, Peer, PeerCallError};
 pub use permits::{Permit, Permits, parse_with_timeout};
 pub use reconcile::{Activation, Outcome, Reconcile, Schedule, watch_for};
 pub use replicated::{Author, Content, Draft, Replicated, UpdateError};

@@ -16,8 +16,8 @@ use hafleet_gateways::lb_agent::{LbAgent, PostedConfig, Scope};
 use hafleet_identity::{Caller, Identity};
 use hafleet_model::{Revision, Term};
 use hafleet_query::{
-    Check, CheckResult, Evaluation, Expression, GatheredParts, NodeReading, PartRequest,
-    PartialResult, ProcessInfo, Statistics,
+    Check, CheckResult, Evaluation, Expression, GatheredResults, NodeReading, PartialResult,
+    PartialResultRequest, ProcessInfo, Statistics,
 };
 use tonic::{Request, Response, Status};
 
@@ -63,12 +63,12 @@ impl LbAgent for StubAgent {
         Ok(Some(Revision::new(Term(3), 17)))
     }
 
-    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts {
+    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredResults {
         let page = format!(
             "# pxname,svname,type,status,weight,check_desc,last_chk\n\
              {backend},one,2,UP,100,Layer4 check passed,\n{backend},BACKEND,1,UP,100,,\n"
         );
-        let part = |id: &str| PartialResult {
+        let partial = |id: &str| PartialResult {
             message: v1::NodePart {
                 node_id: id.to_owned(),
                 ..v1::NodePart::default()
@@ -76,13 +76,13 @@ impl LbAgent for StubAgent {
             table: Statistics::parse(&page).ok(),
             ..PartialResult::default()
         };
-        let parts = match scope {
-            Scope::ThisNode => vec![part("lb1")],
-            Scope::Fleet => vec![part("lb1"), part("lb2")],
+        let partial_results = match scope {
+            Scope::ThisNode => vec![partial("lb1")],
+            Scope::Fleet => vec![partial("lb1"), partial("lb2")],
         };
-        GatheredParts {
-            parts,
-            ..GatheredParts::default()
+        GatheredResults {
+            partial_results,
+            ..GatheredResults::default()
         }
     }
 }
@@ -90,7 +90,7 @@ impl LbAgent for StubAgent {
 #[async_trait]
 impl QueryHandler for StubAgent {
     async fn check(&self, check: Check, _: QueryOptions, _: &Caller) -> CheckResult {
-        check.answer(&GatheredParts::default(), MAX_MISSING_NODES)
+        check.answer(&GatheredResults::default(), MAX_MISSING_NODES)
     }
 
     async fn evaluate(
@@ -99,10 +99,10 @@ impl QueryHandler for StubAgent {
         _: QueryOptions,
         _: &Identity,
     ) -> Result<Evaluation, Failure> {
-        Ok(expression.answer(&GatheredParts::default(), MAX_MISSING_NODES))
+        Ok(expression.answer(&GatheredResults::default(), MAX_MISSING_NODES))
     }
 
-    async fn part(&self, query: PartRequest) -> Result<PartialResult, Failure> {
+    async fn partial_result(&self, query: PartialResultRequest) -> Result<PartialResult, Failure> {
         let page = "# pxname,svname,type,status\napp,one,2,UP\n";
         Ok(query.extract(&NodeReading {
             node: v1::NodePart::default(),

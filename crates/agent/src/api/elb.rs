@@ -17,7 +17,7 @@ use hafleet_model::report::Capability;
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential};
 use hafleet_model::spec::{LoadBalancer, load};
 use hafleet_model::{DocumentKind, Revision, Spec, with_causes};
-use hafleet_query::GatheredParts;
+use hafleet_query::GatheredResults;
 use tokio_util::sync::CancellationToken;
 
 use super::AdminApi;
@@ -215,7 +215,7 @@ impl Elb for ElbAdapter {
         }
     }
 
-    async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredParts {
+    async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredResults {
         self.api
             .queries
             .gather(&stats_request(backends), QueryOptions::default())

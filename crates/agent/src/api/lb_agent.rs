@@ -16,7 +16,7 @@ use hafleet_gateways::lb_agent::{
 use hafleet_identity::{HttpIncoming, UidLookup};
 use hafleet_model::report::ApplyState;
 use hafleet_model::{Revision, Spec, spec, with_causes};
-use hafleet_query::{GatheredParts, Missing};
+use hafleet_query::{GatheredResults, Missing};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -101,7 +101,7 @@ impl LbAgent for LbAgentAdapter {
         }
     }
 
-    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts {
+    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredResults {
         let request = hafleet_gateways::lb_agent::stats_request([backend.to_owned()].into());
         if scope == Scope::Fleet {
             return self
@@ -110,17 +110,17 @@ impl LbAgent for LbAgentAdapter {
                 .gather(&request, QueryOptions::default())
                 .await;
         }
-        match self.api.queries.part(request).await {
-            Ok(part) => GatheredParts {
-                parts: vec![part],
-                ..GatheredParts::default()
+        match self.api.queries.partial_result(request).await {
+            Ok(partial) => GatheredResults {
+                partial_results: vec![partial],
+                ..GatheredResults::default()
             },
-            Err(failure) => GatheredParts {
+            Err(failure) => GatheredResults {
                 missing: vec![Missing {
                     node_id: self.api.fleet.node.to_string(),
                     reason: failure.to_string(),
                 }],
-                ..GatheredParts::default()
+                ..GatheredResults::default()
             },
         }
     }

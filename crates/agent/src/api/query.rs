@@ -1,5 +1,5 @@
-//! Fleet-wide queries. Each node computes its own *part* of a result, and the node that received the query gathers and
-//! combines the parts. These parts are unrelated to the parts of a spec that teams apply.
+//! Fleet-wide queries. Each node computes its own *partial result*, and the node that received the query gathers and
+//! combines the partial results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use hafleet_kit::block_in_place;
 use hafleet_model::report::{ApplyState, NodeReport};
 use hafleet_model::{DocumentKind, NodeId, with_causes};
 use hafleet_query::{
-    Check, CheckResult, Evaluation, Expression, GatheredParts, Missing, NodeReading, PartRequest,
-    PartialResult, Problem, ProcessInfo, Statistics,
+    Check, CheckResult, Evaluation, Expression, GatheredResults, Missing, NodeReading,
+    PartialResult, PartialResultRequest, Problem, ProcessInfo, Statistics,
 };
 use hafleet_rollout::Baseline;
-use hafleet_state::{Fleet, PartError, Peer, Permits};
+use hafleet_state::{Fleet, PartialResultError, Peer, Permits};
 use jiff::Timestamp;
 use tokio::time::Instant;
 
@@ -55,7 +55,7 @@ impl QueryHandler for QueryApi {
             Check::Converged(_) => self.gather_from_gossip(),
             Check::Health(_) => self.gather_health(caller),
             _ => {
-                self.gather(&check.part_request(Timestamp::now()), options)
+                self.gather(&check.partial_result_request(Timestamp::now()), options)
                     .await
             }
         };
@@ -72,7 +72,9 @@ impl QueryHandler for QueryApi {
         options: QueryOptions,
         caller: &Identity,
     ) -> Result<Evaluation, Failure> {
-        let gathered = self.gather(&expression.part_request(), options).await;
+        let gathered = self
+            .gather(&expression.partial_result_request(), options)
+            .await;
         let permit = self.permits.acquire(caller).await?;
         let evaluated = tokio::task::spawn_blocking(move || {
             // Hold the permit until the evaluation finishes, even if the caller disconnects.
@@ -84,8 +86,13 @@ impl QueryHandler for QueryApi {
             .map_err(|error| Failure::Internal(error.to_string()))
     }
 
-    async fn part(&self, request: PartRequest) -> Result<PartialResult, Failure> {
-        self.local_part(&request).await.map_err(Failure::Internal)
+    async fn partial_result(
+        &self,
+        request: PartialResultRequest,
+    ) -> Result<PartialResult, Failure> {
+        self.local_partial_result(&request)
+            .await
+            .map_err(Failure::Internal)
     }
 }
 
@@ -94,14 +101,15 @@ impl NodeStatistics for QueryApi {
     async fn query(
         &self,
         node: &NodeId,
-        request: &PartRequest,
+        request: &PartialResultRequest,
         timeout: Duration,
-    ) -> Result<PartialResult, PartError> {
+    ) -> Result<PartialResult, PartialResultError> {
         let view = self.fleet.view();
         let member = view.member(node);
-        let member = member
-            .ok_or_else(|| PartError::no_response("the node is no longer a member".to_owned()))?;
-        self.fetch_part(member, request, timeout).await
+        let member = member.ok_or_else(|| {
+            PartialResultError::no_response("the node is no longer a member".to_owned())
+        })?;
+        self.fetch_partial_result(member, request, timeout).await
     }
 
     fn baseline(&self) -> Baseline {
@@ -110,22 +118,23 @@ impl NodeStatistics for QueryApi {
 }
 
 impl QueryApi {
-    /// Requests a part from every known node concurrently, including this node.
+    /// Requests a partial result from every known node concurrently, including this node.
     pub(crate) async fn gather(
         &self,
-        request: &PartRequest,
+        request: &PartialResultRequest,
         options: QueryOptions,
-    ) -> GatheredParts {
+    ) -> GatheredResults {
         let view = self.fleet.view();
         // A witness is a node without HAProxy, so it has no statistics. Query witnesses only if the request asks for
         // security problems.
         let with_witnesses = request.problems;
         let members = || queried_members(&view, with_witnesses);
-        let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
-        let mut gathered = result_without_parts(&view);
-        for (member, part) in members().zip(join_all(parts).await) {
-            match part {
-                Ok(part) => gathered.parts.push(part),
+        let partial_results = members()
+            .map(|member| self.fetch_partial_result(member, request, options.node_timeout));
+        let mut gathered = initial_results(&view);
+        for (member, partial) in members().zip(join_all(partial_results).await) {
+            match partial {
+                Ok(partial) => gathered.partial_results.push(partial),
                 Err(error) => gathered
                     .missing
                     .push(missing_node(&member.report.id, error.message)),
@@ -134,23 +143,23 @@ impl QueryApi {
         gathered.no_older_than(options.max_age)
     }
 
-    /// Returns this node's assessment of the fleet's health as a single part.
-    fn gather_health(&self, caller: &Caller) -> GatheredParts {
+    /// Returns this node's assessment of the fleet's health as a single partial result.
+    fn gather_health(&self, caller: &Caller) -> GatheredResults {
         let caller = caller_certificate(caller);
-        let part = PartialResult {
+        let partial = PartialResult {
             problems: Some(self.status.problems(&self.fleet.view(), caller.as_ref())),
             ..PartialResult::default()
         };
-        GatheredParts {
-            parts: vec![part],
-            ..GatheredParts::default()
+        GatheredResults {
+            partial_results: vec![partial],
+            ..GatheredResults::default()
         }
     }
 
-    /// Builds every node's part from gossip, without sending requests.
-    fn gather_from_gossip(&self) -> GatheredParts {
+    /// Builds every node's partial result from gossip, without sending requests.
+    fn gather_from_gossip(&self) -> GatheredResults {
         let view = self.fleet.view();
-        let mut gathered = result_without_parts(&view);
+        let mut gathered = initial_results(&view);
         let with_witnesses = false;
         for member in queried_members(&view, with_witnesses) {
             match &member.liveness {
@@ -159,48 +168,56 @@ impl QueryApi {
                         .missing
                         .push(missing_node(&member.report.id, dead_reason(reason)));
                 }
-                Liveness::Live | Liveness::Suspect { .. } => gathered.parts.push(PartialResult {
-                    message: part_from_report(&view, member),
-                    ..PartialResult::default()
-                }),
+                Liveness::Live | Liveness::Suspect { .. } => {
+                    gathered.partial_results.push(PartialResult {
+                        message: message_from_report(&view, member),
+                        ..PartialResult::default()
+                    });
+                }
             }
         }
         gathered
     }
 
-    async fn fetch_part(
+    async fn fetch_partial_result(
         &self,
         member: &Member,
-        request: &PartRequest,
+        request: &PartialResultRequest,
         timeout: Duration,
-    ) -> Result<PartialResult, PartError> {
+    ) -> Result<PartialResult, PartialResultError> {
         if let Liveness::Dead { reason } = &member.liveness {
-            return Err(PartError::no_response(dead_reason(reason)));
+            return Err(PartialResultError::no_response(dead_reason(reason)));
         }
         let started = Instant::now();
         let id = &member.report.id;
         let fetch = async {
             if member.is_self {
-                return self.local_part(request).await.map_err(PartError::reported);
+                return self
+                    .local_partial_result(request)
+                    .await
+                    .map_err(PartialResultError::reported);
             }
             let peer = Peer::new(&self.fleet.cluster, id);
-            let peer = peer.map_err(|error| PartError::no_response(error.to_string()))?;
-            let part = peer.part(request, timeout).await?;
-            if part.message.node_id != id.to_string() {
-                let reason = format!("node {} responded instead", part.message.node_id);
-                return Err(PartError::no_response(reason));
+            let peer = peer.map_err(|error| PartialResultError::no_response(error.to_string()))?;
+            let partial = peer.partial_result(request, timeout).await?;
+            if partial.message.node_id != id.to_string() {
+                let reason = format!("node {} responded instead", partial.message.node_id);
+                return Err(PartialResultError::no_response(reason));
             }
-            Ok(part)
+            Ok(partial)
         };
         let result = tokio::time::timeout(timeout, fetch).await;
         result.map_err(|_| {
             let elapsed_ms = started.elapsed().as_millis();
-            PartError::no_response(format!("timed out after {elapsed_ms} ms"))
+            PartialResultError::no_response(format!("timed out after {elapsed_ms} ms"))
         })?
     }
 
-    /// Computes this node's part, or returns the reason why it is unavailable.
-    async fn local_part(&self, request: &PartRequest) -> Result<PartialResult, String> {
+    /// Computes this node's partial result, or returns the reason why it is unavailable.
+    async fn local_partial_result(
+        &self,
+        request: &PartialResultRequest,
+    ) -> Result<PartialResult, String> {
         let view = self.fleet.view();
         let local_member = view.local_member().ok_or("this node is still starting")?;
         let observation = self.local.observation.borrow().clone();
@@ -217,7 +234,7 @@ impl QueryApi {
         };
         let baseline =
             (request.baseline).then(|| block_in_place(|| self.monitor.lock().baseline().to_json()));
-        let node_part = v1::NodePart {
+        let node_message = v1::NodePart {
             baseline: baseline.unwrap_or_default(),
             drained: self
                 .fleet
@@ -227,10 +244,10 @@ impl QueryApi {
                 .contains_key(&local_member.report.id),
             old_processes: u32::try_from(observation.old_processes.len()).unwrap_or(u32::MAX),
             old_connections,
-            ..part_from_report(&view, local_member)
+            ..message_from_report(&view, local_member)
         };
         // `serving_traffic` has already read the counters, so `statistics` need not read them again.
-        let stats_request = PartRequest {
+        let stats_request = PartialResultRequest {
             counters: false,
             ..request.clone()
         };
@@ -240,7 +257,7 @@ impl QueryApi {
             None => Vec::new(),
         };
         Ok(request.extract(&NodeReading {
-            node: node_part,
+            node: node_message,
             statistics,
             info,
             certificates,
@@ -261,7 +278,10 @@ impl QueryApi {
     }
 
     /// Reads the statistics rows and the `show info` fields that `request` needs from HAProxy.
-    async fn statistics(&self, request: &PartRequest) -> Result<(Statistics, ProcessInfo), String> {
+    async fn statistics(
+        &self,
+        request: &PartialResultRequest,
+    ) -> Result<(Statistics, ProcessInfo), String> {
         let row_kind_mask = request
             .kinds()
             .into_iter()
@@ -341,11 +361,11 @@ fn missing_node(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns an initial result, to which the caller adds the parts.
+/// Returns an initial result, to which the caller adds the partial results.
 ///
 /// The result has the newest revisions of the spec and of the endpoints that any live node has stored. A *seed* is a
 /// peer address in the agent configuration. Each seed that has not been contacted yet is listed as a missing node.
-fn result_without_parts(view: &View) -> GatheredParts {
+fn initial_results(view: &View) -> GatheredResults {
     let newest_revision_of = |kind| {
         let live = view.live();
         let stored = live.filter_map(|member| member.report.stored_revisions.get(&kind));
@@ -358,8 +378,8 @@ fn result_without_parts(view: &View) -> GatheredParts {
         node_id: seed.clone(),
         reason: "this seed has not been contacted yet".to_owned(),
     });
-    GatheredParts {
-        parts: Vec::new(),
+    GatheredResults {
+        partial_results: Vec::new(),
         missing: unreached.collect(),
         newest_revision: newest_revision_of(DocumentKind::Spec),
         newest_endpoints: newest_revision_of(DocumentKind::Endpoints),
@@ -367,8 +387,8 @@ fn result_without_parts(view: &View) -> GatheredParts {
     }
 }
 
-/// Returns the fields of a node's part that are known from its gossip report.
-fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
+/// Returns the fields of a node's partial result that are known from its gossip report.
+fn message_from_report(view: &View, member: &Member) -> v1::NodePart {
     let report = &member.report;
     let format_revision = |revision: Option<hafleet_model::Revision>| {
         revision

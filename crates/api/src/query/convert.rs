@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use hafleet_query::statistics::{Columns, RowKind, Selection};
-use hafleet_query::{Check, PartRequest, Percentage};
+use hafleet_query::{Check, PartialResultRequest, Percentage};
 use jiff::Timestamp;
 
 use super::QueryOptions;
@@ -136,11 +136,13 @@ fn validate_fraction(field: &'static str, millionths: u32) -> Result<(), Failure
         .map_err(|error| Failure::invalid(field, error.to_string()))
 }
 
-/// Parses a request for this node's *part*: the data that the node contributes to a fleet-wide query.
+/// Parses a request for this node's *partial result*: the data that the node contributes to a fleet-wide query.
 ///
 /// # Errors
 /// Fails if the timestamp is out of range or there are too many servers.
-pub fn parse_part_request(message: v1::GetPartRequest) -> Result<PartRequest, Failure> {
+pub fn parse_partial_result_request(
+    message: v1::GetPartRequest,
+) -> Result<PartialResultRequest, Failure> {
     let until = message.certificates_until.map(|until| {
         let parsed = Timestamp::new(until.seconds, until.nanos);
         parsed.map_err(|error| Failure::invalid("certificates_until", error.to_string()))
@@ -160,7 +162,7 @@ pub fn parse_part_request(message: v1::GetPartRequest) -> Result<PartRequest, Fa
         }
     });
     validate_server_count("servers", &message.servers)?;
-    Ok(PartRequest {
+    Ok(PartialResultRequest {
         backend: (!message.backend.is_empty()).then_some(message.backend),
         servers: message.servers,
         // Despite its name, the protobuf field `connections` requests all traffic counters.
@@ -187,26 +189,26 @@ mod tests {
 
     #[test]
     fn server_count_is_limited() {
-        // Returns whether a check and a part request, each with `count` servers, are accepted.
+        // Returns whether a check and a partial result request, each with `count` servers, are accepted.
         let is_accepted = |count| {
             let servers = vec!["s1".to_owned(); count];
             let impact = v1::RestartImpactCheck {
                 servers: servers.clone(),
             };
             let check = validate_check(Some(Check::RestartImpact(impact)));
-            let part_request = parse_part_request(v1::GetPartRequest {
+            let partial_result_request = parse_partial_result_request(v1::GetPartRequest {
                 servers,
                 ..v1::GetPartRequest::default()
             });
-            [check.is_ok(), part_request.is_ok()]
+            [check.is_ok(), partial_result_request.is_ok()]
         };
         assert_eq!(is_accepted(MAX_SERVERS), [true; 2]);
         assert_eq!(is_accepted(MAX_SERVERS + 1), [false; 2]);
     }
 
     #[test]
-    fn part_request_round_trips() {
-        let request = PartRequest {
+    fn partial_result_request_round_trips() {
+        let request = PartialResultRequest {
             backend: Some("app".into()),
             counters: true,
             table: Some(Selection {
@@ -215,10 +217,10 @@ mod tests {
                 proxies: Some(["app".to_owned()].into()),
             }),
             info: Columns::All,
-            ..PartRequest::default()
+            ..PartialResultRequest::default()
         };
         assert_eq!(
-            super::parse_part_request(request.clone().into()).unwrap(),
+            super::parse_partial_result_request(request.clone().into()).unwrap(),
             request
         );
     }

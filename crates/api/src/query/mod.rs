@@ -1,5 +1,5 @@
 //! The `Query` service, which runs checks and expressions across the fleet. A [`QueryHandler`] executes the validated
-//! requests. Here, a [`PartialResult`] is one node's contribution to a query, and is unrelated to the teams' parts.
+//! requests.
 
 pub mod convert;
 
@@ -9,7 +9,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hafleet_identity::{Caller, Identity};
-use hafleet_query::{Check, CheckResult, Evaluation, Expression, PartRequest, PartialResult};
+use hafleet_query::{
+    Check, CheckResult, Evaluation, Expression, PartialResult, PartialResultRequest,
+};
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::StdError;
@@ -61,7 +63,10 @@ pub trait QueryHandler: Send + Sync + 'static {
     ) -> Result<Evaluation, Failure>;
 
     /// Collects this node's contribution to a query.
-    async fn part(&self, part_request: PartRequest) -> Result<PartialResult, Failure>;
+    async fn partial_result(
+        &self,
+        partial_result_request: PartialResultRequest,
+    ) -> Result<PartialResult, Failure>;
 }
 
 /// Creates a `Query` client with the same message size limits as the server.
@@ -138,8 +143,8 @@ impl Query for QueryService {
         &self,
         request: Request<v1::GetPartRequest>,
     ) -> Result<Response<v1::NodePart>, Status> {
-        let part_request = convert::parse_part_request(request.into_inner())?;
-        let part = self.handler.part(part_request).await?;
-        Ok(Response::new(part.into()))
+        let partial_result_request = convert::parse_partial_result_request(request.into_inner())?;
+        let partial = self.handler.partial_result(partial_result_request).await?;
+        Ok(Response::new(partial.into()))
     }
 }

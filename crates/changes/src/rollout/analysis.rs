@@ -14,7 +14,7 @@ use hafleet_model::report::Capability;
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::spec::PartId;
 use hafleet_model::{NodeId, Revision};
-use hafleet_query::PartRequest;
+use hafleet_query::PartialResultRequest;
 use hafleet_rollout::{Assessment, Baseline, EligibleNode, Scope, combine};
 use hafleet_state::Peer;
 
@@ -51,14 +51,13 @@ impl Rollouts {
         if *node == self.fleet.node {
             return Some(self.statistics.baseline());
         }
-        // Here, "part" means one node's contribution to a fleet-wide query, not a team's part of the spec.
-        let request = PartRequest {
+        let request = PartialResultRequest {
             baseline: true,
-            ..PartRequest::default()
+            ..PartialResultRequest::default()
         };
         let response = Peer::new(&self.fleet.cluster, node)
             .ok()?
-            .part(&request, BASELINE_TIMEOUT);
+            .partial_result(&request, BASELINE_TIMEOUT);
         let response = tokio::time::timeout(BASELINE_TIMEOUT, response)
             .await
             .ok()?

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hafleet_model::NodeId;
-use hafleet_query::{PartRequest, PartialResult};
+use hafleet_query::{PartialResult, PartialResultRequest};
 use hafleet_rollout::Baseline;
-use hafleet_state::{Fleet, PartError};
+use hafleet_state::{Fleet, PartialResultError};
 use tokio::sync::watch;
 
 use crate::commit::SpecWriter;
@@ -29,13 +29,13 @@ use status::RolloutStatus;
 /// The statistics of the fleet's HAProxy processes.
 #[async_trait]
 pub trait NodeStatistics: Send + Sync {
-    /// Queries the HAProxy of `node`. A [`PartialResult`] is one node's response to a query, not a team's part of the spec.
+    /// Queries the HAProxy of `node`.
     async fn query(
         &self,
         node: &NodeId,
-        request: &PartRequest,
+        request: &PartialResultRequest,
         timeout: Duration,
-    ) -> Result<PartialResult, PartError>;
+    ) -> Result<PartialResult, PartialResultError>;
 
     /// Returns the recent traffic of this node.
     fn baseline(&self) -> Baseline;

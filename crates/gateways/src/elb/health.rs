@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::spec::LoadBalancer;
-use hafleet_query::{GatheredParts, PartRequest, RowKind, ServerState};
+use hafleet_query::{GatheredResults, PartialResultRequest, RowKind, ServerState};
 use serde_json::{Value, json};
 
 use super::describe::{invalid_instance, requested_balancer};
@@ -13,7 +13,7 @@ use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
 
 /// Builds the query that asks each node for the states and connection counts (`scur`) of the servers in `backends`.
-pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
+pub fn stats_request(backends: BTreeSet<String>) -> PartialResultRequest {
     let mut request = crate::lb_agent::stats_request(backends);
     if let Some(table) = &mut request.table {
         table.columns.insert("scur");
@@ -116,11 +116,14 @@ struct ServerStats<'a> {
 }
 
 impl<'a> ServerStats<'a> {
-    /// Collects the server rows from `gathered.parts`, which holds one response per node. The ELB has `backend_count`
-    /// HAProxy backends, one per listener.
-    fn new(gathered: &'a GatheredParts, backend_count: usize) -> Self {
+    /// Collects the server rows from each node's partial result. The ELB has `backend_count` HAProxy backends, one per
+    /// listener.
+    fn new(gathered: &'a GatheredResults, backend_count: usize) -> Self {
         let mut servers = BTreeMap::<_, Vec<_>>::new();
-        let tables = gathered.parts.iter().filter_map(|part| part.table.as_ref());
+        let tables = gathered
+            .partial_results
+            .iter()
+            .filter_map(|partial| partial.table.as_ref());
         for row in tables.flat_map(|table| table.rows_of_kind(RowKind::Server)) {
             let state = ServerState::from_row(row);
             let connections = row.field("scur").and_then(|count| count.parse().ok());
@@ -133,14 +136,14 @@ impl<'a> ServerStats<'a> {
             .collect();
         let unknown_reason = if !missing.is_empty() {
             Some(format!("no data from {}", missing.join("; ")))
-        } else if gathered.parts.is_empty() {
+        } else if gathered.partial_results.is_empty() {
             Some("no load balancer runs HAProxy".to_owned())
         } else {
             None
         };
         Self {
             servers,
-            expected_entries: gathered.parts.len() * backend_count,
+            expected_entries: gathered.partial_results.len() * backend_count,
             unknown_reason,
         }
     }

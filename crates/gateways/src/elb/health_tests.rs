@@ -100,18 +100,18 @@ impl Elb for MockAgent {
         Some(states.collect())
     }
 
-    async fn server_stats(&self, _: BTreeSet<String>) -> GatheredParts {
+    async fn server_stats(&self, _: BTreeSet<String>) -> GatheredResults {
         let page = format!(
             "# pxname,svname,scur,status,weight,check_status,type,\n{}",
             self.stats_rows
         );
-        let part = PartialResult {
+        let partial = PartialResult {
             table: Some(Statistics::parse(&page).unwrap()),
             ..PartialResult::default()
         };
-        GatheredParts {
-            parts: vec![part],
-            ..GatheredParts::default()
+        GatheredResults {
+            partial_results: vec![partial],
+            ..GatheredResults::default()
         }
     }
 }

@@ -45,7 +45,7 @@ use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
 use hafleet_model::spec::{LoadBalancer, LoadedSpec};
 use hafleet_model::{Endpoints, Revision, Spec};
-use hafleet_query::GatheredParts;
+use hafleet_query::GatheredResults;
 use http::Response;
 use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
@@ -115,7 +115,7 @@ pub trait Elb: Send + Sync + 'static {
     async fn instance_states(&self, ids: &BTreeSet<String>) -> Option<BTreeMap<String, String>>;
 
     /// Queries all nodes for the server statistics of `backends`. [`stats_request`] builds the query.
-    async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredParts;
+    async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredResults;
 }
 
 /// The fleet's state at one moment. Each action reads from a snapshot.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_query::statistics::{Columns, Row};
 use hafleet_query::{
-    GatheredParts, Missing, PartRequest, PartialResult, RowKind, Selection, ServerState,
+    GatheredResults, Missing, PartialResult, PartialResultRequest, RowKind, Selection, ServerState,
 };
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -19,18 +19,18 @@ use super::response::RequestError;
 /// The statistics columns that describe the result of the last health check.
 const CHECK_COLUMNS: [&str; 2] = ["check_desc", "last_chk"];
 
-pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
+pub fn stats_request(backends: BTreeSet<String>) -> PartialResultRequest {
     let mut columns = Columns::default();
     for column in ServerState::COLUMNS.into_iter().chain(CHECK_COLUMNS) {
         columns.insert(column);
     }
-    PartRequest {
+    PartialResultRequest {
         table: Some(Selection {
             kinds: [RowKind::Backend, RowKind::Server].into(),
             columns,
             proxies: Some(backends),
         }),
-        ..PartRequest::default()
+        ..PartialResultRequest::default()
     }
 }
 
@@ -87,11 +87,11 @@ impl From<ServerState> for ElbState {
     }
 }
 
-/// Returns the servers of `backend` in HAProxy's order, merged across nodes. Each entry of `gathered.parts` is one
-/// node's response to [`stats_request`]; it is unrelated to a team's parts.
+/// Returns the servers of `backend` in HAProxy's order, merged across nodes. `gathered` has each node's response to
+/// [`stats_request`].
 pub(crate) fn instances(
     backend: &str,
-    gathered: &GatheredParts,
+    gathered: &GatheredResults,
     state_format: StateFormat,
 ) -> Result<Vec<Instance>, RequestError> {
     let unavailable = |message: String| RequestError::new(StatusCode::SERVICE_UNAVAILABLE, message);
@@ -100,9 +100,9 @@ pub(crate) fn instances(
         return Err(unavailable(format!("no data from {}", missing.join("; "))));
     }
     let nodes: Vec<_> = gathered
-        .parts
+        .partial_results
         .iter()
-        .map(|part| BackendReport::new(backend, part))
+        .map(|partial| BackendReport::new(backend, partial))
         .collect();
     if nodes.is_empty() {
         return Err(unavailable("no load balancer runs HAProxy".to_owned()));
@@ -192,16 +192,16 @@ struct BackendReport<'a> {
 }
 
 impl<'a> BackendReport<'a> {
-    fn new(backend: &str, part: &'a PartialResult) -> Self {
+    fn new(backend: &str, partial: &'a PartialResult) -> Self {
         let rows = || {
-            let tables = part.table.iter();
+            let tables = partial.table.iter();
             tables
                 .flat_map(hafleet_query::Statistics::rows)
                 .filter(|row| row.proxy() == backend)
         };
         let servers = || rows().filter(|row| row.kind() == RowKind::Server);
         Self {
-            node_id: &part.message.node_id,
+            node_id: &partial.message.node_id,
             has_backend: rows().any(|row| row.kind() == RowKind::Backend),
             ordered_server_names: servers().map(Row::service).collect(),
             servers: servers()

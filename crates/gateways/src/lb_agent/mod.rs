@@ -27,7 +27,7 @@ use futures_util::StreamExt as _;
 use hafleet_identity::{Caller, HttpIncoming, HttpPeer};
 use hafleet_model::spec::MAX_SPEC_BYTES;
 use hafleet_model::{DocumentKind, Revision};
-use hafleet_query::GatheredParts;
+use hafleet_query::GatheredResults;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use serde::Deserialize;
 use tokio::sync::Semaphore;
@@ -61,7 +61,7 @@ pub trait LbAgent: Send + Sync + 'static {
     async fn configure(&self, posted: PostedConfig) -> Result<Option<Revision>, Failure>;
 
     /// Queries the nodes in `scope` for the server statistics of `backend`. [`stats_request`] builds the query.
-    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts;
+    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredResults;
 }
 
 /// A configuration posted to `/reloadHaproxy`.

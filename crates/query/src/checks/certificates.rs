@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::{from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum, Verdict};
-use crate::part::GatheredParts;
+use crate::partial_result::GatheredResults;
 use crate::v1::{CertificateEnd, CertificatesCheck};
 use crate::wire::parse_timestamp;
 
@@ -25,19 +25,19 @@ impl CertificatesCheck {
     }
 }
 
-/// Computes the check's result from the nodes' responses, `gathered.parts`. Each certificate in a response gets a
-/// *verdict*, which consists of a status (`standing`) and a message (`words`).
-pub(super) fn run(gathered: &GatheredParts, check: &CertificatesCheck) -> CheckResult {
+/// Computes the check's result from the nodes' partial results. Each reported certificate gets a *verdict*, which
+/// consists of a status (`standing`) and a message (`words`).
+pub(super) fn run(gathered: &GatheredResults, check: &CertificatesCheck) -> CheckResult {
     // Each node reports its total number of certificates, but lists only those that are unreadable or close to expiry.
     let mut total = 0_u64;
     let mut verdicts = Vec::new();
-    for node_response in &gathered.parts {
+    for node_response in &gathered.partial_results {
         total += u64::from(node_response.message.certificate_count);
         for certificate in &node_response.message.certificates {
             verdicts.push(node_response.verdict(evaluate(certificate, check, gathered.at)));
         }
     }
-    if total == 0 && !gathered.parts.is_empty() {
+    if total == 0 && !gathered.partial_results.is_empty() {
         return unknown_result("no node reported a certificate");
     }
 
@@ -71,12 +71,12 @@ fn summarize(verdicts: &[Verdict], total: u64, check: &CertificatesCheck) -> Str
     format!("{all_certificates} valid for more than {warn_days} days")
 }
 
-fn nagios_performance_data(gathered: &GatheredParts, total: u64) -> Vec<Datum> {
+fn nagios_performance_data(gathered: &GatheredResults, total: u64) -> Vec<Datum> {
     let now = gathered.at;
     let certificates = gathered
-        .parts
+        .partial_results
         .iter()
-        .flat_map(|part| &part.message.certificates);
+        .flat_map(|partial| &partial.message.certificates);
     let fewest_days_left = certificates
         .filter_map(|certificate| parse_timestamp(certificate.not_after))
         .map(|not_after| days_until(not_after, now))

@@ -2,16 +2,16 @@
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::{GatheredParts, PartialResult};
+use crate::partial_result::{GatheredResults, PartialResult};
 use crate::v1::ConnectionsCheck;
 
 /// Compares the total number of connections with the thresholds. The result also has one *verdict* per node: a line
 /// with that node's connection count.
-pub(super) fn run(gathered: &GatheredParts, check: &ConnectionsCheck) -> CheckResult {
+pub(super) fn run(gathered: &GatheredResults, check: &ConnectionsCheck) -> CheckResult {
     let (warn, crit) = (check.warn, check.crit);
-    let connections = |part: &PartialResult| part.connections().unwrap_or_default();
+    let connections = |partial: &PartialResult| partial.connections().unwrap_or_default();
     let sum = gathered
-        .parts
+        .partial_results
         .iter()
         .map(connections)
         .fold(0, u64::saturating_add);
@@ -26,14 +26,14 @@ pub(super) fn run(gathered: &GatheredParts, check: &ConnectionsCheck) -> CheckRe
         CheckStatus::Ok
     };
 
-    let verdicts = gathered.parts.iter().map(|part| {
-        let total = pluralize(connections(part), "connection");
-        let message = match part.message.old_connections {
+    let verdicts = gathered.partial_results.iter().map(|partial| {
+        let total = pluralize(connections(partial), "connection");
+        let message = match partial.message.old_connections {
             0 => total,
             old => format!("{total}, including {old} on old processes"),
         };
         // The thresholds apply only to the sum, so each node's own status is OK.
-        part.verdict((CheckStatus::Ok, message))
+        partial.verdict((CheckStatus::Ok, message))
     });
 
     let to_i64 = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
@@ -45,7 +45,7 @@ pub(super) fn run(gathered: &GatheredParts, check: &ConnectionsCheck) -> CheckRe
     let summary = format!(
         "{} on {}",
         pluralize(sum, "connection"),
-        pluralize(gathered.parts.len() as u64, "load balancer")
+        pluralize(gathered.partial_results.len() as u64, "load balancer")
     );
     let result = from_verdicts(verdicts.collect(), summary, vec![perfdata]);
     // `standing` is the protobuf field for the overall status.

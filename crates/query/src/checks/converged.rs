@@ -2,19 +2,25 @@
 
 use super::{count_with_status, from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::GatheredParts;
+use crate::partial_result::GatheredResults;
 use crate::v1::NodePart;
 
-/// Computes the check's result. A `part` is one node's response, and a `verdict` is that node's status and message.
-pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
+/// Computes the check's result. Each node gets a verdict, which is a status and a message.
+pub(super) fn run(gathered: &GatheredResults) -> CheckResult {
     let newest = &gathered.newest_revision;
     if newest.is_empty() {
         return unknown_result("no node has a spec yet");
     }
     let verdicts: Vec<_> = gathered
-        .parts
+        .partial_results
         .iter()
-        .map(|part| part.verdict(evaluate(&part.message, newest, &gathered.newest_endpoints)))
+        .map(|partial| {
+            partial.verdict(evaluate(
+                &partial.message,
+                newest,
+                &gathered.newest_endpoints,
+            ))
+        })
         .collect();
 
     let converged = count_with_status(&verdicts, CheckStatus::Ok);

@@ -2,7 +2,7 @@
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::GatheredParts;
+use crate::partial_result::GatheredResults;
 use crate::problem::{Level, Problem};
 
 impl CheckResult {
@@ -32,11 +32,11 @@ impl CheckResult {
 
 /// Summarises the problems that are listed in `gathered`. This function detects no problems itself: the agent that
 /// handles the query has already done that.
-pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
+pub(super) fn run(gathered: &GatheredResults) -> CheckResult {
     let reported = gathered
-        .parts
+        .partial_results
         .iter()
-        .filter_map(|part| part.problems.clone());
+        .filter_map(|partial| partial.problems.clone());
     from_problems(reported.flatten().collect())
 }
 

@@ -1,20 +1,24 @@
 //! The `restart-impact` check: whether backends stay up if the given servers restart at the same time.
 //!
-//! A [`PartialResult`] is one load balancer's data for the check. It has a [`Tally`] for each affected backend, which counts
-//! the backend's servers by state. The `remaining_*` counts exclude the servers that restart.
+//! A [`PartialResult`] is one load balancer's data for the check. It has a [`Tally`] for each affected backend, which
+//! counts the backend's servers by state. The `remaining_*` counts exclude the servers that restart.
 
 use super::{from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum, Verdict};
-use crate::part::{GatheredParts, PartialResult};
+use crate::partial_result::{GatheredResults, PartialResult};
 use crate::server::ServerState;
 use crate::tally::{Tally, count, total};
 
-pub(super) fn run(gathered: &GatheredParts, servers: &[String]) -> CheckResult {
+pub(super) fn run(gathered: &GatheredResults, servers: &[String]) -> CheckResult {
     let names = servers.join(", ");
     if gathered.lacks_backends() {
         return unknown_result(format!("no load balancer has a server named {names}"));
     }
-    let verdicts: Vec<_> = gathered.parts.iter().flat_map(node_verdicts).collect();
+    let verdicts: Vec<_> = gathered
+        .partial_results
+        .iter()
+        .flat_map(node_verdicts)
+        .collect();
     let backends_with = |status| {
         let mut backends: Vec<_> = gathered
             .tallies()
@@ -51,20 +55,22 @@ pub(super) fn run(gathered: &GatheredParts, servers: &[String]) -> CheckResult {
         )
     };
     let up_after_restart = gathered
-        .parts
+        .partial_results
         .iter()
-        .flat_map(|part| &part.message.tallies)
+        .flat_map(|partial| &partial.message.tallies)
         .map(|tally| count(&tally.remaining_active, ServerState::Up));
     let fewest_up = Datum::count("least_left", up_after_restart.min().unwrap_or_default());
     from_verdicts(verdicts, summary, vec![fewest_up])
 }
 
-fn node_verdicts(part: &PartialResult) -> Vec<Verdict> {
-    if part.message.tallies.is_empty() {
-        return vec![part.verdict((CheckStatus::Ok, "has none of these servers".to_owned()))];
+fn node_verdicts(partial: &PartialResult) -> Vec<Verdict> {
+    if partial.message.tallies.is_empty() {
+        return vec![partial.verdict((CheckStatus::Ok, "has none of these servers".to_owned()))];
     }
-    let tallies = part.message.tallies.iter();
-    tallies.map(|tally| part.verdict(evaluate(tally))).collect()
+    let tallies = partial.message.tallies.iter();
+    tallies
+        .map(|tally| partial.verdict(evaluate(tally)))
+        .collect()
 }
 
 /// Returns the status of one backend on one load balancer while the servers restart, with a message. A backend that is

@@ -1,6 +1,6 @@
-//! The built-in checks. Each node sends its data for a check as a [`PartialResult`], which is unrelated to a team's spec part.
-//! The check turns each part into a *verdict* with a Nagios-style status ([`CheckStatus`]). The [`CheckResult`] has the
-//! worst status of all verdicts. From worst to best, the statuses are CRITICAL, UNKNOWN, WARNING and OK.
+//! The built-in checks. Each node sends its data for a check as a [`PartialResult`]. The check turns each partial
+//! result into a *verdict* with a Nagios-style status ([`CheckStatus`]). The [`CheckResult`] has the worst status of
+//! all verdicts. From worst to best, the statuses are CRITICAL, UNKNOWN, WARNING and OK.
 //!
 //! In the protobuf messages, the status field is named `standing`.
 
@@ -20,7 +20,7 @@ use std::str::FromStr;
 use jiff::Timestamp;
 
 use crate::answer::{CheckResult, CheckStatus, Datum, MAX_VERDICTS, Verdict};
-use crate::part::{GatheredParts, PartRequest, PartialResult};
+use crate::partial_result::{GatheredResults, PartialResult, PartialResultRequest};
 use crate::suggestion::suggestion;
 use crate::tally::Tally;
 pub use crate::v1::check_request::Check;
@@ -42,8 +42,8 @@ impl Check {
     }
 
     /// Returns the request for the data that the check needs from each node at time `now`.
-    pub fn part_request(&self, now: Timestamp) -> PartRequest {
-        let mut request = PartRequest::default();
+    pub fn partial_result_request(&self, now: Timestamp) -> PartialResultRequest {
+        let mut request = PartialResultRequest::default();
         match self {
             Self::RollingRestart(RollingRestartCheck { backend, .. })
             | Self::Up(UpCheck { backend, .. }) => request.backend = Some(backend.clone()),
@@ -59,9 +59,9 @@ impl Check {
         request
     }
 
-    /// Combines the nodes' parts into a result (the reduce step). If more than `allow_missing` nodes are missing, the
-    /// result is UNKNOWN unless it is already CRITICAL.
-    pub fn answer(&self, gathered: &GatheredParts, allow_missing: u32) -> CheckResult {
+    /// Combines the nodes' partial results into a result (the reduce step). If more than `allow_missing` nodes are
+    /// missing, the result is UNKNOWN unless it is already CRITICAL.
+    pub fn answer(&self, gathered: &GatheredResults, allow_missing: u32) -> CheckResult {
         let mut answer = match self {
             Self::RollingRestart(check) => restart::run(gathered, check),
             Self::RestartImpact(check) => impact::run(gathered, &check.servers),
@@ -120,7 +120,7 @@ fn from_verdicts(
 /// Returns one verdict per node, by applying `evaluate` to the node's server counts for `backend`. If no node has the
 /// backend, returns `Err` with an UNKNOWN result for the whole check.
 fn backend_verdicts(
-    gathered: &GatheredParts,
+    gathered: &GatheredResults,
     backend: &str,
     evaluate: impl Fn(&Tally) -> (CheckStatus, String),
 ) -> Result<Vec<Verdict>, Box<CheckResult>> {
@@ -130,9 +130,10 @@ fn backend_verdicts(
             "unknown backend {backend:?}; {hint}"
         ))));
     }
-    let verdict = |part: &PartialResult| {
-        // A tally holds one backend's server counts. Only `backend` was requested, so a part has at most one tally.
-        part.verdict(match part.message.tallies.first() {
+    let verdict = |partial: &PartialResult| {
+        // A tally holds one backend's server counts. Only `backend` was requested, so a partial result has at most one
+        // tally.
+        partial.verdict(match partial.message.tallies.first() {
             Some(tally) => evaluate(tally),
             None => (
                 CheckStatus::Critical,
@@ -140,16 +141,16 @@ fn backend_verdicts(
             ),
         })
     };
-    Ok(gathered.parts.iter().map(verdict).collect())
+    Ok(gathered.partial_results.iter().map(verdict).collect())
 }
 
 /// Suggests a name similar to `backend`. The names come from the nodes, which list some of their backends if they lack
 /// the requested backend.
-fn unknown_backend_hint(gathered: &GatheredParts, backend: &str) -> String {
+fn unknown_backend_hint(gathered: &GatheredResults, backend: &str) -> String {
     let mut names: Vec<_> = gathered
-        .parts
+        .partial_results
         .iter()
-        .flat_map(|part| &part.message.backends)
+        .flat_map(|partial| &partial.message.backends)
         .collect();
     names.sort_unstable();
     names.dedup();

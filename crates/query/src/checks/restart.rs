@@ -5,12 +5,12 @@
 
 use super::{Percentage, backend_verdicts, count_with_status, from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::GatheredParts;
+use crate::partial_result::GatheredResults;
 use crate::server::ServerState;
 use crate::tally::{Tally, count, total};
 use crate::v1::RollingRestartCheck;
 
-pub(super) fn run(gathered: &GatheredParts, check: &RollingRestartCheck) -> CheckResult {
+pub(super) fn run(gathered: &GatheredResults, check: &RollingRestartCheck) -> CheckResult {
     let (backend, at_a_time) = (&check.backend, check.at_a_time);
     let min_up = Percentage(check.min_up_millionths);
     let verdicts = match backend_verdicts(gathered, backend, |tally| {

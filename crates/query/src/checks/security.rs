@@ -1,20 +1,20 @@
 //! The `security` check, which reports missing protections. Each node audits itself, and lists its problems in its
-//! partial result, a [`PartialResult`]. A node's status is UNKNOWN if its agent is too old to run the audit.
+//! [`PartialResult`]. A node's status is UNKNOWN if its agent is too old to run the audit.
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::{GatheredParts, PartialResult};
+use crate::partial_result::{GatheredResults, PartialResult};
 use crate::problem::{Level, Problem};
 
-pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
+pub(super) fn run(gathered: &GatheredResults) -> CheckResult {
     let verdicts = gathered
-        .parts
+        .partial_results
         .iter()
-        .map(|part| part.verdict(evaluate(part)));
+        .map(|partial| partial.verdict(evaluate(partial)));
     let reported = gathered
-        .parts
+        .partial_results
         .iter()
-        .filter_map(|part| part.problems.clone());
+        .filter_map(|partial| partial.problems.clone());
     let problems = Problem::merge(reported.flatten());
 
     let count_level = |level| {
@@ -24,7 +24,7 @@ pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
             .count()
     };
     let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
-    let nodes = pluralize(gathered.parts.len() as u64, "node");
+    let nodes = pluralize(gathered.partial_results.len() as u64, "node");
     let summary = match critical + warnings {
         0 => format!("no known security problems on {nodes}"),
         1 => format!("1 security problem on {nodes}"),
@@ -40,13 +40,13 @@ pub(super) fn run(gathered: &GatheredParts) -> CheckResult {
     }
 }
 
-fn evaluate(part: &PartialResult) -> (CheckStatus, String) {
-    match &part.problems {
+fn evaluate(partial: &PartialResult) -> (CheckStatus, String) {
+    match &partial.problems {
         None => (
             CheckStatus::Unknown,
             format!(
                 "agent version {} does not support this check; upgrade it",
-                part.message.agent_version
+                partial.message.agent_version
             ),
         ),
         Some(problems) => {

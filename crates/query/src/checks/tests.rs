@@ -1,6 +1,6 @@
 //! Tests of the built-in checks, such as `hafleet check up`.
 //!
-//! - A *part* is the data that one node contributes to a check. It is unrelated to a team's part of the spec.
+//! - A *partial result* is the data that one node contributes to a check.
 //! - A *tally* counts a backend's servers by state. These tests write tallies as `(state, count)` pairs, separately for
 //!   active servers and backup servers.
 //! - `answer()` evaluates a check, and `standing()` returns the result's status: OK, WARNING, CRITICAL or UNKNOWN.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::answer::Missing;
-use crate::part::NodeReading;
+use crate::partial_result::NodeReading;
 use crate::problem::{Level, Problem};
 use crate::server::ServerState as S;
 use crate::statistics::Statistics;
@@ -38,7 +38,7 @@ fn tally(active: &[(S, u32)], backup: &[(S, u32)]) -> Tally {
     }
 }
 
-/// Returns the protobuf message for a part that contains only the node's ID.
+/// Returns the protobuf message for a partial result that contains only the node's ID.
 fn node(id: &str) -> NodePart {
     NodePart {
         node_id: id.into(),
@@ -46,7 +46,7 @@ fn node(id: &str) -> NodePart {
     }
 }
 
-fn part(id: &str, tallies: Vec<Tally>) -> PartialResult {
+fn partial_result(id: &str, tallies: Vec<Tally>) -> PartialResult {
     PartialResult {
         message: NodePart {
             tallies,
@@ -63,11 +63,11 @@ fn missing(id: &str) -> Missing {
     }
 }
 
-fn gathered_parts(parts: Vec<PartialResult>, missing: Vec<Missing>) -> GatheredParts {
-    GatheredParts {
-        parts,
+fn gathered_results(partial_results: Vec<PartialResult>, missing: Vec<Missing>) -> GatheredResults {
+    GatheredResults {
+        partial_results,
         missing,
-        ..GatheredParts::default()
+        ..GatheredResults::default()
     }
 }
 
@@ -172,7 +172,7 @@ fn restart_impact_depends_on_the_remaining_servers() {
 
 /// Checks whether 80% of the servers in the backend `app` stay up while one server restarts.
 fn check_rolling_restart(
-    parts: Vec<PartialResult>,
+    partial_results: Vec<PartialResult>,
     missing_nodes: Vec<Missing>,
     allow_missing: u32,
 ) -> CheckResult {
@@ -181,7 +181,10 @@ fn check_rolling_restart(
         at_a_time: 1,
         min_up_millionths: percentage("80%").millionths(),
     });
-    check.answer(&gathered_parts(parts, missing_nodes), allow_missing)
+    check.answer(
+        &gathered_results(partial_results, missing_nodes),
+        allow_missing,
+    )
 }
 
 #[test]
@@ -189,7 +192,10 @@ fn missing_node_makes_result_unknown_unless_critical() {
     let all_up = || vec![tally(&[(S::Up, 10)], &[])];
     let mostly_down = || vec![tally(&[(S::Up, 1), (S::Down, 9)], &[])];
     let complete = check_rolling_restart(
-        vec![part("lb1", all_up()), part("lb2", all_up())],
+        vec![
+            partial_result("lb1", all_up()),
+            partial_result("lb2", all_up()),
+        ],
         vec![],
         ALLOW_NO_MISSING,
     );
@@ -200,7 +206,7 @@ fn missing_node_makes_result_unknown_unless_critical() {
          80% up) | least_up=10;;;0;10"
     );
     let one_missing = check_rolling_restart(
-        vec![part("lb1", all_up())],
+        vec![partial_result("lb1", all_up())],
         vec![missing("lb2")],
         ALLOW_NO_MISSING,
     );
@@ -210,10 +216,14 @@ fn missing_node_makes_result_unknown_unless_critical() {
             .summary
             .contains("1 of 2 load balancers did not respond: lb2")
     );
-    let allowed = check_rolling_restart(vec![part("lb1", all_up())], vec![missing("lb2")], 1);
+    let allowed = check_rolling_restart(
+        vec![partial_result("lb1", all_up())],
+        vec![missing("lb2")],
+        1,
+    );
     assert_eq!(allowed.standing(), CheckStatus::Ok);
     let failing = check_rolling_restart(
-        vec![part("lb1", mostly_down())],
+        vec![partial_result("lb1", mostly_down())],
         vec![missing("lb2")],
         ALLOW_NO_MISSING,
     );
@@ -229,12 +239,15 @@ fn missing_node_makes_result_unknown_unless_critical() {
 fn backend_absent_from_one_node_is_critical_but_absent_from_all_is_unknown() {
     let all_up = || vec![tally(&[(S::Up, 10)], &[])];
     let absent_on_one = check_rolling_restart(
-        vec![part("lb1", all_up()), part("lb2", vec![])],
+        vec![
+            partial_result("lb1", all_up()),
+            partial_result("lb2", vec![]),
+        ],
         vec![],
         ALLOW_NO_MISSING,
     );
     assert_eq!(absent_on_one.standing(), CheckStatus::Critical);
-    let mut other = part("lb1", vec![]);
+    let mut other = partial_result("lb1", vec![]);
     other.message.backends = vec!["site".into(), "api".into()];
     let absent_on_all = check_rolling_restart(vec![other], vec![], ALLOW_NO_MISSING);
     assert_eq!(absent_on_all.standing(), CheckStatus::Unknown);
@@ -248,11 +261,11 @@ fn backend_absent_from_one_node_is_critical_but_absent_from_all_is_unknown() {
 fn stale_data_counts_as_missing() {
     let old = PartialResult {
         age: Duration::from_secs(12),
-        ..part("lb1", vec![])
+        ..partial_result("lb1", vec![])
     };
-    let gathered = gathered_parts(vec![old, part("lb2", vec![])], vec![])
+    let gathered = gathered_results(vec![old, partial_result("lb2", vec![])], vec![])
         .no_older_than(Duration::from_secs(10));
-    assert_eq!(gathered.parts.len(), 1);
+    assert_eq!(gathered.partial_results.len(), 1);
     assert_eq!(
         gathered.missing[0].reason,
         "the data is 12 s old, which exceeds --max-age (10 s)"
@@ -261,7 +274,7 @@ fn stale_data_counts_as_missing() {
 
 #[test]
 fn connections_are_summed_and_compared_with_thresholds() {
-    let part_with = |id: &str, current: u64, old: u64| PartialResult {
+    let partial_with = |id: &str, current: u64, old: u64| PartialResult {
         message: NodePart {
             connections: Some(current),
             old_connections: old,
@@ -270,9 +283,11 @@ fn connections_are_summed_and_compared_with_thresholds() {
         ..PartialResult::default()
     };
     let run_check = |warn, crit, missing_nodes: Vec<Missing>| {
-        let parts = vec![part_with("lb1", 100, 3), part_with("lb2", 20, 0)];
-        Check::Connections(ConnectionsCheck { warn, crit })
-            .answer(&gathered_parts(parts, missing_nodes), ALLOW_NO_MISSING)
+        let partial_results = vec![partial_with("lb1", 100, 3), partial_with("lb2", 20, 0)];
+        Check::Connections(ConnectionsCheck { warn, crit }).answer(
+            &gathered_results(partial_results, missing_nodes),
+            ALLOW_NO_MISSING,
+        )
     };
     let answer = run_check(Some(500), Some(800), vec![]);
     assert_eq!(answer.standing(), CheckStatus::Ok);
@@ -338,10 +353,12 @@ fn certificates_check_warns_before_expiry() {
             counters: None,
             age: Duration::ZERO,
         };
-        let part = check(scale_by_lifetime).part_request(now).extract(&reading);
-        let gathered = GatheredParts {
+        let partial = check(scale_by_lifetime)
+            .partial_result_request(now)
+            .extract(&reading);
+        let gathered = GatheredResults {
             at: now,
-            ..gathered_parts(vec![part], vec![])
+            ..gathered_results(vec![partial], vec![])
         };
         check(scale_by_lifetime).answer(&gathered, ALLOW_NO_MISSING)
     };
@@ -404,10 +421,10 @@ fn converged_requires_the_latest_revision_on_every_node() {
         },
         ..PartialResult::default()
     };
-    let run_check = |parts, missing_nodes| {
-        let gathered = GatheredParts {
+    let run_check = |partial_results, missing_nodes| {
+        let gathered = GatheredResults {
             newest_revision: "3.17".into(),
-            ..gathered_parts(parts, missing_nodes)
+            ..gathered_results(partial_results, missing_nodes)
         };
         Check::Converged(ConvergedCheck {})
             .answer(&gathered, ALLOW_NO_MISSING)
@@ -447,7 +464,10 @@ fn converged_requires_the_latest_revision_on_every_node() {
     // There is no spec yet: `newest_revision` is empty.
     assert_eq!(
         Check::Converged(ConvergedCheck {})
-            .answer(&gathered_parts(vec![converged()], vec![]), ALLOW_NO_MISSING)
+            .answer(
+                &gathered_results(vec![converged()], vec![]),
+                ALLOW_NO_MISSING
+            )
             .standing(),
         CheckStatus::Unknown
     );
@@ -488,7 +508,7 @@ fn problem(id: &str, level: Level, node: &str) -> Problem {
 
 #[test]
 fn security_check_reports_worst_problem_level_or_unknown_for_old_agents() {
-    let security_part = |id: &str, problems: Option<Vec<Problem>>| PartialResult {
+    let security_partial = |id: &str, problems: Option<Vec<Problem>>| PartialResult {
         message: NodePart {
             agent_version: "0.1.0".into(),
             ..node(id)
@@ -499,12 +519,12 @@ fn security_check_reports_worst_problem_level_or_unknown_for_old_agents() {
     let warning_on = |node| problem("secrets-open", Level::Warning, node);
     let two_nodes_with_warning = || {
         vec![
-            security_part("lb1", Some(vec![warning_on("lb1")])),
-            security_part("lb2", Some(vec![warning_on("lb2")])),
+            security_partial("lb1", Some(vec![warning_on("lb1")])),
+            security_partial("lb2", Some(vec![warning_on("lb2")])),
         ]
     };
     let answer = Check::Security(SecurityCheck {}).answer(
-        &gathered_parts(two_nodes_with_warning(), vec![]),
+        &gathered_results(two_nodes_with_warning(), vec![]),
         ALLOW_NO_MISSING,
     );
     assert_eq!(answer.standing(), CheckStatus::Warning);
@@ -516,26 +536,26 @@ fn security_check_reports_worst_problem_level_or_unknown_for_old_agents() {
     // An agent without this check reports `None` instead of a list of problems.
     let with_old_agent = two_nodes_with_warning()
         .into_iter()
-        .chain([security_part("lb3", None)])
+        .chain([security_partial("lb3", None)])
         .collect();
     let answer = Check::Security(SecurityCheck {})
-        .answer(&gathered_parts(with_old_agent, vec![]), ALLOW_NO_MISSING);
+        .answer(&gathered_results(with_old_agent, vec![]), ALLOW_NO_MISSING);
     assert_eq!(answer.standing(), CheckStatus::Unknown);
     assert!(
         answer
             .plugin_output()
             .contains("lb3: UNKNOWN: agent version 0.1.0 does not support")
     );
-    let healthy = vec![security_part("lb1", Some(vec![]))];
+    let healthy = vec![security_partial("lb1", Some(vec![]))];
     let answer = Check::Security(SecurityCheck {})
-        .answer(&gathered_parts(healthy, vec![]), ALLOW_NO_MISSING);
+        .answer(&gathered_results(healthy, vec![]), ALLOW_NO_MISSING);
     assert_eq!(answer.standing(), CheckStatus::Ok);
-    let critical = vec![security_part(
+    let critical = vec![security_partial(
         "lb1",
         Some(vec![problem("key", Level::Critical, "lb1")]),
     )];
     let answer = Check::Security(SecurityCheck {})
-        .answer(&gathered_parts(critical, vec![]), ALLOW_NO_MISSING);
+        .answer(&gathered_results(critical, vec![]), ALLOW_NO_MISSING);
     assert_eq!(answer.standing(), CheckStatus::Critical);
 }
 
@@ -560,7 +580,7 @@ fn up_check_applies_explicit_thresholds() {
             crit_below,
         });
         let answer = check.answer(
-            &gathered_parts(vec![part("lb1", vec![app])], Vec::new()),
+            &gathered_results(vec![partial_result("lb1", vec![app])], Vec::new()),
             ALLOW_NO_MISSING,
         );
         assert_eq!(answer.standing(), expected, "{up}: {answer:?}");
@@ -589,13 +609,13 @@ fn health_result_can_be_filtered_by_problem_prefix() {
         problem("haproxy-down", Level::Critical),
         problem("source-fails", Level::Warning),
     ];
-    let part = PartialResult {
+    let partial = PartialResult {
         problems: Some(problems),
-        ..part("lb1", Vec::new())
+        ..partial_result("lb1", Vec::new())
     };
     let health = || {
         Check::Health(HealthCheck {}).answer(
-            &gathered_parts(vec![part.clone()], Vec::new()),
+            &gathered_results(vec![partial.clone()], Vec::new()),
             ALLOW_NO_MISSING,
         )
     };
@@ -610,7 +630,7 @@ fn health_result_can_be_filtered_by_problem_prefix() {
         CheckStatus::Warning
     );
     // Filtering does not turn a lack of data into OK.
-    let all_missing = gathered_parts(Vec::new(), vec![missing("lb1")]);
+    let all_missing = gathered_results(Vec::new(), vec![missing("lb1")]);
     let unknown = Check::Health(HealthCheck {})
         .answer(&all_missing, ALLOW_NO_MISSING)
         .filter_problems("dns", "dns-");

@@ -3,12 +3,12 @@
 
 use super::{backend_verdicts, count_with_status, from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
-use crate::part::GatheredParts;
+use crate::partial_result::GatheredResults;
 use crate::server::ServerState;
 use crate::tally::{Tally, count};
 use crate::v1::{LeastServers, UpCheck};
 
-pub(super) fn run(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
+pub(super) fn run(gathered: &GatheredResults, check: &UpCheck) -> CheckResult {
     let backend = &check.backend;
     let evaluate_tally = |tally: &Tally| evaluate_with_thresholds(tally, check);
     let verdicts = match backend_verdicts(gathered, backend, evaluate_tally) {

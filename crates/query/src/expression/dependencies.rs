@@ -1,8 +1,9 @@
-//! Tracks which HAProxy statistics an expression uses, so that a [`PartRequest`] asks each node for only that data.
+//! Tracks which HAProxy statistics an expression uses, so that a [`PartialResultRequest`] asks each node for only that
+//! data.
 
 use std::collections::BTreeSet;
 
-use crate::part::PartRequest;
+use crate::partial_result::PartialResultRequest;
 use crate::server::ServerState;
 use crate::statistics::{Columns, RowKind, Selection};
 use crate::{columns, info};
@@ -122,7 +123,7 @@ impl Dependencies {
         }
     }
 
-    pub(super) fn part_request(&self) -> PartRequest {
+    pub(super) fn partial_result_request(&self) -> PartialResultRequest {
         let mut kinds = self.kinds.clone();
         if self.all_servers || !self.backends.is_empty() {
             kinds.extend([RowKind::Backend, RowKind::Server]);
@@ -134,11 +135,11 @@ impl Dependencies {
             columns: self.columns.clone(),
             proxies: only_functions.then(|| self.backends.clone()),
         };
-        PartRequest {
+        PartialResultRequest {
             counters: self.counters,
             table: (!table.kinds.is_empty()).then_some(table),
             info: self.info_fields.clone(),
-            ..PartRequest::default()
+            ..PartialResultRequest::default()
         }
     }
 }

@@ -17,7 +17,7 @@ use cel::objects::{Key, KeyRef, Map};
 use cel::{IdedExpr, Value};
 use serde_json::{Map as JsonMap, Number, Value as Json};
 
-use crate::part::GatheredParts;
+use crate::partial_result::GatheredResults;
 
 use super::budget::{Budget, EvalError};
 use super::dependencies::Dependencies;
@@ -41,7 +41,7 @@ type EvalResult = Result<Value, EvalError>;
 pub(super) fn evaluate(
     root: &IdedExpr,
     dependencies: &Dependencies,
-    gathered: &GatheredParts,
+    gathered: &GatheredResults,
     budget: &mut Budget,
 ) -> Result<Json, String> {
     let value = Evaluator::new(dependencies, gathered, budget).and_then(|mut evaluator| {
@@ -52,7 +52,7 @@ pub(super) fn evaluate(
 }
 
 pub(super) struct Evaluator<'a> {
-    gathered: &'a GatheredParts,
+    gathered: &'a GatheredResults,
     /// The variables in scope, innermost last.
     scope: Vec<(&'a str, Value)>,
     budget: &'a mut Budget,
@@ -61,10 +61,10 @@ pub(super) struct Evaluator<'a> {
 impl<'a> Evaluator<'a> {
     pub(super) fn new(
         dependencies: &Dependencies,
-        gathered: &'a GatheredParts,
+        gathered: &'a GatheredResults,
         budget: &'a mut Budget,
     ) -> Result<Self, EvalError> {
-        let lbs = snapshot::lbs(&gathered.parts, dependencies, budget)?;
+        let lbs = snapshot::lbs(&gathered.partial_results, dependencies, budget)?;
         let newest = Value::from(gathered.newest_revision.as_str());
         Ok(Self {
             gathered,

@@ -1,7 +1,6 @@
 //! The functions that hafleet adds to CEL: list helpers such as `sum`, and fleet-wide checks such as `up`.
 //!
-//! The checks read one [`PartialResult`] per node. Here, a part is a node's response to a query, with that node's statistics and
-//! status. It is unrelated to a team's part of the spec.
+//! The checks read one [`PartialResult`] per node, which has that node's statistics and status.
 
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use cel::Value;
 
 use crate::answer::CheckStatus;
 use crate::checks::{Check, Percentage};
-use crate::part::{GatheredParts, PartialResult, backend_suggestions};
+use crate::partial_result::{GatheredResults, PartialResult, backend_suggestions};
 use crate::tally::Tally;
 use crate::v1::{ConvergedCheck, NodePart, RestartImpactCheck, RollingRestartCheck, UpCheck};
 
@@ -17,14 +16,15 @@ use super::budget::{Budget, EvalError};
 use super::functions::Function;
 use super::operators;
 
-/// The cost of a check per statistics row and per part. It is charged to the [`Budget`] that limits an evaluation.
+/// The cost of a check per statistics row and per partial result. It is charged to the [`Budget`] that limits an
+/// evaluation.
 const CHECK_STEPS_PER_ROW: usize = 8;
-const CHECK_STEPS_PER_PART: usize = 64;
+const CHECK_STEPS_PER_NODE: usize = 64;
 
 pub(super) fn call(
     function: Function,
     arguments: &[Value],
-    gathered: &GatheredParts,
+    gathered: &GatheredResults,
     budget: &mut Budget,
 ) -> Result<Value, EvalError> {
     for argument in arguments {
@@ -77,7 +77,7 @@ pub(super) fn call(
         (Function::SurvivesRestart, [Value::String(server)]) => {
             let servers = vec![server.to_string()];
             let check = Check::RestartImpact(RestartImpactCheck { servers });
-            let request = check.part_request(gathered.at);
+            let request = check.partial_result_request(gathered.at);
             run_check(&check, gathered, budget, |stats| {
                 request.impact_tallies(stats)
             })
@@ -89,8 +89,11 @@ pub(super) fn call(
             |_| Vec::new(),
         ),
         (Function::Connections, []) => {
-            budget.charge_steps(gathered.parts.len())?;
-            let connections = gathered.parts.iter().filter_map(PartialResult::connections);
+            budget.charge_steps(gathered.partial_results.len())?;
+            let connections = gathered
+                .partial_results
+                .iter()
+                .filter_map(PartialResult::connections);
             let sum = connections.fold(0, u64::saturating_add);
             Ok(Value::Int(i64::try_from(sum).unwrap_or(i64::MAX)))
         }
@@ -101,31 +104,36 @@ pub(super) fn call(
 /// Runs a fleet-wide check and converts its Nagios status ([`CheckStatus`]) to a bool. UNKNOWN becomes an error.
 ///
 /// A check does not read the statistics directly. It reads server counts, called *tallies*. `count_servers` computes
-/// the tallies from each part's statistics.
+/// the tallies from each partial result's statistics.
 fn run_check(
     check: &Check,
-    gathered: &GatheredParts,
+    gathered: &GatheredResults,
     budget: &mut Budget,
     count_servers: impl Fn(&crate::Statistics) -> Vec<Tally>,
 ) -> Result<Value, EvalError> {
     budget.charge_steps(
-        gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART,
+        gathered.row_count() * CHECK_STEPS_PER_ROW
+            + gathered.partial_results.len() * CHECK_STEPS_PER_NODE,
     )?;
-    let with_tallies = |part: &PartialResult| PartialResult {
+    let with_tallies = |partial: &PartialResult| PartialResult {
         message: NodePart {
-            tallies: part.table.as_ref().map(&count_servers).unwrap_or_default(),
-            backends: part
+            tallies: partial
+                .table
+                .as_ref()
+                .map(&count_servers)
+                .unwrap_or_default(),
+            backends: partial
                 .table
                 .as_ref()
                 .map(backend_suggestions)
                 .unwrap_or_default(),
-            ..part.message.clone()
+            ..partial.message.clone()
         },
-        age: part.age,
+        age: partial.age,
         ..PartialResult::default()
     };
-    let gathered = GatheredParts {
-        parts: gathered.parts.iter().map(with_tallies).collect(),
+    let gathered = GatheredResults {
+        partial_results: gathered.partial_results.iter().map(with_tallies).collect(),
         missing: gathered.missing.clone(),
         newest_revision: gathered.newest_revision.clone(),
         newest_endpoints: gathered.newest_endpoints.clone(),

@@ -3,8 +3,6 @@
 //! An expression is parsed and type-checked before any node is queried. The type checker also records which data the
 //! expression uses ([`dependencies`]). Each node responds with only that data. The querying node then evaluates the
 //! expression over all responses ([`evaluate`]), within resource limits ([`budget`]).
-//!
-//! In this crate, a *part* is one node's response, and is unrelated to a team's part of the spec.
 
 mod budget;
 mod dependencies;
@@ -25,7 +23,7 @@ use cel::parser::Parser;
 use serde_json::Value;
 
 use crate::answer::Missing;
-use crate::part::{GatheredParts, PartRequest};
+use crate::partial_result::{GatheredResults, PartialResultRequest};
 
 use budget::Budget;
 
@@ -120,13 +118,13 @@ impl Expression {
     }
 
     /// Returns the data that the expression needs from each load balancer.
-    pub fn part_request(&self) -> PartRequest {
-        self.dependencies.part_request()
+    pub fn partial_result_request(&self) -> PartialResultRequest {
+        self.dependencies.partial_result_request()
     }
 
-    /// Evaluates the expression over the nodes' parts (the reduce step). The outcome is an error if more than
-    /// `allow_missing` nodes sent no usable part, or if the evaluation fails.
-    pub fn answer(&self, gathered: &GatheredParts, allow_missing: u32) -> Evaluation {
+    /// Evaluates the expression over the nodes' partial results (the reduce step). The outcome is an error if more than
+    /// `allow_missing` nodes sent no usable partial result, or if the evaluation fails.
+    pub fn answer(&self, gathered: &GatheredResults, allow_missing: u32) -> Evaluation {
         let missing = gathered.missing.clone();
         let outcome = match gathered.missing_nodes_error(allow_missing) {
             Some(message) => Err(message),
@@ -134,12 +132,13 @@ impl Expression {
         };
         Evaluation {
             outcome,
-            queried: u32::try_from(gathered.parts.len() + missing.len()).unwrap_or(u32::MAX),
+            queried: u32::try_from(gathered.partial_results.len() + missing.len())
+                .unwrap_or(u32::MAX),
             missing,
         }
     }
 
-    fn evaluate(&self, gathered: &GatheredParts) -> Result<Value, String> {
+    fn evaluate(&self, gathered: &GatheredResults) -> Result<Value, String> {
         let mut budget = Budget::for_rows(gathered.row_count());
         // There are two nested results. The `?` unwraps that of the thread, which leaves that of the evaluation.
         with_large_stack(|| {

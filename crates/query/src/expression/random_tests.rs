@@ -99,10 +99,10 @@ impl<I: Iterator<Item = u8>> Generator<I> {
             0 => forms[choice % leaf_count],
             _ => forms[choice % forms.len()],
         };
-        let mut parts = form.split('$');
-        let mut text = parts.next().unwrap_or_default().to_owned();
-        for part in parts {
-            let (kind, rest) = part.split_at(1);
+        let mut pieces = form.split('$');
+        let mut text = pieces.next().unwrap_or_default().to_owned();
+        for piece in pieces {
+            let (kind, rest) = piece.split_at(1);
             text += &match kind {
                 "i" => self.int(depth - 1),
                 "b" => self.bool(depth - 1),
@@ -224,7 +224,7 @@ proptest! {
         let expression = Expression::compile(&source).unwrap();
         let gathered = gather(&expression, &["lb1", "lb2"]);
         let mut budget = Budget::for_rows(gathered.row_count());
-        let lbs = snapshot::lbs(&gathered.parts, &expression.dependencies, &mut budget).unwrap();
+        let lbs = snapshot::lbs(&gathered.partial_results, &expression.dependencies, &mut budget).unwrap();
         let mut context = cel::Context::with_env(Arc::new(cel::Env::stdlib()));
         context.add_variable_from_value("lbs", lbs);
         let expected = cel::Value::resolve(&expression.root, &context);

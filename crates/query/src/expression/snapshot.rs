@@ -1,4 +1,5 @@
-//! Converts each load balancer's data (a [`PartialResult`]) to CEL values. Data that the expression does not use is omitted.
+//! Converts each load balancer's data (a [`PartialResult`]) to CEL values. Data that the expression does not use is
+//! omitted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use cel::Value;
 use cel::objects::{Key, Map};
 
-use crate::part::PartialResult;
+use crate::partial_result::PartialResult;
 use crate::server::ServerState;
 use crate::statistics::{Row, RowKind, Statistics};
 use crate::{columns, info};
@@ -21,22 +22,22 @@ const FIELD_BYTES: usize = 192;
 
 /// Builds the CEL variable `lbs`, which has one record per load balancer, and charges its memory to `budget`.
 pub(super) fn lbs(
-    parts: &[PartialResult],
+    partial_results: &[PartialResult],
     dependencies: &Dependencies,
     budget: &mut Budget,
 ) -> Result<Value, EvalError> {
-    let mut lbs = Vec::with_capacity(parts.len());
-    for part in parts {
-        let rows = part.table.iter().flat_map(Statistics::rows);
+    let mut lbs = Vec::with_capacity(partial_results.len());
+    for partial in partial_results {
+        let rows = partial.table.iter().flat_map(Statistics::rows);
         let field_count: usize = rows.map(|row| row.fields().count()).sum();
-        budget.allocate((field_count + part.info.fields().count()) * FIELD_BYTES)?;
-        lbs.push(lb_record(part, dependencies));
+        budget.allocate((field_count + partial.info.fields().count()) * FIELD_BYTES)?;
+        lbs.push(lb_record(partial, dependencies));
     }
     Ok(Value::List(Arc::new(lbs)))
 }
 
-fn lb_record(part: &PartialResult, dependencies: &Dependencies) -> Value {
-    let node = &part.message;
+fn lb_record(partial: &PartialResult, dependencies: &Dependencies) -> Value {
+    let node = &partial.message;
     let mut fields = Fields::new();
     let strings = [
         ("id", &node.node_id),
@@ -65,7 +66,7 @@ fn lb_record(part: &PartialResult, dependencies: &Dependencies) -> Value {
         int_value(node.old_connections),
     );
     let counters = [
-        ("connections", part.connections()),
+        ("connections", partial.connections()),
         ("request_rate", node.request_rate),
         ("errors", node.errors),
     ];
@@ -74,13 +75,13 @@ fn lb_record(part: &PartialResult, dependencies: &Dependencies) -> Value {
             put(&mut fields, name, int_value(counter));
         }
     }
-    put(&mut fields, "age", Value::Float(part.age.as_secs_f64()));
-    let info_fields = part.info.fields().flat_map(|(name, value)| {
+    put(&mut fields, "age", Value::Float(partial.age.as_secs_f64()));
+    let info_fields = partial.info.fields().flat_map(|(name, value)| {
         let is_number = info::is_number(name);
         with_alias(name, info::alias(name), parse_value(value, is_number))
     });
     put(&mut fields, "info", map_value(info_fields.collect()));
-    if let Some(stats) = &part.table {
+    if let Some(stats) = &partial.table {
         insert_row_lists(&mut fields, stats, dependencies);
     }
     map_value(fields)

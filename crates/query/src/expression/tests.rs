@@ -8,7 +8,7 @@ mod random;
 use serde_json::json;
 
 use super::*;
-use crate::part::NodeReading;
+use crate::partial_result::NodeReading;
 use crate::statistics::{Columns, RowKind, Statistics};
 use crate::v1::NodePart;
 use crate::{Missing, ProcessInfo, columns};
@@ -40,13 +40,13 @@ fn reading(id: &str) -> NodeReading {
     }
 }
 
-/// Simulates a query of the nodes `ids`. Each node's response (its *part*) has only the data that `expression` uses.
-fn gather(expression: &Expression, ids: &[&str]) -> GatheredParts {
-    let request = expression.part_request();
-    GatheredParts {
-        parts: ids.iter().map(|id| request.extract(&reading(id))).collect(),
+/// Simulates a query of the nodes `ids`. Each node's partial result has only the data that `expression` uses.
+fn gather(expression: &Expression, ids: &[&str]) -> GatheredResults {
+    let request = expression.partial_result_request();
+    GatheredResults {
+        partial_results: ids.iter().map(|id| request.extract(&reading(id))).collect(),
         newest_revision: "3.17".into(),
-        ..GatheredParts::default()
+        ..GatheredResults::default()
     }
 }
 
@@ -186,7 +186,11 @@ fn compile_errors_report_their_column() {
 
 #[test]
 fn only_referenced_data_is_requested() {
-    let request_for = |source: &str| Expression::compile(source).unwrap().part_request();
+    let request_for = |source: &str| {
+        Expression::compile(source)
+            .unwrap()
+            .partial_result_request()
+    };
     let columns = |source: &str| match request_for(source).table.unwrap().columns {
         Columns::Some(columns) => columns.into_iter().collect::<Vec<_>>(),
         Columns::All => vec!["all".to_owned()],
@@ -262,9 +266,9 @@ fn renamed_fields_work_under_both_names() {
         let mut gathered = gather(&expression, &["lb1"]);
         let info = ProcessInfo::parse(&format!("{name}: 21\nBootTime_ms: 94\n"));
         // A node sends only the requested field, under the name that its HAProxy uses.
-        let lines = info.to_text(&expression.part_request().info);
+        let lines = info.to_text(&expression.partial_result_request().info);
         assert_eq!(lines, format!("{name}: 21\n"));
-        gathered.parts[0].info = ProcessInfo::parse(&lines);
+        gathered.partial_results[0].info = ProcessInfo::parse(&lines);
         assert_eq!(
             expression.answer(&gathered, 0).outcome,
             Ok(json!(42)),
@@ -392,9 +396,9 @@ fn query_of_all_rows_and_columns_fits_the_per_row_budget() {
         statistics: Statistics::parse(&csv).unwrap(),
         ..reading("lb1")
     };
-    let gathered = GatheredParts {
-        parts: vec![expression.part_request().extract(&reading)],
-        ..GatheredParts::default()
+    let gathered = GatheredResults {
+        partial_results: vec![expression.partial_result_request().extract(&reading)],
+        ..GatheredResults::default()
     };
     let mut budget = Budget::per_row_only(rows);
     let result = with_large_stack(|| {

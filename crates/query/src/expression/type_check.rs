@@ -490,8 +490,10 @@ impl<'a> Checker<'a> {
             ("size", [Type::List(_) | Type::Map(..) | Type::String | Type::Dyn | Type::Never]) => {
                 Some(Type::Int)
             }
-            ("contains" | "startsWith" | "endsWith", [text, part]) if call.target.is_some() => {
-                (is_string(text) && is_string(part)).then_some(Type::Bool)
+            ("contains" | "startsWith" | "endsWith", [text, substring])
+                if call.target.is_some() =>
+            {
+                (is_string(text) && is_string(substring)).then_some(Type::Bool)
             }
             ("int", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Int),
             ("uint", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Uint),

@@ -12,7 +12,7 @@ use hafleet_cluster::Cluster;
 use hafleet_identity::ConnectError;
 use hafleet_model::NodeId;
 use hafleet_model::spec::Diagnostic;
-use hafleet_query::{PartRequest, PartialResult};
+use hafleet_query::{PartialResult, PartialResultRequest};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -44,16 +44,15 @@ pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failu
     })
 }
 
-/// The reason why a node did not return its [`PartialResult`], which is that node's partial result of a fleet-wide query.
-/// A [`PartialResult`] is unrelated to a team's part of the spec.
+/// The reason why a node did not return its [`PartialResult`] for a fleet-wide query.
 #[derive(Debug)]
-pub struct PartError {
+pub struct PartialResultError {
     pub message: String,
     /// `true` if the node responded with an error, and `false` if the node was unreachable.
     pub is_reported: bool,
 }
 
-impl PartError {
+impl PartialResultError {
     pub fn reported(message: String) -> Self {
         Self {
             message,
@@ -241,21 +240,24 @@ impl Peer {
     }
 
     /// Fetches the peer's partial result of a fleet-wide query.
-    pub async fn part(
+    pub async fn partial_result(
         self,
-        part_request: &PartRequest,
+        partial_result_request: &PartialResultRequest,
         timeout: Duration,
-    ) -> Result<PartialResult, PartError> {
-        let request = request_with_timeout(v1::GetPartRequest::from(part_request.clone()), timeout);
+    ) -> Result<PartialResult, PartialResultError> {
+        let request = request_with_timeout(
+            v1::GetPartRequest::from(partial_result_request.clone()),
+            timeout,
+        );
         let mut query = hafleet_api::query::client(self.channel);
         let response = query.get_part(request).await;
-        let response = response.map_err(|status| PartError {
+        let response = response.map_err(|status| PartialResultError {
             message: status_message(&status),
             is_reported: !lacks_response(&status),
         })?;
-        let part = response.into_inner().try_into();
-        part.map_err(|error: hafleet_query::InvalidResponseError| {
-            PartError::reported(error.to_string())
+        let partial = response.into_inner().try_into();
+        partial.map_err(|error: hafleet_query::InvalidResponseError| {
+            PartialResultError::reported(error.to_string())
         })
     }
 }

@@ -1,7 +1,6 @@
 //! Polls the HAProxy statistics of the canaries and of their *peers*: nodes on the old spec that serve as a comparison.
 //!
-//! The polls use the API of fleet-wide queries. In that API, a [`PartialResult`] is one node's response, not a team's part of
-//! the spec.
+//! The polls use the API of fleet-wide queries, so each node responds with a [`PartialResult`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,9 +11,9 @@ use hafleet_model::NodeId;
 use hafleet_model::overrides::NodeDrain;
 use hafleet_model::rollout::Rollout;
 use hafleet_query::statistics::Columns;
-use hafleet_query::{PartRequest, PartialResult, Selection, Statistics};
+use hafleet_query::{PartialResult, PartialResultRequest, Selection, Statistics};
 use hafleet_rollout::{Observation, Sample};
-use hafleet_state::PartError;
+use hafleet_state::PartialResultError;
 
 use crate::rollout::Rollouts;
 
@@ -90,7 +89,7 @@ impl Poller {
         rollouts: &Rollouts,
         rollout: &Rollout,
     ) -> BTreeMap<NodeId, Observation> {
-        let request = PartRequest {
+        let request = PartialResultRequest {
             table: Some(Selection {
                 kinds: Sample::KINDS.into(),
                 columns: Columns::Some(Sample::columns().map(str::to_owned).collect()),
@@ -128,17 +127,17 @@ impl Poller {
     }
 }
 
-pub(super) fn pid_request() -> PartRequest {
-    PartRequest {
+pub(super) fn pid_request() -> PartialResultRequest {
+    PartialResultRequest {
         info: Columns::Some(["Pid".to_owned()].into()),
-        ..PartRequest::default()
+        ..PartialResultRequest::default()
     }
 }
 
 /// Converts a node's poll `response` to an observation. The observation also lists the node's *degraded* backends,
 /// which have servers that are not up. That list comes from the gossip report of `member`.
 pub(super) fn observation(
-    response: Result<PartialResult, PartError>,
+    response: Result<PartialResult, PartialResultError>,
     member: Option<&Member>,
     is_candidate: bool,
 ) -> Observation {

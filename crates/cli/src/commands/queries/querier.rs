@@ -73,7 +73,8 @@ impl Querier {
                 // Without agents, the CLI runs the map-reduce itself: `collect` gets a partial result from each
                 // HAProxy, and `answer` combines those results.
                 let responses =
-                    standalone::collect(&check.part_request(Timestamp::now()), args).await;
+                    standalone::collect(&check.partial_result_request(Timestamp::now()), args)
+                        .await;
                 Ok(check.answer(&responses, args.allow_missing))
             }
         }
@@ -98,7 +99,8 @@ impl Querier {
                 evaluation.map_err(|error: InvalidResponseError| Failure::new(Exit::Failed, error))
             }
             Self::Standalone(args) => {
-                let responses = standalone::collect(&expression.part_request(), args).await;
+                let responses =
+                    standalone::collect(&expression.partial_result_request(), args).await;
                 Ok(expression.answer(&responses, args.allow_missing))
             }
         }

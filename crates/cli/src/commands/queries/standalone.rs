@@ -1,14 +1,15 @@
 //! Collects the data for `hafleet check` and `hafleet query` from HAProxies that no agent manages (`--stats`).
 //!
-//! Here, a *part* is one load balancer's partial result, and is unrelated to a team's part. In a fleet, each agent
-//! extracts its own part. For standalone HAProxies, the CLI reads the statistics and extracts the parts.
+//! In a fleet, each agent extracts its own partial result. For standalone HAProxies, the CLI reads the statistics and
+//! extracts the partial results.
 
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use hafleet_query::v1::NodePart;
 use hafleet_query::{
-    Check, GatheredParts, Missing, NodeReading, PartRequest, ProcessInfo, RowKind, Statistics,
+    Check, GatheredResults, Missing, NodeReading, PartialResultRequest, ProcessInfo, RowKind,
+    Statistics,
 };
 
 use super::args::DataSourceArgs;
@@ -34,7 +35,10 @@ pub(super) fn ensure_supported(check: &Check) -> Result<(), Failure> {
 
 /// Reads the data that `request` selects from all `--stats` sources concurrently. Sources that fail or time out are
 /// listed as missing.
-pub(super) async fn collect(request: &PartRequest, args: &DataSourceArgs) -> GatheredParts {
+pub(super) async fn collect(
+    request: &PartialResultRequest,
+    args: &DataSourceArgs,
+) -> GatheredResults {
     let trust = HttpsTrust::new(args.stats_ca.as_deref());
     let sources = args.stats.iter();
     let sources: Vec<_> = sources
@@ -44,7 +48,7 @@ pub(super) async fn collect(request: &PartRequest, args: &DataSourceArgs) -> Gat
         let reading = read(source, request, &trust);
         tokio::time::timeout(args.node_timeout, reading)
     });
-    let mut responses = GatheredParts::default();
+    let mut responses = GatheredResults::default();
     for (source, result) in sources.iter().zip(join_all(reads).await) {
         let timed_out = || {
             Err(format!(
@@ -53,7 +57,7 @@ pub(super) async fn collect(request: &PartRequest, args: &DataSourceArgs) -> Gat
             ))
         };
         match result.unwrap_or_else(|_| timed_out()) {
-            Ok(reading) => responses.parts.push(request.extract(&reading)),
+            Ok(reading) => responses.partial_results.push(request.extract(&reading)),
             Err(reason) => responses.missing.push(Missing {
                 node_id: source.name.clone(),
                 reason,
@@ -65,7 +69,7 @@ pub(super) async fn collect(request: &PartRequest, args: &DataSourceArgs) -> Gat
 
 async fn read(
     source: &StatsSource,
-    request: &PartRequest,
+    request: &PartialResultRequest,
     trust: &HttpsTrust,
 ) -> Result<NodeReading, String> {
     let mut file_age = Duration::ZERO;

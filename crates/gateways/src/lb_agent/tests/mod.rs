@@ -67,9 +67,9 @@ impl LbAgent for MockAgent {
         Ok(Some(Revision::new(Term(3), 17)))
     }
 
-    async fn server_stats(&self, _: &str, scope: Scope) -> GatheredParts {
+    async fn server_stats(&self, _: &str, scope: Scope) -> GatheredResults {
         let node_count = if scope == Scope::Fleet { usize::MAX } else { 1 };
-        let part = |(node_id, rows): &(&str, &str)| {
+        let partial = |(node_id, rows): &(&str, &str)| {
             let csv = format!("# pxname,svname,type,status,weight,check_desc,last_chk\n{rows}");
             PartialResult {
                 message: NodePart {
@@ -80,15 +80,15 @@ impl LbAgent for MockAgent {
                 ..PartialResult::default()
             }
         };
-        GatheredParts {
-            parts: self
+        GatheredResults {
+            partial_results: self
                 .stats_by_node
                 .iter()
                 .take(node_count)
-                .map(part)
+                .map(partial)
                 .collect(),
             missing: self.missing.clone(),
-            ..GatheredParts::default()
+            ..GatheredResults::default()
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The map step of a query. Each load balancer contributes a *part*, which is the data that the query needs from that
-//! node. These parts are unrelated to the parts of a spec that teams apply.
+//! The map step of a query. Each load balancer contributes a *partial result*, which is the data that the query needs
+//! from that node.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const MAX_LISTED_MISSING_NODES: usize = 5;
 
 /// The data that a query needs from each load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PartRequest {
+pub struct PartialResultRequest {
     /// The backend to tally. A *tally* is the number of a backend's servers in each state. If the node has no such
     /// backend, it returns the names of its backends as suggestions.
     pub backend: Option<String>,
@@ -27,7 +27,7 @@ pub struct PartRequest {
     pub servers: Vec<String>,
     /// Whether to include the connection count, the request rate and the error count.
     pub counters: bool,
-    /// If set, the part includes the certificates that expire by this time, and those with an unknown expiry.
+    /// If set, the partial result includes the certificates that expire by this time, and those with an unknown expiry.
     pub certificates_until: Option<Timestamp>,
     /// Whether to include the node's security problems.
     pub problems: bool,
@@ -40,7 +40,7 @@ pub struct PartRequest {
     pub info: Columns,
 }
 
-impl PartRequest {
+impl PartialResultRequest {
     /// Returns the kinds of statistics rows that this request needs, so that HAProxy can omit the other rows.
     pub fn kinds(&self) -> Vec<RowKind> {
         let mut kinds: Vec<RowKind> = self
@@ -169,8 +169,8 @@ pub struct NodeReading {
 /// One load balancer's contribution to a query.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PartialResult {
-    /// The part as a protobuf message. Its `age`, `problems`, `table` and `info` fields are unset, because this struct
-    /// holds those values in parsed form.
+    /// The partial result as a protobuf message. Its `age`, `problems`, `table` and `info` fields are unset, because
+    /// this struct holds those values in parsed form.
     pub message: NodePart,
     pub age: Duration,
     /// The node's problems. `None` if the node sent no list of problems, for example because its agent is too old.
@@ -214,14 +214,14 @@ impl PartialResult {
     }
 }
 
-/// The responses of all load balancers to a [`PartRequest`].
+/// The responses of all load balancers to a [`PartialResultRequest`].
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct GatheredParts {
-    pub parts: Vec<PartialResult>,
+pub struct GatheredResults {
+    pub partial_results: Vec<PartialResult>,
     /// The load balancers that did not respond with usable data.
     pub missing: Vec<Missing>,
     /// The latest spec revision known to any node, as `TERM.SEQUENCE`. Empty if there is no spec yet, or if the query
-    /// went to standalone HAProxies, which are not part of a fleet.
+    /// went to standalone HAProxies, which do not belong to a fleet.
     pub newest_revision: String,
     /// The latest revision of the endpoints, in the same format.
     pub newest_endpoints: String,
@@ -229,39 +229,44 @@ pub struct GatheredParts {
     pub at: Timestamp,
 }
 
-impl GatheredParts {
+impl GatheredResults {
     pub(crate) fn tallies(&self) -> impl Iterator<Item = &Tally> {
-        let parts = self.parts.iter();
-        parts.flat_map(|part| &part.message.tallies)
+        let partial_results = self.partial_results.iter();
+        partial_results.flat_map(|partial| &partial.message.tallies)
     }
 
     /// Returns whether load balancers responded, but none of them has any of the requested backends.
     pub(crate) fn lacks_backends(&self) -> bool {
-        !self.parts.is_empty() && self.tallies().next().is_none()
+        !self.partial_results.is_empty() && self.tallies().next().is_none()
     }
 
     pub(crate) fn row_count(&self) -> usize {
-        let tables = self.parts.iter().filter_map(|part| part.table.as_ref());
+        let tables = self
+            .partial_results
+            .iter()
+            .filter_map(|partial| partial.table.as_ref());
         tables.map(Statistics::len).sum()
     }
 
-    /// Treats parts older than `limit` as missing.
+    /// Treats partial results older than `limit` as missing.
     #[must_use]
     pub fn no_older_than(self, limit: Duration) -> Self {
-        let (stale, parts): (Vec<_>, Vec<_>) =
-            self.parts.into_iter().partition(|part| part.age > limit);
+        let (stale, partial_results): (Vec<_>, Vec<_>) = self
+            .partial_results
+            .into_iter()
+            .partition(|partial| partial.age > limit);
         let mut missing = self.missing;
-        missing.extend(stale.into_iter().map(|part| Missing {
+        missing.extend(stale.into_iter().map(|partial| Missing {
             reason: format!(
                 "the data is {} s old, which exceeds --max-age ({} s)",
-                part.age.as_secs(),
+                partial.age.as_secs(),
                 limit.as_secs_f64()
             ),
-            node_id: part.message.node_id,
+            node_id: partial.message.node_id,
         }));
         missing.sort_by(|left, right| left.node_id.cmp(&right.node_id));
         Self {
-            parts,
+            partial_results,
             missing,
             ..self
         }
@@ -269,7 +274,7 @@ impl GatheredParts {
 
     /// Returns an error message if no node responded, or more than `allow_missing` nodes are missing.
     pub fn missing_nodes_error(&self, allow_missing: u32) -> Option<String> {
-        if self.parts.is_empty() {
+        if self.partial_results.is_empty() {
             return Some(match self.missing.first() {
                 Some(first) => format!(
                     "no load balancer responded; {}: {}",
@@ -282,7 +287,7 @@ impl GatheredParts {
         if missing <= allow_missing {
             return None;
         }
-        let total = self.missing.len() + self.parts.len();
+        let total = self.missing.len() + self.partial_results.len();
         let listed: Vec<_> = self
             .missing
             .iter()
