@@ -8,7 +8,7 @@ use std::process::{ExitStatus, Stdio};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 
-use super::{Checker, Grant, ToolError};
+use super::{Checker, SandboxAccess, ToolError};
 use crate::process::haproxy_environment;
 use crate::render::quote_word;
 use crate::sandbox::{
@@ -57,9 +57,9 @@ pub(crate) struct CheckInvocation<'a> {
     pub(crate) config: &'a Path,
     /// The directory with the configuration's auxiliary files, such as maps.
     pub(crate) aux_dir: &'a Path,
-    /// The restrictions for a user who is not an admin: HAProxy may read only the files and variables in the grant, and
+    /// The restrictions for a user who is not an admin: HAProxy may read only the files and variables listed here, and
     /// [`SYSTEM_PATHS`]. `None` if the user is an admin.
-    pub(crate) grant: Option<Grant>,
+    pub(crate) access: Option<SandboxAccess>,
 }
 
 pub(super) struct CheckOutput {
@@ -129,7 +129,7 @@ impl CheckInvocation<'_> {
             read_access: self.read_access(),
             limits: self.limits(),
             // Only an admin's check may proceed if the seccomp filter cannot be installed.
-            must_filter: self.grant.is_some(),
+            must_filter: self.access.is_some(),
         }
     }
 
@@ -171,9 +171,9 @@ impl CheckInvocation<'_> {
             .stderr(Stdio::piped());
         // Drop `LD_PRELOAD`, because a preloaded library may need files or system calls that the sandbox denies.
         let inherited = haproxy_environment().filter(|(name, _)| name != "LD_PRELOAD");
-        if let Some(grant) = &self.grant {
+        if let Some(access) = &self.access {
             command.envs(
-                inherited.filter(|(name, _)| grant.variables.contains(&*name.to_string_lossy())),
+                inherited.filter(|(name, _)| access.variables.contains(&*name.to_string_lossy())),
             );
         } else {
             command.envs(inherited);
@@ -193,7 +193,7 @@ impl CheckInvocation<'_> {
 
     /// Returns the resource limits. Admins get at least half of the machine's memory, for large configurations.
     fn limits(&self) -> ResourceLimits {
-        let memory = match self.grant {
+        let memory = match self.access {
             None => {
                 let machine = rustix::system::sysinfo();
                 let total = machine.totalram as u64 * u64::from(machine.mem_unit);
@@ -208,7 +208,7 @@ impl CheckInvocation<'_> {
     }
 
     /// Returns the paths that HAProxy may read. An admin gets everything except the agent's own files. Other users get
-    /// [`SYSTEM_PATHS`] and the files of the [`Grant`].
+    /// [`SYSTEM_PATHS`] and the files of the [`SandboxAccess`].
     ///
     /// In the result, the paths below `roots` are readable, except those below `hidden`. The paths in `shown` are
     /// always readable.
@@ -220,7 +220,7 @@ impl CheckInvocation<'_> {
         };
         let agent_paths = canonicalize(checker.hidden);
         let certificates = canonicalize(checker.certificates);
-        let Some(grant) = &self.grant else {
+        let Some(access) = &self.access else {
             // The user is an admin. Keep the certificate and temporary directories readable, even inside a hidden path.
             let mut shown = certificates;
             shown.push(checker.dir.to_owned());
@@ -231,21 +231,21 @@ impl CheckInvocation<'_> {
             };
         };
         let mut shown = vec![self.config.to_owned(), self.aux_dir.to_owned()];
-        // Certificate directories are hidden from this user. Granted files go into `shown`, because a CA file may be
-        // stored in such a directory. The agent's own files stay hidden even if the grant lists them.
+        // Certificate directories are hidden from this user. Allowed files go into `shown`, because a CA file may be
+        // stored in such a directory. The agent's own files stay hidden even if `access` lists them.
         let is_agent_file = |file: &Path| agent_paths.iter().any(|path| file.starts_with(path));
-        let granted = grant
+        let allowed_paths = access
             .files
             .iter()
             .filter(|file| !is_agent_file(file))
             .cloned();
-        let (directories, files): (Vec<_>, Vec<_>) = granted.partition(|path| path.is_dir());
+        let (directories, files): (Vec<_>, Vec<_>) = allowed_paths.partition(|path| path.is_dir());
         shown.extend(files);
         let mut hidden = agent_paths;
         hidden.extend(certificates);
-        hidden.extend(grant.secrets.iter().cloned());
+        hidden.extend(access.secrets.iter().cloned());
         let mut roots = canonicalize(&SYSTEM_PATHS.map(PathBuf::from));
-        // Add granted directories to `roots` instead of `shown`, so that the hidden paths below them stay hidden.
+        // Add allowed directories to `roots` instead of `shown`, so that the hidden paths below them stay hidden.
         roots.extend(directories);
         let binary = checker.binary.path.canonicalize().ok();
         // An HAProxy built from source has its libraries under its installation prefix.
@@ -260,7 +260,7 @@ impl CheckInvocation<'_> {
     }
 }
 
-/// Returns `/opt/haproxy` for `/opt/haproxy/sbin/haproxy`. Never returns `/`, which would grant every path.
+/// Returns `/opt/haproxy` for `/opt/haproxy/sbin/haproxy`. Never returns `/`, which would allow every path.
 fn installation_prefix(binary: &Path) -> Option<&Path> {
     let prefix = binary.parent()?.parent()?;
     let is_root = prefix.parent().is_none();

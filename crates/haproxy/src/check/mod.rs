@@ -4,13 +4,13 @@
 //! sandbox has no network, so the agent resolves hostnames for HAProxy.
 //!
 //! Some users may only preview a spec, and not apply it. For those users, HAProxy can read only the files and variables
-//! that a `Grant` lists, and file contents are redacted from HAProxy's messages. This `Grant` is unrelated to a team's.
+//! that a `SandboxAccess` lists, and file contents are redacted from HAProxy's messages.
 
-mod grant;
 mod hostnames;
 mod invocation;
 mod message;
 mod redact;
+mod sandbox_access;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,10 +26,10 @@ use crate::state_file::EMPTY as EMPTY_STATE_FILE;
 
 use hostnames::HostnameResolver;
 
-pub(crate) use grant::Grant;
 pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use message::{Severity, parse_diagnostics};
 pub(crate) use redact::redact_diagnostics;
+pub(crate) use sandbox_access::SandboxAccess;
 
 /// The maximum number of rounds of `haproxy -c`. If HAProxy cannot resolve a hostname, the agent replaces the hostname
 /// with its IP address and starts another round.
@@ -133,15 +133,16 @@ impl Checker<'_> {
     }
 
     /// Returns the files and variables that HAProxy may read, or `None` (no restriction) if the user may apply specs.
-    pub(crate) fn grant(
+    pub(crate) fn sandbox_access(
         &self,
         rendered: &RenderedConfig,
         permission: SpecPermission,
         aux_dir: &Path,
         context: &StartContext,
-    ) -> Option<Grant> {
+    ) -> Option<SandboxAccess> {
         let directory = context.directory.as_deref().unwrap_or(self.dir);
-        (permission == SpecPermission::Preview).then(|| Grant::new(rendered, aux_dir, directory))
+        (permission == SpecPermission::Preview)
+            .then(|| SandboxAccess::new(rendered, aux_dir, directory))
     }
 
     /// Runs `haproxy -c` on a temporary copy of `rendered`, repeatedly if hostnames must be resolved. Has no timeout.
@@ -174,16 +175,16 @@ impl Checker<'_> {
         let config_file = temp_builder().suffix(".cfg").tempfile_in(self.dir);
         let config_file = config_file.map_err(write_error)?;
         let mut text = context.pin_default_path(without_ring_files(&rendered.file(&prelude)));
-        let mut grant = self.grant(rendered, permission, aux_dir.path(), context);
-        if let Some(grant) = &mut grant {
-            text = grant.replace_secrets(&text).map_err(write_error)?;
+        let mut access = self.sandbox_access(rendered, permission, aux_dir.path(), context);
+        if let Some(access) = &mut access {
+            text = access.replace_secrets(&text).map_err(write_error)?;
         }
         let invocation = CheckInvocation {
             checker: self,
             context,
             config: config_file.path(),
             aux_dir: aux_dir.path(),
-            grant,
+            access,
         };
         let mut resolver = HostnameResolver::new(permission);
         // Repeat the check while HAProxy rejects hostnames that the agent can replace with addresses.

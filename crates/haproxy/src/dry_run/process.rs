@@ -110,7 +110,7 @@ impl<'a> DryRunProcess<'a> {
             context,
             config: &files.config,
             aux_dir,
-            grant: checker.grant(input.rendered, input.permission, aux_dir, context),
+            access: checker.sandbox_access(input.rendered, input.permission, aux_dir, context),
         };
         let request = SandboxRequest::DryRun(DryRunRequest {
             check: invocation.check_request(),

@@ -5,8 +5,6 @@
 //!
 //! Each file with a private key is hidden from the sandbox. The configuration instead names a *throwaway* file: a valid
 //! substitute without a real secret.
-//!
-//! This [`Grant`] is unrelated to a team's grant of hosts and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,7 +25,7 @@ const MAX_MODULE_DEPTH: usize = 4;
 
 /// The files and environment variables that HAProxy may read in a restricted sandbox.
 #[derive(Debug, Default)]
-pub(crate) struct Grant {
+pub(crate) struct SandboxAccess {
     pub(super) files: BTreeSet<PathBuf>,
     /// The referenced files that contain secrets. They are hidden even inside readable directories such as `/usr`.
     pub(super) secrets: BTreeSet<PathBuf>,
@@ -48,32 +46,32 @@ enum FileVisibility {
     NotHidden,
 }
 
-impl Grant {
-    /// Grants the variables and non-secret files that the verbatim lines of `rendered` need. `directory` is HAProxy's
+impl SandboxAccess {
+    /// Allows the variables and non-secret files that the verbatim lines of `rendered` need. `directory` is HAProxy's
     /// working directory. Call [`Self::replace_secrets`] next to handle the TLS files of all lines, verbatim or not.
     pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
-        let mut grant = Self {
+        let mut access = Self {
             aux_dir: aux_dir.to_owned(),
             config_variables: [(MAPS_DIR_VAR.to_owned(), aux_dir.display().to_string())].into(),
             base_dirs: vec![directory.to_owned()],
             ..Self::default()
         };
         for line in rendered.verbatim_lines() {
-            grant
+            access
                 .variables
                 .extend(variables_in(line).map(str::to_owned));
-            grant.add_setting(&split(line));
+            access.add_setting(&split(line));
             for file in named_files(line)
                 .into_iter()
                 .filter(|file| !is_secret_by_keyword(line, file))
             {
-                grant.allow_unless_secret(file.name);
+                access.allow_unless_secret(file.name);
             }
         }
-        grant
+        access
     }
 
-    /// Replaces each secret file that the configuration `text` names with a throwaway file, and grants access to the CA
+    /// Replaces each secret file that the configuration `text` names with a throwaway file, and allows access to the CA
     /// files. Returns the new text, which has the same line numbers.
     pub(super) fn replace_secrets(&mut self, text: &str) -> io::Result<String> {
         let certificate = self.aux_dir.join("throwaway.pem");
@@ -126,7 +124,7 @@ impl Grant {
     }
 
     /// If `file` contains secrets, hides it and returns the path of a throwaway substitute. Returns `None` if the
-    /// configuration keeps the original path. Also grants access to `file` if it is a CA file without secrets.
+    /// configuration keeps the original path. Also allows access to `file` if it is a CA file without secrets.
     fn hide_and_substitute(
         &mut self,
         file: &NamedFile<'_>,
@@ -235,7 +233,7 @@ impl Grant {
         }
     }
 
-    /// Grants access to the file or directory `name`. If it contains a private key, hides it instead.
+    /// Allows access to the file or directory `name`. If it contains a private key, hides it instead.
     fn allow_unless_secret(&mut self, name: &str) -> FileVisibility {
         let (secret, public): (Vec<_>, Vec<_>) = self
             .existing_paths(name)
