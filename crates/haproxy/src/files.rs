@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 /// renames the socket. This constant leaves room for a 7-digit PID. HAProxy's own limit of 97 bytes assumes 5 digits.
 pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 
-/// The number of digits that a socket path reserves for the *generation*. In this module, a generation is the sequence
-/// number of an HAProxy process on this node. It is unrelated to the generation of an agent.
-const GENERATION_DIGITS: usize = 8;
+/// The number of digits that a socket path reserves for the *process number*, which is the sequence number of an
+/// HAProxy process on this node.
+const PROCESS_NUMBER_DIGITS: usize = 8;
 
 /// The name prefixes of temporary files and directories: `candidate-` for configurations being validated, `dry-run-`
 /// for routing tests, and `.tmp` for files that [`write`] has not yet renamed into place.
@@ -69,7 +69,7 @@ pub(crate) struct Files {
 }
 
 pub(crate) fn check_runtime_dir(path: &Path) -> Result<(), FileError> {
-    let longest_name_len = "/haproxy-.sock".len() + GENERATION_DIGITS;
+    let longest_name_len = "/haproxy-.sock".len() + PROCESS_NUMBER_DIGITS;
     let length = path.as_os_str().len() + longest_name_len;
     if length > MAX_SOCKET_PATH {
         return Err(FileError::SocketPathTooLong {
@@ -158,12 +158,12 @@ impl Files {
         self.dir.join("drop-syn")
     }
 
-    pub(crate) fn pid_file(&self, generation: u64) -> PathBuf {
-        self.dir.join(format!("haproxy-{generation}.pid"))
+    pub(crate) fn pid_file(&self, process_number: u64) -> PathBuf {
+        self.dir.join(format!("haproxy-{process_number}.pid"))
     }
 
-    /// Returns the generation whose PID file is `path`, or `None` if the file is not in this directory.
-    pub(crate) fn generation_of(&self, path: &Path) -> Option<u64> {
+    /// Returns the number of the process whose PID file is `path`, or `None` if the file is not in this directory.
+    pub(crate) fn process_number_of(&self, path: &Path) -> Option<u64> {
         if path.parent()? != self.dir {
             return None;
         }
@@ -174,8 +174,9 @@ impl Files {
             .ok()
     }
 
-    pub(crate) fn socket(&self, generation: u64) -> PathBuf {
-        self.runtime_dir.join(format!("haproxy-{generation}.sock"))
+    pub(crate) fn socket(&self, process_number: u64) -> PathBuf {
+        self.runtime_dir
+            .join(format!("haproxy-{process_number}.sock"))
     }
 
     fn backup_path(&self) -> PathBuf {
@@ -261,21 +262,21 @@ impl Files {
         }
     }
 
-    /// Removes the sockets and PID files of all generations except `kept`.
-    pub(crate) fn remove_stale_generations(&self, kept: &[u64]) {
+    /// Removes the sockets and PID files of all processes whose numbers are not in `kept`.
+    pub(crate) fn remove_stale_process_files(&self, kept: &[u64]) {
         for dir in [&self.dir, &self.runtime_dir] {
             let Ok(entries) = fs::read_dir(dir) else {
                 continue;
             };
             for entry in entries.flatten() {
                 let name = entry.file_name();
-                let generation = name
+                let process_number = name
                     .to_str()
                     .and_then(|name| name.strip_prefix("haproxy-"))
                     .and_then(|name| name.split_once('.'))
                     .filter(|(_, extension)| ["sock", "pid"].contains(extension))
-                    .and_then(|(generation, _)| generation.parse::<u64>().ok());
-                if generation.is_some_and(|generation| !kept.contains(&generation)) {
+                    .and_then(|(process_number, _)| process_number.parse::<u64>().ok());
+                if process_number.is_some_and(|process_number| !kept.contains(&process_number)) {
                     let _ = file::remove(&entry.path());
                 }
             }

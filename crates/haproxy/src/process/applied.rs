@@ -26,8 +26,9 @@ pub(crate) struct AppliedState {
     pub(crate) config: Arc<AppliedConfig>,
     /// The digest of the whole `haproxy.cfg`, including the lines that the agent prepends.
     pub(crate) file_digest: Digest,
-    /// A counter of HAProxy starts. It is unrelated to the agent's generation.
-    pub(crate) generation: u64,
+    /// A counter of HAProxy starts.
+    #[serde(rename = "generation")]
+    pub(crate) process_number: u64,
     pub(crate) socket: PathBuf,
     pub(crate) process: ProcessId,
     /// The version of the HAProxy that was started.
@@ -57,7 +58,7 @@ impl AppliedState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ManagedProcess {
     pub(crate) process: ProcessId,
-    pub(crate) generation: u64,
+    pub(crate) process_number: u64,
 }
 
 #[derive(Debug)]
@@ -90,7 +91,7 @@ pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), F
     files::write(&files.applied_state_path(), &text)
 }
 
-/// Returns the running processes that an agent started from the directory of `files`, oldest generation first.
+/// Returns the running processes that an agent started from the directory of `files`, oldest first.
 ///
 /// A process is recognised by the command line that [`super::try_start`] builds. It is therefore found even if the
 /// agent died before recording it. Processes in containers are excluded, even if they use the same paths.
@@ -102,14 +103,14 @@ pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
             if process_config != config || !shares_pid_namespace(process) {
                 return None;
             }
-            let generation = files.generation_of(&pid_file)?;
+            let process_number = files.process_number_of(&pid_file)?;
             Some(ManagedProcess {
                 process,
-                generation,
+                process_number,
             })
         })
         .collect();
-    processes.sort_by_key(|managed| managed.generation);
+    processes.sort_by_key(|managed| managed.process_number);
     processes
 }
 

@@ -1,7 +1,5 @@
 //! Adopts the HAProxy process that a previous agent left running. That agent *recorded* the process and its
 //! configuration in the *applied state* (`applied.json`). The record can be outdated if the agent died during a change.
-//!
-//! In this file, a *generation* is the sequence number of an HAProxy process, not of an agent run.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,7 +27,7 @@ use crate::slow_start::SlowStarts;
 #[derive(Debug, Clone)]
 pub(super) struct ActiveProcess {
     pub(super) process: ProcessId,
-    pub(super) generation: u64,
+    pub(super) process_number: u64,
     pub(super) socket: PathBuf,
     /// The configuration last applied, or `None` if the applied state was lost.
     pub(super) applied: Option<Arc<AppliedConfig>>,
@@ -47,11 +45,11 @@ pub(super) struct ActiveProcess {
 impl ActiveProcess {
     fn from_applied_state(state: &AppliedState, files: &Files) -> Self {
         // If the data directory was moved, the socket has moved with it.
-        let relocated_socket = files.socket(state.generation);
+        let relocated_socket = files.socket(state.process_number);
         let has_socket_moved = !state.socket.exists() && relocated_socket.exists();
         Self {
             process: state.process,
-            generation: state.generation,
+            process_number: state.process_number,
             socket: match has_socket_moved {
                 true => relocated_socket,
                 false => state.socket.clone(),
@@ -85,8 +83,8 @@ pub(super) struct Adopted {
     pub(super) current: Option<ActiveProcess>,
     /// The soft-stopped processes that are still draining.
     pub(super) old: OldProcesses,
-    /// The highest generation ever started from this data directory.
-    pub(super) generation: u64,
+    /// The highest process number ever used in this data directory.
+    pub(super) process_number: u64,
     /// Whether any configuration was ever applied on this node.
     pub(super) was_applied: bool,
     /// The server states that an operator set directly in HAProxy.
@@ -134,18 +132,18 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     let active_process = current.as_ref().map(|current| current.process);
     let old = soft_stop_all_except(active_process, &managed, files);
 
-    let mut generations_in_use: Vec<_> = managed.iter().map(|found| found.generation).collect();
-    generations_in_use.extend(current.as_ref().map(|current| current.generation));
-    files.remove_stale_generations(&generations_in_use);
+    let mut numbers_in_use: Vec<_> = managed.iter().map(|found| found.process_number).collect();
+    numbers_in_use.extend(current.as_ref().map(|current| current.process_number));
+    files.remove_stale_process_files(&numbers_in_use);
 
     let newest_running = managed
         .iter()
-        .map(|found| found.generation)
+        .map(|found| found.process_number)
         .max()
         .unwrap_or(0);
-    let recorded_generation = recorded.as_ref().map_or(0, |state| state.generation);
+    let recorded_number = recorded.as_ref().map_or(0, |state| state.process_number);
     Ok(Adopted {
-        generation: newest_running.max(recorded_generation),
+        process_number: newest_running.max(recorded_number),
         was_applied: recorded.is_some() || current.is_some(),
         manual_states: recorded
             .map(|state| state.manual_states)
@@ -170,7 +168,7 @@ fn soft_stop_all_except(
     for other in managed {
         if Some(other.process) != active {
             let _ = other.process.signal(Signal::USR1);
-            old.add(other.process, other.generation, hard_stop_after(files));
+            old.add(other.process, other.process_number, hard_stop_after(files));
         }
     }
     old
@@ -204,7 +202,7 @@ fn find_relocated(state: &AppliedState, files: &Files) -> Option<(ManagedProcess
     );
     let found = ManagedProcess {
         process: state.process,
-        generation: state.generation,
+        process_number: state.process_number,
     };
     Some((found, lock))
 }
@@ -238,7 +236,7 @@ pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
         .as_deref()
         .map(|state| ActiveProcess::from_applied_state(state, files));
     Ok(Adopted {
-        generation: recorded.as_ref().map_or(0, |state| state.generation),
+        process_number: recorded.as_ref().map_or(0, |state| state.process_number),
         was_applied: recorded.is_some(),
         manual_states: recorded
             .map(|state| state.manual_states)
@@ -266,14 +264,14 @@ pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
 /// Returns the newest process that responds and is not stopping. `managed` must be sorted oldest first.
 async fn newest_serving(files: &Files, managed: &[ManagedProcess]) -> Option<ActiveProcess> {
     for found in managed.iter().rev() {
-        let socket = files.socket(found.generation);
+        let socket = files.socket(found.process_number);
         let Ok(info) = RuntimeSocket::new(&socket).info().await else {
             continue;
         };
         if info.pid == found.process.pid && !info.is_stopping {
             return Some(ActiveProcess {
                 process: found.process,
-                generation: found.generation,
+                process_number: found.process_number,
                 socket,
                 applied: None,
                 revision: None,

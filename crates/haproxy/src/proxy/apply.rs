@@ -286,18 +286,18 @@ impl Proxy {
         Ok(files.write_maps(rendered, previous_dir_and_files.as_ref())?)
     }
 
-    /// Removes the sockets and PID files of exited processes. Here, a generation is a process's sequence number.
+    /// Removes the sockets and PID files of exited processes.
     pub(super) fn remove_stale_files(&self) {
-        let mut generations_in_use: Vec<_> = self.old.generations().collect();
-        generations_in_use.extend(
+        let mut numbers_in_use: Vec<_> = self.old.process_numbers().collect();
+        numbers_in_use.extend(
             self.current
                 .borrow()
                 .as_ref()
-                .map(|current| current.generation),
+                .map(|current| current.process_number),
         );
         self.inspector
             .files()
-            .remove_stale_generations(&generations_in_use);
+            .remove_stale_process_files(&numbers_in_use);
     }
 
     /// Cleans up after an interrupted apply.
@@ -321,7 +321,7 @@ impl Proxy {
         for managed in find_managed(self.inspector.files()) {
             if Some(managed.process) != current && !self.old.contains(managed.process) {
                 let _ = managed.process.signal(Signal::USR1);
-                self.retire(managed.process, managed.generation);
+                self.retire(managed.process, managed.process_number);
             }
         }
         // Reap the HAProxy daemons that have exited. Skip the current process, because `record_exit` needs its status.
@@ -329,9 +329,9 @@ impl Proxy {
     }
 
     /// Tracks `process` as an old process, which may drain until its `hard-stop-after` expires.
-    pub(super) fn retire(&mut self, process: ProcessId, generation: u64) {
+    pub(super) fn retire(&mut self, process: ProcessId, process_number: u64) {
         let hard_stop_after = adopt::hard_stop_after(self.inspector.files());
-        self.old.add(process, generation, hard_stop_after);
+        self.old.add(process, process_number, hard_stop_after);
         self.old.reap();
     }
 
@@ -350,7 +350,7 @@ impl Proxy {
             revision,
             config: applied,
             file_digest: Digest::of(text.as_bytes()),
-            generation: current.generation,
+            process_number: current.process_number,
             socket: current.socket.clone(),
             process: current.process,
             haproxy: self.binary().version,

@@ -8,7 +8,7 @@
 //! - The *active* (or *current*) process accepts new connections.
 //! - An *old* process has been soft-stopped by a reload, and only drains its connections.
 //! - A *stray* is an untracked HAProxy process. An agent leaves one behind if it is interrupted while starting HAProxy.
-//! - A *generation* here numbers the HAProxy processes. It is unrelated to the agent's generation.
+//! - A *process number* is the sequence number of an HAProxy process on this node, starting at 1.
 //! - A *service* is an HAProxy that is started by a service manager, such as systemd, and not by the agent.
 //! - The *handover* is the way in which a reload passes the listening sockets to the new process.
 
@@ -114,8 +114,8 @@ pub struct Proxy {
     binary: Binary,
     current: watch::Sender<Option<ActiveProcess>>,
     old: OldProcesses,
-    /// The generation of the most recently started process. The names of its runtime socket and PID file contain it.
-    generation: u64,
+    /// The number of the most recently started process. The names of its runtime socket and PID file contain it.
+    process_number: u64,
     /// Whether any configuration was ever applied on this node.
     was_applied: bool,
     /// Removed servers and backends that HAProxy cannot delete yet, because they are still in use.
@@ -194,7 +194,7 @@ impl Proxy {
             binary,
             current,
             old: adopted.old,
-            generation: adopted.generation,
+            process_number: adopted.process_number,
             was_applied: adopted.was_applied,
             pending_removals: PendingRemovals::default(),
             pending_servers: PendingServers::default(),
@@ -385,13 +385,13 @@ impl Proxy {
         }
         if let Some(current) = self.current.send_replace(None) {
             let _ = current.process.signal(Signal::USR1);
-            self.retire(current.process, current.generation);
+            self.retire(current.process, current.process_number);
         }
         self.inspector.old_stats().release_all().await;
         self.old.shut_down(grace).await;
         self.clean_up_firewall().await;
         let files = self.inspector.files();
-        files.remove_stale_generations(&[]);
+        files.remove_stale_process_files(&[]);
         let _ = files::remove(&files.applied_state_path());
         self.was_applied = false;
     }

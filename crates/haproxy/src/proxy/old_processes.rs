@@ -26,8 +26,7 @@ pub struct OldProcess {
 /// The internal record of an [`OldProcess`].
 #[derive(Debug, Clone, Copy)]
 struct TrackedProcess {
-    /// The sequence number of the HAProxy process. It is unrelated to the agent's generation.
-    generation: u64,
+    process_number: u64,
     process: ProcessId,
     stopped_at: Instant,
     hard_stop_after: Option<Duration>,
@@ -44,20 +43,20 @@ impl OldProcesses {
     pub(super) fn add(
         &mut self,
         process: ProcessId,
-        generation: u64,
+        process_number: u64,
         hard_stop_after: Option<Duration>,
     ) {
         if self.contains(process) {
             return;
         }
         self.processes.push(TrackedProcess {
-            generation,
+            process_number,
             process,
             stopped_at: Instant::now(),
             hard_stop_after,
         });
         self.processes
-            .sort_by_key(|old| (old.generation, old.process));
+            .sort_by_key(|old| (old.process_number, old.process));
         if self.processes.len() > WARNING_THRESHOLD {
             let count = self.processes.len();
             tracing::warn!(
@@ -115,8 +114,8 @@ impl OldProcesses {
         listed.collect()
     }
 
-    pub(super) fn generations(&self) -> impl Iterator<Item = u64> {
-        self.processes.iter().map(|old| old.generation)
+    pub(super) fn process_numbers(&self) -> impl Iterator<Item = u64> {
+        self.processes.iter().map(|old| old.process_number)
     }
 
     /// Waits up to `drain_timeout` for all old processes to exit, and then kills the remaining processes.
@@ -196,9 +195,9 @@ mod tests {
         let mut old = OldProcesses::default();
         let mut children = Vec::new();
         // Twelve processes exceed `WARNING_THRESHOLD`. That only causes a warning, so all of them must keep running.
-        for generation in 0..12 {
+        for process_number in 0..12 {
             let child = Command::new("sleep").arg("60").spawn().unwrap();
-            old.add(ProcessId::of(child.id()).unwrap(), generation, None);
+            old.add(ProcessId::of(child.id()).unwrap(), process_number, None);
             children.push(child);
         }
         old.reap();
@@ -206,7 +205,7 @@ mod tests {
         children[0].kill().unwrap();
         children[0].wait().unwrap();
         old.reap();
-        assert_eq!(old.generations().next(), Some(1));
+        assert_eq!(old.process_numbers().next(), Some(1));
         old.shut_down(Duration::ZERO).await;
         assert_eq!(old.count(), 0);
     }

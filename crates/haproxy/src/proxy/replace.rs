@@ -43,8 +43,7 @@ pub(super) struct NextProcess<'a> {
     /// A summary of `rendered`, which is persisted once the process is serving.
     pub(super) applied: Arc<AppliedConfig>,
     pub(super) revision: Revision,
-    /// The sequence number of this HAProxy process. It is unrelated to the agent's generation.
-    pub(super) generation: u64,
+    pub(super) process_number: u64,
     /// The path of the runtime socket.
     pub(super) socket: PathBuf,
     /// The complete configuration file, including the `unavailable` binds.
@@ -69,7 +68,7 @@ impl NextProcess<'_> {
         };
         ActiveProcess {
             process,
-            generation: self.generation,
+            process_number: self.process_number,
             socket: self.socket.clone(),
             applied: Some(self.applied.clone()),
             revision: Some(self.revision),
@@ -93,8 +92,8 @@ impl Proxy {
         self.inspector.check_cached(rendered).await?;
         let conflicts = self.conflicting_listeners(rendered)?;
         self.stopwatch.start("prepare the handover");
-        self.generation += 1;
-        let socket = self.inspector.files().socket(self.generation);
+        self.process_number += 1;
+        let socket = self.inspector.files().socket(self.process_number);
         let text = self.config_text(rendered, &socket)?;
         self.write_aux_files(rendered)?.sync()?;
         self.hand_over(NextProcess {
@@ -104,7 +103,7 @@ impl Proxy {
                     .with_external_files(self.inspector.external_files(rendered)),
             ),
             revision,
-            generation: self.generation,
+            process_number: self.process_number,
             unavailable: omitted_binds(&text, &conflicts),
             text,
             socket,
@@ -212,7 +211,11 @@ impl Proxy {
             .map(|(_, old)| old.socket.clone());
         self.stopwatch.start("start the new process");
         let process = self
-            .start(next.rendered, next.generation, take_sockets_from.as_deref())
+            .start(
+                next.rendered,
+                next.process_number,
+                take_sockets_from.as_deref(),
+            )
             .await?;
         self.stopwatch.start("wait until it serves");
         self.verify_or_abort(next, process).await?;
@@ -240,7 +243,7 @@ impl Proxy {
         )
         .await;
         let window_result = prepared.close_window().await;
-        self.retire(old.process, old.generation);
+        self.retire(old.process, old.process_number);
         Ok(Some(describe_handover(
             &prepared,
             old.process,
@@ -274,9 +277,9 @@ impl Proxy {
             let _ = prepared.close_window().await;
             return Err(error.into());
         }
-        self.retire(old.process, old.generation);
+        self.retire(old.process, old.process_number);
         self.stopwatch.start("start the new process");
-        let started = self.start(next.rendered, next.generation, None).await;
+        let started = self.start(next.rendered, next.process_number, None).await;
         if started.is_err() {
             self.restart_previous(next, old).await;
         }
@@ -301,11 +304,11 @@ impl Proxy {
     }
 
     /// Restarts HAProxy with the configuration of `old`, after `old` has closed its sockets. The restarted process
-    /// keeps the generation of `old`, because that number is part of the runtime socket's path in the configuration.
-    /// `next` is used only to map errors to spec paths.
+    /// keeps the process number of `old`, because that number is part of the runtime socket's path in the
+    /// configuration. `next` is used only to map errors to spec paths.
     async fn restart_previous(&mut self, next: &NextProcess<'_>, old: &ActiveProcess) {
         self.restore_file();
-        let launched = self.start(next.rendered, old.generation, None);
+        let launched = self.start(next.rendered, old.process_number, None);
         let current = match launched.await {
             Ok(process) => Some(old.clone().with_process(process)),
             Err(error) => {
@@ -350,16 +353,16 @@ impl Proxy {
         self.inspector.managed_processes()
     }
 
-    /// Starts the process of `generation` from the configuration file. On success, the process is listening. `rendered`
+    /// Starts process `process_number` from the configuration file. On success, the process is listening. `rendered`
     /// is used to map errors to spec paths.
     async fn start(
         &self,
         rendered: &RenderedConfig,
-        generation: u64,
+        process_number: u64,
         take_sockets_from: Option<&Path>,
     ) -> Result<ProcessId, StartError> {
         let files = self.inspector.files();
-        let (config, pid_file) = (files.config(), files.pid_file(generation));
+        let (config, pid_file) = (files.config(), files.pid_file(process_number));
         let attempted = try_start(StartOptions {
             binary: &self.binary().path,
             config: &config,
@@ -383,7 +386,7 @@ impl Proxy {
         let verified =
             verify::wait_until_serving(process, &next.socket, timeout, before_retry).await;
         if verified.is_err() {
-            self.abort_process(process, next.generation).await;
+            self.abort_process(process, next.process_number).await;
         }
         verified
     }
@@ -399,7 +402,7 @@ impl Proxy {
     ) -> Result<(), ApplyError> {
         let current = next.to_active(process);
         if let Err(error) = self.persist_full_config(next, &current) {
-            self.abort_process(process, next.generation).await;
+            self.abort_process(process, next.process_number).await;
             return Err(error);
         }
         self.current.send_replace(Some(current));
@@ -423,7 +426,7 @@ impl Proxy {
 
     /// Stops a failed new process. It tries a soft stop first, because the process may already have accepted
     /// connections.
-    async fn abort_process(&mut self, process: ProcessId, generation: u64) {
+    async fn abort_process(&mut self, process: ProcessId, process_number: u64) {
         // `settle` and `max_window` are ignored if there is no window.
         let (window, settle, max_window) = (None, Duration::ZERO, Duration::ZERO);
         let close_result =
@@ -432,7 +435,7 @@ impl Proxy {
         if !has_closed_in_time {
             let _ = process.signal(Signal::KILL);
         }
-        self.retire(process, generation);
+        self.retire(process, process_number);
     }
 }
 

@@ -4,9 +4,8 @@
 //! Unavailable binds are omitted so that the rest can serve. A bind is unavailable if its port is in use, its address
 //! is not assigned yet, or its certificate is missing. Omitted binds are reported, and restored once available.
 //!
-//! Here, a *generation* is the sequence number of an HAProxy process, starting at 1. The *prelude* is the start of the
-//! configuration file, and sets local paths such as the runtime socket. The agent starts HAProxy either directly or
-//! through *the service*, a unit of the init system.
+//! The *prelude* is the start of the configuration file, and sets local paths such as the runtime socket. The agent
+//! starts HAProxy either directly or through *the service*, a unit of the init system.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -96,7 +95,7 @@ struct LastConfig {
     /// The applied state, or `None` if its file is unreadable.
     recorded: Option<Box<AppliedState>>,
     text: String,
-    generation: u64,
+    process_number: u64,
 }
 
 /// A process started with the available parts of a configuration.
@@ -184,21 +183,21 @@ impl Proxy {
         let Some(text) = files.read_config()? else {
             return Ok(None);
         };
-        let generation = match &recorded {
-            Some(recorded) => recorded.generation,
-            None => generation_in(&text).unwrap_or(self.generation.max(1)),
+        let process_number = match &recorded {
+            Some(recorded) => recorded.process_number,
+            None => process_number_in(&text).unwrap_or(self.process_number.max(1)),
         };
         Ok(Some(LastConfig {
             recorded,
             text,
-            generation,
+            process_number,
         }))
     }
 
     /// Returns the last configuration with current paths in its prelude and for its certificates. Directories may have
     /// moved since the file was written. Also updates the crt-lists on disk. Returns `None` if the file has no valid
     /// prelude.
-    fn update_moved_paths(&self, last: &LastConfig, generation: u64) -> Option<String> {
+    fn update_moved_paths(&self, last: &LastConfig, process_number: u64) -> Option<String> {
         let files = self.inspector.files();
         let (prelude, body) = Prelude::split_file(&last.text)?;
         let maps_dir = Prelude::value(prelude, &format!("setenv {MAPS_DIR_VAR}"))?;
@@ -210,7 +209,7 @@ impl Proxy {
         };
         let body = self.update_certificate_paths(last, body, &maps_dir);
         let prelude = Prelude::new(
-            &files.socket(generation),
+            &files.socket(process_number),
             &maps_dir,
             &files.server_state_path(),
         )
@@ -245,7 +244,7 @@ impl Proxy {
 
     /// Starts HAProxy without the service. Tries the configuration with updated paths first, then the unmodified file.
     async fn start_directly(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
-        let with_updated_paths = self.update_moved_paths(last, last.generation);
+        let with_updated_paths = self.update_moved_paths(last, last.process_number);
         let with_updated_paths = with_updated_paths.filter(|text| *text != last.text);
         let mut first_error = None;
         for text in with_updated_paths.iter().chain([&last.text]) {
@@ -270,7 +269,7 @@ impl Proxy {
         text: &str,
     ) -> Result<StartedProcess, ApplyError> {
         let files = self.inspector.files();
-        let (config, pid_file) = (files.config(), files.pid_file(last.generation));
+        let (config, pid_file) = (files.config(), files.pid_file(last.process_number));
         let mut unavailable = UnavailableBinds::default();
         // Detect port conflicts before the start. HAProxy would report no error if another HAProxy of the same OS user
         // holds the port, and the two processes would share it.
@@ -344,9 +343,9 @@ impl Proxy {
     ) -> Result<ActiveProcess, ApplyError> {
         let files = self.inspector.files();
         let settings = self.inspector.settings();
-        let socket = files.socket(last.generation);
+        let socket = files.socket(last.process_number);
         let has_socket_moved = socket_in(&last.text).as_ref() != Some(&socket);
-        let text = match self.update_moved_paths(last, last.generation) {
+        let text = match self.update_moved_paths(last, last.process_number) {
             Some(updated) if has_socket_moved => updated,
             _ => last.text.clone(),
         };
@@ -384,9 +383,9 @@ impl Proxy {
 
     /// Reloads HAProxy with the complete configuration, including the parts that were omitted at startup.
     async fn reload_complete(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
-        self.generation += 1;
-        let generation = self.generation;
-        let text = self.update_moved_paths(last, generation);
+        self.process_number += 1;
+        let process_number = self.process_number;
+        let text = self.update_moved_paths(last, process_number);
         // `text` is `None` if the file lacks hafleet's prelude. The caller has ensured that `recorded` is `Some`.
         let (Some(text), Some(recorded)) = (text, &last.recorded) else {
             return Err(foreign_config_error().into());
@@ -400,8 +399,8 @@ impl Proxy {
                     .with_external_files(self.inspector.external_files(&rendered)),
             ),
             revision: recorded.revision,
-            generation,
-            socket: self.inspector.files().socket(generation),
+            process_number,
+            socket: self.inspector.files().socket(process_number),
             text: text.clone(),
             unavailable: UnavailableBinds::default(),
         };
@@ -422,13 +421,13 @@ impl Proxy {
         text: &str,
     ) -> ActiveProcess {
         let recorded = last.recorded.as_ref();
-        let default_socket = || self.inspector.files().socket(last.generation);
+        let default_socket = || self.inspector.files().socket(last.process_number);
         let started_config = RenderedConfig::from_text(&started.startup_text, NO_SPEC_PATH);
         let external_files = self.inspector.external_files(&started_config);
         let listeners = started_config.listeners().to_vec();
         let current = ActiveProcess {
             process: started.process,
-            generation: last.generation,
+            process_number: last.process_number,
             socket: socket_in(text).unwrap_or_else(default_socket),
             applied: recorded.map(|recorded| {
                 Arc::new(AppliedConfig::clone(&recorded.config).with_external_files(external_files))
@@ -440,7 +439,7 @@ impl Proxy {
             omitted: started.omitted,
         };
         self.was_applied = true;
-        self.generation = self.generation.max(last.generation);
+        self.process_number = self.process_number.max(last.process_number);
         self.current.send_replace(Some(current.clone()));
         self.reapply_admin_states(&current).await;
         if let Some(revision) = current.revision
@@ -503,8 +502,8 @@ fn socket_in(text: &str) -> Option<std::path::PathBuf> {
     Prelude::value(Prelude::split_file(text)?.0, "stats socket")
 }
 
-/// Returns the generation of the process for which `text` was written.
-fn generation_in(text: &str) -> Option<u64> {
+/// Returns the number of the process for which `text` was written.
+fn process_number_in(text: &str) -> Option<u64> {
     let socket = socket_in(text)?;
     let name = socket.file_name()?.to_str()?;
     let number = name.strip_prefix("haproxy-")?.strip_suffix(".sock")?;

@@ -101,7 +101,7 @@ impl Proxy {
             return Ok(None);
         };
         if old.process != process {
-            self.retire(old.process, old.generation);
+            self.retire(old.process, old.process_number);
         }
         // The service stops the old process itself, so the agent does not wait for its listeners to close.
         let listeners_closed = Ok(true);
@@ -258,7 +258,7 @@ impl Proxy {
             "the service has restarted or reloaded HAProxy"
         );
         if current.process.is_alive() {
-            self.retire(current.process, current.generation);
+            self.retire(current.process, current.process_number);
         }
         self.current
             .send_replace(Some(current.with_process(process)));

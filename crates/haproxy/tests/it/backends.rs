@@ -40,9 +40,12 @@ fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     )
 }
 
-/// Returns the runtime socket of an HAProxy process. `generation` numbers the processes from 1, in start order.
-fn socket(home: &Home, generation: u64) -> RuntimeSocket {
-    RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
+/// Returns the runtime socket of an HAProxy process. `process_number` starts at 1 and increases with each reload.
+fn socket(home: &Home, process_number: u64) -> RuntimeSocket {
+    RuntimeSocket::new(
+        home.path()
+            .join(format!("run/haproxy-{process_number}.sock")),
+    )
 }
 
 fn supports_runtime_backends(proxy: &Proxy) -> bool {

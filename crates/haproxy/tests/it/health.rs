@@ -13,9 +13,12 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Returns the runtime socket of an HAProxy process. `generation` numbers the processes from 1, in start order.
-pub(crate) fn socket(home: &Home, generation: u64) -> RuntimeSocket {
-    RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
+/// Returns the runtime socket of an HAProxy process. `process_number` starts at 1 and increases with each reload.
+pub(crate) fn socket(home: &Home, process_number: u64) -> RuntimeSocket {
+    RuntimeSocket::new(
+        home.path()
+            .join(format!("run/haproxy-{process_number}.sock")),
+    )
 }
 
 /// Returns the `show stat` column `field` for `server` of the backend `app`.

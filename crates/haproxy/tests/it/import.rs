@@ -54,10 +54,13 @@ listen origin
     http-request return status 200 content-type text/plain string site
 ";
 
-/// Collects the state of each proxy and server, and the responses to some requests. `generation` selects the HAProxy
-/// process: 1 is the first process, and each reload starts the next.
-async fn snapshot(home: &Home, generation: u64) -> BTreeSet<String> {
-    let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")));
+/// Collects the state of each proxy and server, and the responses to some requests. `process_number` selects the
+/// HAProxy process: 1 is the first process, and each reload starts the next.
+async fn snapshot(home: &Home, process_number: u64) -> BTreeSet<String> {
+    let socket = RuntimeSocket::new(
+        home.path()
+            .join(format!("run/haproxy-{process_number}.sock")),
+    );
     wait_until("both servers were checked", async || {
         let stats = socket.stat().await.unwrap();
         let is_checked =

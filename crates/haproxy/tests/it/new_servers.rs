@@ -1,7 +1,7 @@
 //! A new server receives traffic only after it passes a health check, unless no other server of its backend is up.
 //!
-//! The agent marks a new server as down, and marks it as up after its first successful check. HAProxy's `check_status` is
-//! `L4OK` after a successful TCP check, and `L4CON` after a refused connection.
+//! The agent marks a new server as down, and marks it as up after its first successful check. HAProxy's `check_status`
+//! is `L4OK` after a successful TCP check, and `L4CON` after a refused connection.
 
 use std::net::SocketAddr;
 
@@ -86,15 +86,15 @@ fn new_server_waits_for_first_check_while_others_serve() {
         let ready_port = spawn_app("ready").await.port();
         let two = [("old", old_port), ("ready", ready_port)];
         let added = apply(&mut proxy, &spec(10, &two), 2).await;
-        // `generation` numbers the HAProxy processes from 1. Older HAProxy versions need a reload to add the server.
-        let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
+        // Process numbers start at 1. Older HAProxy versions need a reload to add the server.
+        let process_number = 1 + u64::from(added.change == ApplyMethod::Reload);
         assert_eq!(
-            server_stats(&socket(&home, generation), "ready")
+            server_stats(&socket(&home, process_number), "ready")
                 .await
                 .status,
             "DOWN"
         );
-        wait_until_up(&mut proxy, &socket(&home, generation), "ready").await;
+        wait_until_up(&mut proxy, &socket(&home, process_number), "ready").await;
 
         // The port of `late` refuses connections until `listen` is called. Changing the timeout forces a reload.
         let (reserved, late_port) = bind_without_listening();
@@ -105,7 +105,7 @@ fn new_server_waits_for_first_check_while_others_serve() {
         ];
         let reloaded = apply(&mut proxy, &spec(11, &three), 3).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
-        let running = socket(&home, generation + 1);
+        let running = socket(&home, process_number + 1);
         assert_eq!(server_stats(&running, "late").await.status, "DOWN");
         assert_eq!(server_stats(&running, "old").await.status, "UP");
         assert_eq!(server_stats(&running, "ready").await.status, "UP");

@@ -254,8 +254,8 @@ pub(crate) fn newest_socket(run_dir: &Path) -> PathBuf {
     let entries = std::fs::read_dir(run_dir).expect("the agent's runtime directory exists");
     let sockets = entries.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
-        let generation = name.strip_prefix("haproxy-")?.strip_suffix(".sock")?;
-        Some((generation.parse::<u64>().ok()?, entry.path()))
+        let process_number = name.strip_prefix("haproxy-")?.strip_suffix(".sock")?;
+        Some((process_number.parse::<u64>().ok()?, entry.path()))
     });
     let (_, newest) = sockets.max().expect("HAProxy has a runtime socket");
     newest
