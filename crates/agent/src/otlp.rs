@@ -189,15 +189,19 @@ fn is_permanent(status: &tonic::Status) -> bool {
     }
 }
 
-/// Builds a span for `record.part`, and a child span for each of its steps. `record.part` is one node's share of a
-/// trace: the node either wrote the revision as the leader, or applied the revision.
+/// Builds a span for `record.segment`, and a child span for each of its steps. `record.segment` is one node's share of
+/// a trace: the node either wrote the revision as the leader, or applied the revision.
 fn build_spans(record: &TraceRecord) -> Vec<Span> {
-    let TraceRecord { revision, id, part } = record;
+    let TraceRecord {
+        revision,
+        id,
+        segment,
+    } = record;
     let trace_id = id.to_bytes().to_vec();
-    let is_root = part.work() == Work::Write;
+    let is_root = segment.work() == Work::Write;
     // Derive span IDs from a digest instead of choosing them randomly, so that a retried export sends the same IDs.
     let span_id = |name: &str| {
-        let text = format!("{id} {} {name}", part.node_id);
+        let text = format!("{id} {} {name}", segment.node_id);
         let digits = Digest::of(text.as_bytes()).to_string();
         let number = u64::from_str_radix(digits.get(..SPAN_ID_HEX_DIGITS).unwrap_or_default(), 16);
         // The fallback is 1, because OTLP treats an ID of zero as invalid.
@@ -212,8 +216,8 @@ fn build_spans(record: &TraceRecord) -> Vec<Span> {
         step_start_time(step) + Duration::try_from(duration).unwrap_or_default()
     };
     let now = SystemTime::now();
-    let start = part.steps.first().map_or(now, step_start_time);
-    let end = part.steps.last().map_or(now, end_of);
+    let start = segment.steps.first().map_or(now, step_start_time);
+    let end = segment.steps.last().map_or(now, end_of);
     let node_span = Span {
         trace_id: trace_id.clone(),
         span_id: node_span_id.clone(),
@@ -223,18 +227,18 @@ fn build_spans(record: &TraceRecord) -> Vec<Span> {
         start_time_unix_nano: unix_nanos(start),
         end_time_unix_nano: unix_nanos(end),
         attributes: vec![
-            string_attribute("hafleet.node", &part.node_id),
+            string_attribute("hafleet.node", &segment.node_id),
             string_attribute("hafleet.revision", &revision.to_string()),
         ],
-        status: (!part.error.is_empty()).then(|| Status {
-            message: part.error.clone(),
+        status: (!segment.error.is_empty()).then(|| Status {
+            message: segment.error.clone(),
             code: StatusCode::Error.into(),
         }),
         ..Span::default()
     };
-    let step_spans = part.steps.iter().enumerate().map(|(number, step)| Span {
+    let step_spans = segment.steps.iter().enumerate().map(|(number, step)| Span {
         trace_id: trace_id.clone(),
-        span_id: span_id(&format!("{} {number}", part.work().as_str_name())),
+        span_id: span_id(&format!("{} {number}", segment.work().as_str_name())),
         parent_span_id: node_span_id.clone(),
         name: step.name.clone(),
         kind: SpanKind::Internal.into(),

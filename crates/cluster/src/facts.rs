@@ -40,7 +40,7 @@ const WITNESS: &str = "witness";
 const INSTANCE: &str = "instance";
 const SEALING_KEY: &str = "sealing_key";
 const UNFIT_REASON: &str = "unfit";
-const AWS_ACCESS: &str = "access";
+const RESOURCE_ACCESS: &str = "access";
 /// Set shortly after a node starts or stalls. During that time, the node does not try to replace a failed leader.
 const SETTLING: &str = "settling";
 const NEW: &str = "new";
@@ -147,7 +147,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         instance: None,
         sealing_key: None,
         unfit_reason: None,
-        aws_access: None,
+        resource_access: None,
         is_settling: false,
         is_new: false,
         is_stopping: false,
@@ -291,8 +291,8 @@ fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, 
     if report.supports_rollouts {
         values.insert(CANARY.to_owned(), json(&report.canary));
     }
-    if let Some(access) = &report.aws_access {
-        values.insert(AWS_ACCESS.to_owned(), json(access));
+    if let Some(access) = &report.resource_access {
+        values.insert(RESOURCE_ACCESS.to_owned(), json(access));
     }
     if let Some(ports) = &report.ports {
         values.insert(PORTS.to_owned(), json(ports));
@@ -360,7 +360,7 @@ pub(crate) fn from_gossip<'a>(
             }
             SEALING_KEY => report.sealing_key = parse_optional_text(key, value)?,
             UNFIT_REASON => report.unfit_reason = parse_optional_text(key, value)?,
-            AWS_ACCESS => report.aws_access = Some(from_json(key, value)?),
+            RESOURCE_ACCESS => report.resource_access = Some(from_json(key, value)?),
             STATSD_ERROR => report.statsd_error = parse_optional_text(key, value)?,
             OTLP_ERROR => report.otlp_error = parse_optional_text(key, value)?,
             CLAIM => report.claim = non_empty(value).map(parse_claim).transpose()?,

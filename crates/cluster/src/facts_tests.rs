@@ -45,7 +45,7 @@ fn full_facts() -> Facts {
         is_settling: true,
         is_new: true,
         is_stopping: true,
-        aws_access: Some(BTreeMap::from([("0123456789abcdef".to_owned(), false)])),
+        resource_access: Some(BTreeMap::from([("0123456789abcdef".to_owned(), false)])),
         fleet_id: Some(FleetId::generate(3, 9)),
         supports_fleet_ids: true,
         supports_intermediate_ca: true,
@@ -247,7 +247,7 @@ fn oversized_facts() -> Facts {
         NodeCondition::CertificatesNotIssued,
         NodeCondition::RenewalsFailing,
         NodeCondition::RoutingTestsFailing,
-        NodeCondition::DenyListShrank,
+        NodeCondition::ListUpdateRejected,
         NodeCondition::InvalidListLines,
     ] {
         report.conditions.insert(condition, oversized_text());

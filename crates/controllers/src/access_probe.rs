@@ -31,8 +31,7 @@ const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// The offset between the first probes of different nodes. The second node waits this long, the third twice as long.
 const STAGGER: Duration = Duration::from_millis(200);
 
-/// The control loop that probes the resources and publishes the results in `NodeReport::aws_access`. Despite its name,
-/// that field also covers Kubernetes.
+/// The control loop that probes the resources and publishes the results in `NodeReport::resource_access`.
 pub struct AccessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
@@ -131,10 +130,10 @@ impl AccessLoop {
         let access = Some(access.take(NodeReport::MAX_ACCESS).collect());
         if view
             .local_member()
-            .is_none_or(|local| local.report.aws_access != access)
+            .is_none_or(|local| local.report.resource_access != access)
         {
             self.cluster
-                .update_report(|report| report.aws_access = access);
+                .update_report(|report| report.resource_access = access);
         }
     }
 }
@@ -145,7 +144,7 @@ fn requested_keys(view: &View) -> Option<BTreeSet<String>> {
         return None;
     }
     let leader = view.leadership.leader.as_ref();
-    let access = leader.and_then(|leader| view.member(leader)?.report.aws_access.as_ref());
+    let access = leader.and_then(|leader| view.member(leader)?.report.resource_access.as_ref());
     let denied = access
         .into_iter()
         .flatten()

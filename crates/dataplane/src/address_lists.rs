@@ -224,10 +224,9 @@ impl ListsCache {
             .insert(name.to_owned(), rejection);
     }
 
-    /// Rereads changed files, and returns the state of the node conditions `DenyListShrank` and `InvalidListLines`.
+    /// Rereads changed files, and returns the state of the node conditions `ListUpdateRejected` and `InvalidListLines`.
     ///
     /// Each condition is paired with a message about the first affected list, or with `None` if no list is affected.
-    /// Despite its name, `DenyListShrank` covers every update that is held back or rejected.
     pub fn conditions(&self, spec: Option<&Spec>) -> [(NodeCondition, Option<String>); 2] {
         let mut state = self.state.lock();
         for (list, tracked) in &mut state.tracked {
@@ -251,7 +250,7 @@ impl ListsCache {
         let line_errors = first_message(|tracked| tracked.line_errors.as_ref());
         [
             (
-                NodeCondition::DenyListShrank,
+                NodeCondition::ListUpdateRejected,
                 hold_reason.or_else(first_rejection),
             ),
             (NodeCondition::InvalidListLines, line_errors),

@@ -62,7 +62,7 @@ pub struct NodeReport {
     /// For each AWS or Kubernetes resource that the leader cannot access, whether this node can access it. The key is a
     /// digest that identifies the resource. `None` from agents older than 0.4.0.
     #[serde(rename = "access", default)]
-    pub aws_access: Option<BTreeMap<String, bool>>,
+    pub resource_access: Option<BTreeMap<String, bool>>,
     /// Whether the node is still discovering its peers, because the agent has just started or has resumed after a
     /// stall. Until the node has settled, it does not try to replace a missing leader.
     #[serde(default)]
@@ -239,7 +239,7 @@ pub enum NodeCondition {
     /// An update of an address list file was rejected, for example because the list shrank too much. The previous
     /// version is still in use.
     #[serde(rename = "lists")]
-    DenyListShrank,
+    ListUpdateRejected,
     /// Address list files, such as denylists, contain invalid or unsafe lines.
     #[serde(rename = "lines")]
     InvalidListLines,
@@ -357,7 +357,7 @@ impl CertificateState {
 }
 
 impl NodeReport {
-    /// The maximum number of entries in `aws_access`, so that the field fits into one gossip value.
+    /// The maximum number of entries in `resource_access`, so that the field fits into one gossip value.
     pub const MAX_ACCESS: usize = 32;
 
     /// Returns the default for the DNS weight, [`Self::weight`].

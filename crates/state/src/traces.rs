@@ -1,7 +1,7 @@
 //! Traces that show how long it takes to write each spec revision and to apply it on each node.
 //!
-//! Each agent records its own steps as a *trace part*, and the CLI combines the trace parts. All agents derive the same
-//! trace ID from a revision, so their OTLP exports form a single trace without context propagation.
+//! Each agent records its own steps as a *segment* of a trace, and the CLI combines the segments. All agents derive the
+//! same trace ID from a revision, so their OTLP exports form a single trace without context propagation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,12 +28,12 @@ pub struct Traces {
     exporter: Option<mpsc::Sender<TraceRecord>>,
 }
 
-/// One node's part of the trace of a spec revision.
+/// One node's segment of the trace of a spec revision.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TraceRecord {
     pub revision: Revision,
     pub id: TraceId,
-    pub part: v1::TracePart,
+    pub segment: v1::TracePart,
 }
 
 /// Identifies a revision's trace. It is a hash of fields in the revision's header, and is identical on all nodes.
@@ -92,7 +92,7 @@ impl Traces {
         let record = TraceRecord {
             revision: header.id.revision,
             id: TraceId::from_header(header),
-            part: v1::TracePart {
+            segment: v1::TracePart {
                 node_id: self.node.to_string(),
                 work: work.into(),
                 steps: steps.iter().map(step_to_proto).collect(),
@@ -104,8 +104,9 @@ impl Traces {
             let _ = sender.try_send(record.clone());
         }
         let mut records = self.records.lock();
-        let is_same =
-            |other: &TraceRecord| other.id == record.id && other.part.work == record.part.work;
+        let is_same = |other: &TraceRecord| {
+            other.id == record.id && other.segment.work == record.segment.work
+        };
         // Keep only the last attempt of retried work.
         records.retain(|other| !is_same(other));
         if records.len() >= MAX_RECORDS {
@@ -114,11 +115,11 @@ impl Traces {
         records.push_back(record);
     }
 
-    pub fn parts_for(&self, header: &Header) -> Vec<v1::TracePart> {
+    pub fn segments_for(&self, header: &Header) -> Vec<v1::TracePart> {
         let id = TraceId::from_header(header);
         let records = self.records.lock();
-        let parts = records.iter().filter(|record| record.id == id);
-        parts.map(|record| record.part.clone()).collect()
+        let segments = records.iter().filter(|record| record.id == id);
+        segments.map(|record| record.segment.clone()).collect()
     }
 }
 
@@ -176,7 +177,7 @@ mod tests {
             started_at: UNIX_EPOCH + Duration::from_millis(1_500),
             duration: Duration::from_millis(20),
         };
-        // For revision 1.2, record a failed attempt and then a successful retry. `parts_for` must return only the
+        // For revision 1.2, record a failed attempt and then a successful retry. `segments_for` must return only the
         // retry, and nothing from revision 1.3.
         for error in [Some("reload failed"), None] {
             traces.record(
@@ -187,9 +188,9 @@ mod tests {
             );
         }
         traces.record(&header("1.3"), Work::Apply, &[], None);
-        let parts = traces.parts_for(&header("1.2"));
-        assert_eq!((parts.len(), parts[0].error.as_str()), (1, ""));
-        assert_eq!(step_start_time(&parts[0].steps[0]), step.started_at);
+        let segments = traces.segments_for(&header("1.2"));
+        assert_eq!((segments.len(), segments[0].error.as_str()), (1, ""));
+        assert_eq!(step_start_time(&segments[0].steps[0]), step.started_at);
 
         let id = TraceId::from_header(&header("1.2"));
         assert_eq!(id.to_string().len(), 32);

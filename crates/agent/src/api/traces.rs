@@ -1,5 +1,5 @@
 //! The `GetTrace` handler. Each node records the steps in which it processed a revision, with their timings.
-//! The handler combines the steps of all nodes into one trace. Here, a *part* is one node's steps, not a team's file.
+//! The handler combines the steps of all nodes into one trace.
 
 use hafleet_api::call::{RpcResult, optional};
 use hafleet_api::v1;
@@ -15,17 +15,17 @@ pub(crate) async fn get(
     let document = fleet.revision(optional("revision", &request.revision)?)?;
     let header = document.header();
     let revision = header.id.revision.to_string();
-    let mut parts = traces.parts_for(header);
+    let mut segments = traces.segments_for(header);
     let mut missing = Vec::new();
     if !request.this_node_only {
-        let fetch_parts = |node| Peer::trace(&fleet.cluster, node, &revision);
-        missing = fleet.query_peers(fetch_parts, &mut parts).await;
-        parts.sort_by_key(|part| part.steps.first().map(step_start_time));
+        let fetch_segments = |node| Peer::trace(&fleet.cluster, node, &revision);
+        missing = fleet.query_peers(fetch_segments, &mut segments).await;
+        segments.sort_by_key(|segment| segment.steps.first().map(step_start_time));
     }
     Ok(Response::new(v1::GetTraceResponse {
         revision,
         trace_id: TraceId::from_header(header).to_string(),
-        parts,
+        parts: segments,
         missing,
     }))
 }

@@ -101,7 +101,7 @@ fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<Strin
             format!("Some lines of {file} need attention"),
             format!("fix {file} on the node"),
         ),
-        // `NodeCondition::DenyListShrank`: the list shrank so much that the update was rejected.
+        // `NodeCondition::ListUpdateRejected`, for example because the list shrank too much.
         _ => (
             "blocklist-held-back",
             Level::Warning,
@@ -274,7 +274,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     nodes_without_block_rule.push(id.to_string());
                     continue;
                 }
-                NodeCondition::DenyListShrank | NodeCondition::InvalidListLines => {
+                NodeCondition::ListUpdateRejected | NodeCondition::InvalidListLines => {
                     let nodes = reporters_by_list_error
                         .entry((*condition, detail))
                         .or_default();

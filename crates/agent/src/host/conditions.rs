@@ -249,7 +249,7 @@ fn log_new_condition(kind: NodeCondition, detail: &str) {
         NodeCondition::PlaintextKeyUpload => {
             tracing::warn!("private keys are uploaded to {detail} without TLS");
         }
-        NodeCondition::DenyListShrank => {
+        NodeCondition::ListUpdateRejected => {
             tracing::warn!("address list update rejected: {detail}");
         }
         NodeCondition::InvalidListLines => {

@@ -314,9 +314,9 @@ impl Reconcile for RenewalLoop {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        // Recreate any directory watch that was lost. `DirectoryWatch::renew` has nothing to do with certificates.
+        // Recreate any directory watch that was lost.
         for watch in &mut self.watches {
-            watch.renew();
+            watch.ensure_active();
         }
         // Mark the secrets as seen, so that `changed` waits for the next revision.
         self.secrets.borrow_and_update();

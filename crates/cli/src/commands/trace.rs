@@ -1,7 +1,7 @@
 //! `hafleet apply --explain` and `hafleet spec explain`: shows the duration of each step of a change on each node.
 //!
-//! A change has two phases: writing the revision, and applying it to HAProxy. Each entry of a trace's `parts` lists the
-//! steps of one node in one phase. These entries are unrelated to the parts that teams apply.
+//! A change has two phases: writing the revision, and applying it to HAProxy. Each *segment* of a trace
+//! ([`v1::TracePart`]) lists the steps of one node in one phase.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub(crate) async fn show(
 }
 
 fn format_trace(trace: &v1::GetTraceResponse) -> String {
-    let steps = || trace.parts.iter().flat_map(|part| &part.steps);
+    let steps = || trace.parts.iter().flat_map(|segment| &segment.steps);
     let start = steps().map(step_start).min().unwrap_or_default();
     let end = steps()
         .map(|step| step_start(step) + step_duration(step))
@@ -47,14 +47,14 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
         .unwrap_or(MAX_BAR_WIDTH)
         .clamp(MIN_BAR_WIDTH, MAX_BAR_WIDTH);
 
-    // Add one row per step. Only the first row of each part names the node and the phase.
+    // Add one row per step. Only the first row of each segment names the node and the phase.
     let mut rows = Vec::new();
-    for part in &trace.parts {
-        let phase = match part.work() {
+    for segment in &trace.parts {
+        let phase = match segment.work() {
             Work::Write => "write",
             Work::Apply | Work::Unspecified => "apply",
         };
-        let steps = part
+        let steps = segment
             .steps
             .iter()
             .filter(|step| step_duration(step) > NEGLIGIBLE_DURATION);
@@ -63,7 +63,11 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
             let offset = step_start(step).saturating_sub(start);
             let bar = timeline_bar(offset, step_duration(step), total, bar_width);
             rows.push(vec![
-                plain(if is_first { part.node_id.as_str() } else { "" }),
+                plain(if is_first {
+                    segment.node_id.as_str()
+                } else {
+                    ""
+                }),
                 plain(if is_first { phase } else { "" }),
                 plain(&step.name),
                 plain(format_millis(offset)),
@@ -90,8 +94,15 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
         &["node", "phase", "step", "start", "duration", ""],
         rows,
     ));
-    for part in trace.parts.iter().filter(|part| !part.error.is_empty()) {
-        text.push_str(&format!("\n\n{} failed: {}", part.node_id, part.error));
+    for segment in trace
+        .parts
+        .iter()
+        .filter(|segment| !segment.error.is_empty())
+    {
+        text.push_str(&format!(
+            "\n\n{} failed: {}",
+            segment.node_id, segment.error
+        ));
     }
     for missing in &trace.missing {
         text.push_str(&format!("\n\nno response: {missing}"));

@@ -133,7 +133,7 @@ pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault
         .filter(|source| KINDS_WITH_CREDENTIALS.contains(&source.kind));
     let inaccessible = sources.filter_map(|source| {
         let (_, error) = source.error.as_ref()?;
-        Some((source.name.clone(), JobFault::from_aws(error)?))
+        Some((source.name.clone(), JobFault::from_source_error(error)?))
     });
     inaccessible.collect()
 }

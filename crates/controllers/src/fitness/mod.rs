@@ -258,9 +258,8 @@ impl Reconcile for FitnessLoop {
             job.resource()
                 .is_none_or(|resource| resources::is_accessible_to_peer(&view, resource))
         });
-        // `FitnessRule` calls the backoff after a step-down a "hold". End that backoff early if the spec no longer uses
-        // the resource that failed.
-        self.rule.release_hold_unless(|resource| {
+        // End the cooldown after a step-down early if the spec no longer uses the resource that failed.
+        self.rule.end_cooldown_unless(|resource| {
             self.required_resources.current().contains_key(resource)
         });
         let now = tokio::time::Instant::now();

@@ -34,7 +34,7 @@ pub(crate) struct Resource {
 }
 
 impl Resource {
-    /// Returns the key of this resource in `NodeReport::aws_access`. Despite its name, that map covers all resources.
+    /// Returns the key of this resource in `NodeReport::resource_access`.
     pub(crate) fn key(&self) -> String {
         let kind = match self.kind {
             ResourceKind::Source => "source",
@@ -141,14 +141,14 @@ fn probes(loaded: &LoadedSpec, fleet_name: &FleetName) -> Vec<(Resource, Probe)>
 }
 
 /// Returns whether any peer can access `resource`. Only peers that are directly reachable and fit to lead count. An
-/// older agent does not report `aws_access`, and is assumed to have access.
+/// older agent does not report `resource_access`, and is assumed to have access.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
     let peers = view.live_peers();
     peers
         .filter(|peer| peer.liveness == Liveness::Live && peer.report.unfit_reason.is_none())
         .any(|peer| {
-            let access = peer.report.aws_access.as_ref();
+            let access = peer.report.resource_access.as_ref();
             access.is_none_or(|access| access.get(&key) == Some(&true))
         })
 }

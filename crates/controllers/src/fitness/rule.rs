@@ -1,7 +1,7 @@
 //! The state machine that decides when a node is unfit to lead. It does no I/O, and the caller supplies the time.
 //!
 //! A leader steps down once a fault has outlasted its *grace period*. The node then stays unfit for a backoff period,
-//! called the *hold*. In this file, "hold" never refers to the hold of a restored fleet.
+//! called the *cooldown*.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,11 +19,11 @@ const DENIED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const HUNG_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// The grace period for an unreachable service. It is long because a new leader does not help if the service is down.
 const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// The length of the first hold. It doubles with each further step-down.
-const INITIAL_HOLD: Duration = Duration::from_secs(600);
-const MAX_HOLD: Duration = Duration::from_secs(7_200);
-/// How long a node must lead without faults before the hold is reset to its initial length.
-const HOLD_RESET_PERIOD: Duration = Duration::from_secs(60);
+/// The length of the first cooldown. It doubles with each further step-down.
+const INITIAL_COOLDOWN: Duration = Duration::from_secs(600);
+const MAX_COOLDOWN: Duration = Duration::from_secs(7_200);
+/// How long a node must lead without faults before the cooldown is reset to its initial length.
+const COOLDOWN_RESET_PERIOD: Duration = Duration::from_secs(60);
 
 /// A duty of the leader that can fail on one node and succeed on another.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,18 +65,18 @@ pub(crate) struct LeadershipState {
 
 /// The period during which a node that stepped down stays unfit.
 #[derive(Debug)]
-struct Hold {
+struct Cooldown {
     failed_job: Job,
     reason: String,
     until: Instant,
 }
 
-/// Tracks the grace periods of faults, and the hold that follows a step-down.
+/// Tracks the grace periods of faults, and the cooldown that follows a step-down.
 #[derive(Debug)]
 pub(crate) struct FitnessRule {
     failing_since: BTreeMap<Job, Instant>,
-    hold: Option<Hold>,
-    hold_backoff: Backoff,
+    cooldown: Option<Cooldown>,
+    cooldown_backoff: Backoff,
     /// The start of the current period in which this node has led without faults.
     healthy_since: Option<Instant>,
     next_deadline: Option<Instant>,
@@ -86,8 +86,8 @@ impl Default for FitnessRule {
     fn default() -> Self {
         Self {
             failing_since: BTreeMap::new(),
-            hold: None,
-            hold_backoff: Backoff::new(INITIAL_HOLD, MAX_HOLD),
+            cooldown: None,
+            cooldown_backoff: Backoff::new(INITIAL_COOLDOWN, MAX_COOLDOWN),
             healthy_since: None,
             next_deadline: None,
         }
@@ -97,7 +97,7 @@ impl Default for FitnessRule {
 impl JobFault {
     /// Converts an AWS or Kubernetes error to a fault, if this node's credentials or network may be the cause. Returns
     /// `None` for other errors, because those would occur on every node.
-    pub(crate) fn from_aws(error: &SourceError) -> Option<Self> {
+    pub(crate) fn from_source_error(error: &SourceError) -> Option<Self> {
         match error {
             SourceError::Denied { .. } => Some(Self::Denied(error.to_string())),
             SourceError::Unreachable { .. } => Some(Self::Unreachable(error.to_string())),
@@ -133,13 +133,13 @@ impl FitnessRule {
         faults: &BTreeMap<Job, JobFault>,
     ) -> Option<String> {
         self.next_deadline = None;
-        if let Some(Hold { reason, until, .. }) = &self.hold {
+        if let Some(Cooldown { reason, until, .. }) = &self.cooldown {
             if now < *until && leadership.is_another_fit {
                 self.next_deadline = Some(*until);
                 return Some(reason.clone());
             }
-            // The hold has expired, or no other node can lead. Faults that persist get a new grace period.
-            self.hold = None;
+            // The cooldown has expired, or no other node can lead. Faults that persist get a new grace period.
+            self.cooldown = None;
             self.failing_since.clear();
         }
         if !leadership.is_leader {
@@ -155,7 +155,7 @@ impl FitnessRule {
         self.decide_as_leader(now, leadership.is_another_fit, faults)
     }
 
-    /// If a fault has outlasted its grace period and another node is fit, starts a hold and returns the reason.
+    /// If a fault has outlasted its grace period and another node is fit, starts a cooldown and returns the reason.
     fn decide_as_leader(
         &mut self,
         now: Instant,
@@ -180,9 +180,9 @@ impl FitnessRule {
             // An impaired leader is better than none.
             return None;
         }
-        let until = now + self.hold_backoff.next_delay();
+        let until = now + self.cooldown_backoff.next_delay();
         let reason = fault.to_string();
-        self.hold = Some(Hold {
+        self.cooldown = Some(Cooldown {
             failed_job: job.clone(),
             reason: reason.clone(),
             until,
@@ -191,26 +191,26 @@ impl FitnessRule {
         Some(reason)
     }
 
-    /// Ends the hold early if it was caused by a resource that the fleet no longer needs. In that case, also resets the
-    /// hold's length and all grace periods.
-    pub(crate) fn release_hold_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
+    /// Ends the cooldown early if it was caused by a resource that the fleet no longer needs. In that case, also resets
+    /// the cooldown's length and all grace periods.
+    pub(crate) fn end_cooldown_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
         let cause = self
-            .hold
+            .cooldown
             .as_ref()
-            .and_then(|hold| hold.failed_job.resource());
+            .and_then(|cooldown| cooldown.failed_job.resource());
         if cause.is_some_and(|resource| !is_required(resource)) {
             *self = Self::default();
         }
     }
 
-    /// Resets the hold's length once the node has led without faults for [`HOLD_RESET_PERIOD`].
+    /// Resets the cooldown's length once the node has led without faults for [`COOLDOWN_RESET_PERIOD`].
     fn record_health(&mut self, now: Instant, is_healthy: bool) {
         match is_healthy {
             false => self.healthy_since = None,
             true => {
                 let since = *self.healthy_since.get_or_insert(now);
-                if now.saturating_duration_since(since) >= HOLD_RESET_PERIOD {
-                    self.hold_backoff.reset();
+                if now.saturating_duration_since(since) >= COOLDOWN_RESET_PERIOD {
+                    self.cooldown_backoff.reset();
                 }
             }
         }

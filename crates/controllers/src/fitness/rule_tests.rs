@@ -2,7 +2,7 @@
 //!
 //! A leader with a *fault*, such as missing access to a DNS zone, steps down after a grace period. The grace period is
 //! 3 s if access is denied, and 30 s if the resource is unreachable. The node then stays unfit for a backoff period
-//! called the *hold*, which is initially 600 s. It is unrelated to the hold of a restored fleet.
+//! called the *cooldown*, which is initially 600 s.
 
 use super::*;
 use crate::fitness::resources::ResourceKind;
@@ -43,7 +43,7 @@ impl Fixture {
         self.rule.decide(now, self.leadership, &self.faults)
     }
 
-    /// Returns the time at which the current grace period or hold ends.
+    /// Returns the time at which the current grace period or cooldown ends.
     fn next_deadline_secs(&self) -> Option<u64> {
         let due = self.rule.next_deadline()?;
         Some(due.duration_since(self.start).as_secs())
@@ -51,7 +51,7 @@ impl Fixture {
 }
 
 #[test]
-fn denied_leader_steps_down_and_stays_unfit_during_hold() {
+fn denied_leader_steps_down_and_stays_unfit_during_cooldown() {
     let mut fixture = Fixture::denied_leader();
     assert_eq!(
         (fixture.unfit_reason_at(0), fixture.next_deadline_secs()),
@@ -113,13 +113,13 @@ fn leader_steps_down_only_when_another_node_is_fit() {
 }
 
 #[test]
-fn hold_ends_when_no_other_node_is_fit() {
+fn cooldown_ends_when_no_other_node_is_fit() {
     let mut fixture = Fixture::denied_leader();
     fixture.unfit_reason_at(0);
     assert!(fixture.unfit_reason_at(3).is_some());
     fixture.leadership.is_another_fit = false;
     assert_eq!(fixture.unfit_reason_at(5), None);
-    // The hold ended at 5 s, and the fault got a new grace period, which lasts until 8 s.
+    // The cooldown ended at 5 s, and the fault got a new grace period, which lasts until 8 s.
     fixture.leadership.is_another_fit = true;
     assert_eq!(
         fixture.unfit_reason_at(7),
@@ -130,19 +130,19 @@ fn hold_ends_when_no_other_node_is_fit() {
 }
 
 #[test]
-fn hold_doubles_with_each_step_down_and_resets_after_a_healthy_minute() {
+fn cooldown_doubles_with_each_step_down_and_resets_after_a_healthy_minute() {
     let mut fixture = Fixture::denied_leader();
     let faults = fixture.faults.clone();
     let mut now = 0;
-    for hold in [600, 1_200, 2_400] {
+    for cooldown in [600, 1_200, 2_400] {
         fixture.unfit_reason_at(now);
         assert!(fixture.unfit_reason_at(now + 3).is_some());
-        assert_eq!(fixture.next_deadline_secs(), Some(now + 3 + hold));
-        now += 3 + hold;
+        assert_eq!(fixture.next_deadline_secs(), Some(now + 3 + cooldown));
+        now += 3 + cooldown;
     }
     fixture.faults.clear();
     fixture.unfit_reason_at(now);
-    // Leading for 60 s without faults resets the hold period to 600 s.
+    // Leading for 60 s without faults resets the cooldown period to 600 s.
     fixture.unfit_reason_at(now + 60);
     fixture.faults = faults;
     fixture.unfit_reason_at(now + 61);
@@ -171,15 +171,15 @@ fn follower_is_unfit_only_while_its_store_fails() {
 }
 
 #[test]
-fn hold_ends_when_the_spec_no_longer_uses_the_failed_resource() {
+fn cooldown_ends_when_the_spec_no_longer_uses_the_failed_resource() {
     let mut fixture = Fixture::denied_leader();
     fixture.unfit_reason_at(0);
     assert!(fixture.unfit_reason_at(3).is_some());
     fixture.leadership.is_leader = false;
     fixture.faults.clear();
     // The closure returns whether the spec still uses the resource that failed.
-    fixture.rule.release_hold_unless(|_| true);
+    fixture.rule.end_cooldown_unless(|_| true);
     assert!(fixture.unfit_reason_at(4).is_some());
-    fixture.rule.release_hold_unless(|_| false);
+    fixture.rule.end_cooldown_unless(|_| false);
     assert_eq!(fixture.unfit_reason_at(5), None);
 }

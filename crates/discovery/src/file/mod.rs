@@ -47,7 +47,7 @@ impl Source for FileSource {
         let mut next_poll = Instant::now();
         let time_limit = self.settings.timeout.min(self.settings.interval);
         loop {
-            watch.renew();
+            watch.ensure_active();
             let result = read_with_timeout(&self.path, time_limit).await;
             let is_poll_due = Instant::now() >= next_poll;
             if is_poll_due || last_result.as_ref() != Some(&result) {

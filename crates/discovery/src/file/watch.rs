@@ -42,7 +42,7 @@ struct Signals {
 }
 
 impl DirectoryWatch {
-    /// Creates a watch for the parent directory of `file`. It is inactive until [`renew`](Self::renew) is called.
+    /// Creates a watch for the parent directory of `file`. It is inactive until [`Self::ensure_active`] is called.
     pub fn for_file(file: &Path) -> Self {
         Self {
             directory: file.parent().unwrap_or(file).to_owned(),
@@ -53,7 +53,7 @@ impl DirectoryWatch {
     }
 
     /// Recreates the watch if it was lost or the directory was replaced. Call this before reading the file.
-    pub fn renew(&mut self) {
+    pub fn ensure_active(&mut self) {
         let current_id = directory_id(&self.directory);
         let is_lost = self.signals.is_lost.swap(false, Ordering::SeqCst);
         let watched_id = self.watched.as_ref().map(|(id, _)| *id);

@@ -16,8 +16,8 @@ use crate::process::{ProcessId, find_managed, foreign_listeners};
 use crate::render::{CertificateList, Listener, MAPS_DIR_VAR, Prelude, RenderedConfig};
 
 impl Inspector {
-    /// Returns the managed HAProxy processes, whether the agent or a service manager started them.
-    pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
+    /// Returns this node's HAProxy processes, whether the agent or a service manager supervises them.
+    pub(super) fn supervised_processes(&self) -> Vec<ProcessId> {
         if self.settings().process.is_service() {
             return self.service_processes();
         }
@@ -68,7 +68,7 @@ impl Inspector {
         if new_listeners.is_empty() || self.is_in_another_network() {
             return Vec::new();
         }
-        let foreign_sockets = foreign_listeners(&self.managed_processes());
+        let foreign_sockets = foreign_listeners(&self.supervised_processes());
         let mut conflicts = Vec::new();
         for listener in &new_listeners {
             let conflict = foreign_sockets

@@ -198,8 +198,7 @@ impl Proxy {
     /// Returns the configuration text and a responsive runtime socket of an HAProxy that hafleet does not manage yet.
     pub(super) async fn unmanaged_haproxy(&self) -> Option<(String, RuntimeSocket)> {
         let config = self.unmanaged_config()?;
-        // Despite its name, `managed_processes` here returns the processes that the service manager runs.
-        let service_processes = self.managed_processes();
+        let service_processes = self.supervised_processes();
         if service_processes.is_empty() {
             return None;
         }

@@ -349,8 +349,8 @@ impl Proxy {
         Err(StartError::Rejected(Diagnostics(diagnostics)))
     }
 
-    pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
-        self.inspector.managed_processes()
+    pub(super) fn supervised_processes(&self) -> Vec<ProcessId> {
+        self.inspector.supervised_processes()
     }
 
     /// Starts process `process_number` from the configuration file. On success, the process is listening. `rendered`

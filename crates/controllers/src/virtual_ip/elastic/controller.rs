@@ -514,7 +514,7 @@ impl ElasticIpController {
         let failure = read_error
             .or(term_state.last_move_error.as_ref())
             .or(blocking_denial);
-        let fault = failure.and_then(JobFault::from_aws);
+        let fault = failure.and_then(JobFault::from_source_error);
         // The fault concerns all Elastic IPs, so the resource name is empty.
         let inaccessible = fault.map(|fault| (String::new(), fault));
         self.fitness
