@@ -36,8 +36,8 @@ const COALESCE_WINDOW: Duration = Duration::from_millis(2);
 /// The amount that each member adds to [`COALESCE_WINDOW`], because a refresh costs more in a larger fleet.
 const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
 /// A refresh that gossip triggers waits for a minimum interval after the previous refresh. The interval is this value
-/// times the number of members, for example 100 ms for 50 members. The wait batches updates that all nodes send at the
-/// same time, such as after a write.
+/// times the number of members (100 ms for 50 members), up to half the gossip interval. The wait batches updates that
+/// all nodes send at the same time, such as after a write.
 const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
 /// How long an unreachable node stays listed in [`Facts::gone`], so that every node has time to try reaching it.

@@ -49,7 +49,8 @@ const START_UNIX_MS: i64 = 1_790_000_000_000;
 
 impl Machine {
     /// Creates a stopped machine. With `has_real_store`, it runs the production store on a simulated block device.
-    /// Otherwise it uses a faster in-memory store. `bug` makes the in-memory store lose data on purpose.
+    /// Otherwise it uses a faster in-memory store. `bug` makes the in-memory store lose data, to verify that the
+    /// simulation detects the loss.
     pub(crate) fn new(has_real_store: bool, bug: Option<DurabilityBug>) -> Self {
         Self {
             disk: match has_real_store {

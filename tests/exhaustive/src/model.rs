@@ -15,11 +15,12 @@ use crate::state::{Phase, State, WriteState};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
     pub nodes: usize,
-    /// The maximum number of [`Step::Claim`] steps, in which a node becomes a leader without an election.
+    /// The maximum number of [`Step::Claim`] steps, in which a node claims a term without first polling its peers.
     pub claims: usize,
     pub writes: usize,
     pub crashes: usize,
-    /// The maximum number of [`Step::StartElection`] steps, in which a node tries to succeed an unreachable leader.
+    /// The maximum number of [`Step::StartElection`] steps. Each starts a *succession*, in which a node asks its peers
+    /// to vote for it as the replacement of an unreachable leader.
     pub successions: usize,
 }
 

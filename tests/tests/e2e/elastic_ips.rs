@@ -15,7 +15,7 @@ use hafleet_tests::{is_long_run, repeat_for, wait_for, wait_until};
 use crate::CHECK_WARNING;
 
 const ELASTIC_IP_COUNT: u32 = 1;
-/// The problem ID that is reported if an Elastic IP could not be moved, for example because a node cannot receive it.
+/// The problem ID for an Elastic IP whose failover may not work, for example because a node cannot receive it.
 const IMMOVABLE: &str = "elastic-ip-immovable";
 /// The problem ID for an Elastic IP that is stuck on a node that should not hold it.
 const STRANDED: &str = "elastic-ip-stranded";

@@ -221,8 +221,9 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.canary.is_some() && !is_designated_canary {
-                // The rollout has ended, but the node's report is outdated and still shows the candidate. Hide the
-                // candidate, because API clients do not wait for a node that has `own_configuration` set.
+                // The rollout has ended, but the node's outdated report still shows the candidate. Hide the candidate.
+                // An API client that waits until all nodes apply a spec skips nodes with `own_configuration`, and must
+                // not skip this node.
                 status.own_configuration = None;
                 status.tries.clear();
             }

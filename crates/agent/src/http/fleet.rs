@@ -294,7 +294,7 @@ fn write_discovery_and_dns(handles: &HttpHandles, exposition: &mut Exposition) {
         exposition.metric(&catalog::DNS_NAME_PUBLISHED);
         for name in &status.names {
             let labels = [("name", name.name.as_str()), ("zone", &name.zone)];
-            // `held_back` lists deferred changes to the name's records. If it is empty, the name counts as published.
+            // `held_back` lists the reasons why a name is not in its desired state. Without any, it is published.
             exposition.sample(&labels, u8::from(name.held_back.is_empty()));
         }
     }

@@ -5,7 +5,7 @@
 //!
 //! - `wanted`: the desired records
 //! - `published`: the records that the DNS provider has
-//! - `held_back`: the reasons for deferring a change
+//! - `held_back`: the reasons why a name is not in its desired state
 //! - `holder`: the fleet and leader that own a DNS name
 //! - `standing`: the status of a check or node
 

@@ -1,6 +1,7 @@
 //! Tests of document replication, including node failures and partitions.
 //!
-//! A revision is normally *committed* when a quorum acknowledges it. Until then, another leader's write may replace it.
+//! Until a revision is *committed*, another leader's write may replace it. A revision is committed when a quorum
+//! acknowledges its write, when all nodes have stored it, or when one of its descendants is committed.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Converts the DNS publisher's status to node conditions and API messages.
 //!
-//! In the API, `held_back` lists the reasons why the changes to a DNS name are deferred. `holder` is the leader that
+//! In the API, `held_back` lists the reasons why a DNS name is not in its desired state. `holder` is the leader that
 //! currently owns the DNS name, and `standing` is a node's `PublicationState`.
 
 use std::collections::BTreeMap;

@@ -38,10 +38,10 @@ pub(crate) struct AppliedState {
     /// The listening sockets when the process started serving. `None` if the agent did not record them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sockets: Option<Vec<ListeningSocket>>,
-    /// The items that were omitted from the configuration when HAProxy started. Each entry includes the reason.
+    /// Describes each part of the configuration that HAProxy started without, such as a missing file, and the reason.
     #[serde(rename = "left_out", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) omissions: Vec<String>,
-    /// The servers that were taken out of service outside hafleet, by `BACKEND/SERVER`.
+    /// The servers that were taken out of service outside hafleet. The key is `BACKEND/SERVER`.
     #[serde(
         rename = "by_hand",
         default,

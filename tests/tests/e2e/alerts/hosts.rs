@@ -10,7 +10,7 @@ use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 const SECONDS_PER_HOUR: i64 = 3_600;
 
-/// The 30 s between clock comparisons, plus the default timeout for a problem to be reported.
+/// Agents compare their clocks every 30 s. This adds that interval to the default timeout for reporting a problem.
 const CLOCK_REPORT_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
@@ -28,8 +28,8 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.has_errors_on(&[3], 8080)),
 ];
 
-/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks only every 30 s, or when an override changes. Short
-/// runs therefore trigger a comparison with `weight_command`, which changes a weight override.
+/// Sets the clock of node 3 `seconds` ahead. Agents also compare their clocks whenever an override changes. Except in
+/// `make test-long`, this function therefore runs `weight_command`, so that the test need not wait 30 s.
 fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight_command: &str) {
     clock::set_offset(fixture.fleet.node(3).settings(), seconds);
     if !is_long_run() {

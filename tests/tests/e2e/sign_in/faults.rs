@@ -111,7 +111,7 @@ async fn send_until(fleet: &Fleet, token: &str, deadline: Instant, rejections: &
 #[ignore = "needs root"]
 fn invalid_token_flood_neither_overloads_the_provider_nor_blocks_other_calls() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
-    // Each token is signed with an unknown key. Only `FETCH_INTERVAL` stops each request from causing a key fetch.
+    // Each token is signed with an unknown key. Without the node's rate limit, each request would cause a key fetch.
     let claims = issuer.state().complete(job_claims());
     let tokens = (0..FLOOD_CONNECTIONS)
         .map(|number| SigningKey::generate(&format!("unknown-{number}")).sign(&claims));
@@ -142,7 +142,7 @@ fn invalid_token_flood_neither_overloads_the_provider_nor_blocks_other_calls() {
     latencies.sort();
     let median = latencies[latencies.len() / 2];
     eprintln!("{rejections:?} rejections; median latency of `hafleet status`: {median:?}");
-    // The limit is higher than in `make test-long`, because a short run has few samples and shares the machine.
+    // `make test` allows 10 s, because it takes few samples and shares the machine. `make test-long` allows 2 s.
     let limit = short_or_full(Duration::from_secs(10), Duration::from_secs(2));
     assert!(median < limit, "{latencies:?}");
     assert_fetches_are_rate_limited(&issuer, start);

@@ -270,7 +270,7 @@ fn round_up_to_10s(remaining: Duration) -> Duration {
     Duration::from_secs(10).mul_f64(tens.ceil())
 }
 
-/// Appends the reasons why the leader is deferring ("holding back") its changes to a DNS name.
+/// Appends the reasons why a DNS name cannot reach its desired state. The API calls them `held_back`.
 fn with_held_back_reasons(message: &str, reasons: &[String]) -> String {
     match reasons {
         [] => message.to_owned(),

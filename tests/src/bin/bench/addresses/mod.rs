@@ -25,7 +25,7 @@ use holder_monitor::HolderMonitor;
 /// The VIP that is measured. It is the first of the fixture's two VIPs.
 const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout of one request to the VIP. It is short for precise timing, but long enough for a live machine.
+/// The timeout of one request to the VIP. It is short for precise timing, but a live machine responds within it.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The duration of the CPU stress test, which counts spurious VIP moves.
 const STRESS_SECS: u32 = 600;
@@ -56,7 +56,7 @@ impl Transport {
 /// Runs the benchmark sections whose names contain `section_filter`. The sections are `keepalived multicast`,
 /// `keepalived unicast` and `elastic`.
 ///
-/// `scale` shortens a quick run. It takes the number of rounds in a full run, and returns the number to run now.
+/// `scale` converts a count or duration of a full run into the value for this run, which `--divide` may reduce.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, section_filter: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
     for transport in [Transport::Multicast, Transport::Unicast] {

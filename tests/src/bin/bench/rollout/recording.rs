@@ -39,7 +39,7 @@ struct BackendTraffic {
 #[derive(Clone, Copy)]
 struct Scanner {
     rate: f64,
-    /// The N in the host name `bN.test` that the scanner requests. That host is routed to backend N.
+    /// The N in the host name `bN.test` that the scanner requests. If N is `BACKENDS`, the host has no route.
     host: usize,
     path: &'static str,
 }
