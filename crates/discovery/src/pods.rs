@@ -25,8 +25,9 @@ pub(crate) fn is_drained(endpoint: &Endpoint) -> bool {
     endpoint.weight == 0 && is_from_kubernetes(endpoint)
 }
 
-/// Restores the weight of terminating servers if no other server of `backend` can take traffic. kube-proxy has the same
-/// fallback (KEP-1669), but considers only one Service. This function also considers other clusters and VMs.
+/// Restores the weight of terminating servers if no non-backup server of `backend` has a positive weight. kube-proxy
+/// has the same fallback (KEP-1669), but considers only one Service. This function also considers other clusters and
+/// VMs.
 pub(crate) fn fall_back_to_terminating(
     discovered: &mut [Endpoint],
     backend: &Backend,

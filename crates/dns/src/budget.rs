@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The *spacing* is the minimum time between two requests. It applies only after the provider has throttled a request.
-/// It starts at this value, and doubles with each further throttling error.
+/// It starts at this value, and doubles with each further throttling error, up to `MAX_SPACING`.
 const INITIAL_SPACING: Duration = Duration::from_millis(250);
 
 const MAX_SPACING: Duration = Duration::from_secs(2);

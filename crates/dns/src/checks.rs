@@ -133,7 +133,7 @@ pub fn uncheckable_nodes<'a>(
 }
 
 /// Returns the desired health checks of a published name. Each published or draining node gets a check, if it has a
-/// checkable address. With failover routing, the last entry is an `AnyOf` check over the checks of the primary nodes.
+/// checkable address. With failover routing, the last entry is an `AnyOf` check over the primary nodes' checks, if any.
 ///
 /// `tls_ports` are the ports on which HAProxy terminates TLS.
 pub fn desired_checks(

@@ -32,7 +32,7 @@ pub struct CurrentRecords {
 /// The addresses that may remain in a name's records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowedAddresses {
-    /// The addresses of the nodes in service.
+    /// The addresses of the published nodes, and the name's VIPs.
     pub serving: BTreeSet<String>,
     /// The addresses of drained nodes. These addresses may remain only in record sets with weight 0.
     pub draining: BTreeSet<String>,

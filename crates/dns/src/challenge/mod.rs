@@ -1,8 +1,7 @@
 //! TXT records for ACME DNS-01 challenges (RFC 8555, section 8.4).
 //!
-//! A leader must hold a lease to write the fleet's other DNS records, but any leader may write challenge records. Each
-//! write is a compare-and-swap of the whole record set, so concurrent writers, including other programs, never lose
-//! each other's values.
+//! Unlike the fleet's other DNS records, challenge records need no lease. Each write is a compare-and-swap of the whole
+//! record set, so concurrent writers, including other programs, never lose each other's values.
 //!
 //! The value that the ACME CA checks is a *digest*. Beside each digest, the fleet writes a *marker*: a second TXT value
 //! that contains the fleet's name and the digest. A new leader uses the markers to [sweep](ChallengeZone::sweep) the

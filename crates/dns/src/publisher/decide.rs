@@ -476,8 +476,9 @@ impl DecisionContext<'_> {
             .is_none_or(|written| self.now.saturating_duration_since(written) >= renewal)
     }
 
-    /// Evaluates the lease on a name. If any ownership record in the zone has a higher term, this leader must not write
-    /// to the zone at all. That rule also protects names that the newer leader has released or has not written yet.
+    /// Evaluates the lease on a name. If any of the fleet's ownership records in the zone has a higher term, this
+    /// leader must not write to the zone at all. That rule also protects names that the newer leader has released or
+    /// has not written yet.
     fn lease(&self, current: &CurrentRecords, state: &NameState) -> Lease {
         let claimant = &self.input.claimant;
         let lease = evaluate_lease(

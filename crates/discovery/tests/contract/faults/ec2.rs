@@ -268,7 +268,7 @@ async fn throttled_sources_retry_at_most_once_per_interval() {
     let start = Instant::now();
     let mut first = start_source(&client, security_group_query("web"), interval);
     let mut second = start_source(&client, security_group_query("api"), interval);
-    // Wait until each source has polled three times, which makes six API calls in total.
+    // Wait until each source has polled three times, which makes at least six API calls in total.
     for running in [&mut first, &mut second] {
         let update = running
             .updates
@@ -278,7 +278,7 @@ async fn throttled_sources_retry_at_most_once_per_interval() {
             .expect("the source should retry")
             .expect("the source should keep running");
     }
-    // Three polls span at least two intervals. Jitter shortens an interval by up to 10%, hence the factor 0.9.
+    // Three throttled polls span at least two intervals. The factor 0.9 is a margin.
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
     let calls = cloud.proxy().actions().len() as u128;
