@@ -210,7 +210,7 @@ fn has_content(path: &Path, text: &str) -> Result<bool, FileError> {
 }
 
 /// Writes `text` to `path` if the content differs, and adds the file to `unsynced` for a later fsync. The fsync can
-/// wait, because no configuration uses the file yet.
+/// wait, because no active configuration uses the file yet.
 fn write_unsynced_if_changed(
     unsynced: &mut UnsyncedFiles,
     path: PathBuf,

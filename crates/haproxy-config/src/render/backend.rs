@@ -76,7 +76,8 @@ impl RenderedBackend {
     }
 
     /// Returns whether the servers of `other` could also be added to this backend at runtime. This backend must be
-    /// dynamic, and the `server_settings` of both backends may differ only in the backend name.
+    /// dynamic, and the `server_settings` of both backends may differ only in the backend name. No other backend
+    /// setting affects whether HAProxy accepts a server.
     pub fn accepts_same_servers(&self, other: &Self) -> bool {
         let settings = ServerSettings {
             backend: Arc::clone(&other.server_settings.backend),

@@ -1,7 +1,7 @@
 //! Renders a `frontend` section. Variables named `path` or `origin` hold the path of a spec field, for error messages.
 //!
 //! The order is: binds, logging and forwarded headers, the spec's `raw` lines, access control, redirects, routes and
-//! the default backend. The rules for ACME challenges and the blocklist run before any rule that denies or routes.
+//! the default backend. ACME challenges and the blocklist come before any other HTTP rule that denies or routes.
 //! The first matching rule wins, so `raw` rules take precedence over the rules that are generated from other fields.
 
 use std::collections::BTreeSet;

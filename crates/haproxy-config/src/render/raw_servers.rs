@@ -32,8 +32,8 @@ impl RawServer {
     /// Returns the line with `disabled` after the address, so that a server with a maintenance override also starts in
     /// maintenance. Returns `None` if the line needs no change or cannot be edited safely.
     ///
-    /// A `server-template` line is never edited, nor is a line with quotes in its first three words. The agent sets the
-    /// state of those servers through the Runtime API.
+    /// A `server-template` line is never edited, nor is a line with quotes, escapes or `#` in its first three words.
+    /// The agent sets the state of those servers through the Runtime API.
     fn disabled_line(&self) -> Option<String> {
         let is_template = self.text.trim_start().starts_with(SERVER_TEMPLATE);
         if self.admin_override != Some(AdminState::Maint)

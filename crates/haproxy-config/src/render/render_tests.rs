@@ -449,7 +449,7 @@ fn server_removal_needs_reload_in_non_dynamic_backends() {
 }
 
 #[test]
-fn health_check_toggle_needs_reload_only_with_default_server_check() {
+fn default_server_line_makes_health_check_toggle_need_a_reload() {
     let http_check = "health_check: {type: http}";
     for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
         let signature = |settings: &str| {

@@ -72,8 +72,8 @@ impl RenderedServer {
         self.source.tls.is_some()
     }
 
-    /// Returns whether the server is a backup in a backend with `prefer_own_zone`. Such a server is rendered with
-    /// weight 0, whatever its weight in the spec.
+    /// Returns whether the server is an explicit backup in a backend with `prefer_own_zone`, and has a weight above 0
+    /// in the spec. Such a server is rendered with weight 0.
     pub(super) fn is_last_resort(&self) -> bool {
         self.weight == 0 && self.source.weight > 0
     }
@@ -92,7 +92,7 @@ impl RenderedServer {
 
     /// Returns the arguments of `add server` that follow the server's name (Management Guide, section 9.3), or `None`
     /// if the server is not dynamic. The arguments may contain a host name or [`super::MAPS_DIR_VAR`]. The caller must
-    /// resolve both before it sends the command.
+    /// resolve both before it sends the command, because `add server` resolves neither.
     pub fn args(&self) -> Option<Vec<String>> {
         if !self.is_dynamic {
             return None;

@@ -2,8 +2,8 @@
 //!
 //! HAProxy selects the route only after all frontend rules have run, so rules in the backend must strip the prefix. The
 //! route lookup stores the backend and the number of bytes to strip in the variable `txn.hafleet_backend`, as in
-//! `api/4`. The backend's rules depend only on the prefix's length. A route can therefore be added at runtime if its
-//! backend already has the rules for that length.
+//! `api/4`. The backend's rules depend only on the prefix's length, so that routes can be added and removed at runtime
+//! as long as the backend's set of lengths stays the same.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,8 +40,8 @@ pub(super) fn lengths(frontends: &[Frontend]) -> BTreeMap<&str, BTreeSet<usize>>
     lengths
 }
 
-/// Appends an always-true ACL that sets `txn.hafleet_backend` as a side effect. Routes that are rendered as their own
-/// `use_backend` rule need this ACL, because no map lookup sets the variable for them.
+/// If `route` strips its prefix, appends an always-true ACL that sets `txn.hafleet_backend` as a side effect. A route
+/// that is rendered as its own `use_backend` rule needs this ACL, because no map lookup sets the variable.
 pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
     if length(route).is_none() {
         return line;

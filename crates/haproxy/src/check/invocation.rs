@@ -57,8 +57,8 @@ pub(crate) struct CheckInvocation<'a> {
     pub(crate) config: &'a Path,
     /// The directory with the configuration's auxiliary files, such as maps.
     pub(crate) aux_dir: &'a Path,
-    /// The restrictions for a user who is not an admin: HAProxy may read only the files and variables listed here, and
-    /// [`SYSTEM_PATHS`]. `None` if the user is an admin.
+    /// The files and variables that HAProxy may read besides `config`, `aux_dir`, its own installation and
+    /// [`SYSTEM_PATHS`]. `None` if the user is an admin, who is not restricted in this way.
     pub(crate) access: Option<SandboxAccess>,
 }
 
@@ -147,7 +147,7 @@ impl CheckInvocation<'_> {
         stdout: Stdio,
     ) -> Result<Child, ToolError> {
         let run_error = |source| self.run_error(source);
-        // If the sandbox is disabled, run HAProxy directly. Otherwise send the request to the sandbox process on stdin.
+        // The sandbox process reads its request from stdin. If the sandbox is disabled, a check runs HAProxy directly.
         let (mut command, payload) = match request {
             SandboxRequest::Check(check) if self.checker.sandbox.is_disabled() => {
                 (check.haproxy_command(), Vec::new())

@@ -3,8 +3,8 @@
 //! Even during a check, HAProxy reads files and runs Lua scripts, so the check runs in a [`crate::sandbox`]. The
 //! sandbox has no network, so the agent resolves hostnames for HAProxy.
 //!
-//! Some users may only preview a spec, and not apply it. For those users, HAProxy can read only the files and variables
-//! that a `SandboxAccess` lists, and file contents are redacted from HAProxy's messages.
+//! Some users may only preview a spec, and not apply it. For those users, a `SandboxAccess` limits the files and
+//! variables that HAProxy can read, and file contents are redacted from HAProxy's messages.
 
 mod hostnames;
 mod invocation;
