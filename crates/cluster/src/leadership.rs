@@ -53,7 +53,8 @@ pub struct ElectionPeer {
     pub is_responsive: bool,
     /// The node to which the peer wants to hand over leadership.
     pub successor: Option<NodeId>,
-    /// The time at which the connection to the peer broke. `None` if the peer is connected, or was never connected.
+    /// The time since which this node has been unable to connect to the peer. `None` if the peer is connected, refuses
+    /// connections, or is known only from the stored member list.
     pub unreachable_since: Option<Instant>,
 }
 

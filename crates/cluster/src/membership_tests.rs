@@ -1,6 +1,6 @@
 //! Tests of three rules in [`Membership`]:
 //!
-//! - A new node is ineligible for leadership until the fleet's leader *admits* it, that is, confirms it as a member.
+//! - While an established node can lead, a new node is ineligible until the leader *admits* it as a member.
 //! - A term far above those of the other nodes is *implausible*. It is treated as forged unless a majority reports it.
 //! - A node that loses its link to the leader starts a *succession*: it asks its peers whether they can reach a leader.
 

@@ -26,7 +26,7 @@ use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
-/// The probe interval grows by this much for each live node, because AWS applies one rate limit to the whole account.
+/// The probe interval per live node. A large fleet probes less often, because AWS rate-limits the whole account.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// The offset between the first probes of different nodes. The second node waits this long, the third twice as long.
 const STAGGER: Duration = Duration::from_millis(200);

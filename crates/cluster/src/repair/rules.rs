@@ -156,8 +156,8 @@ impl RepairState {
 
     /// Returns the highest revision that this node needs, and the peers that have it.
     ///
-    /// A revision is needed if it is newer than this node's newest revision (its *head*), or if it is a conflict that
-    /// this node has not recorded yet.
+    /// A revision is needed if it is newer than this node's newest revision (its *head*), or if it lost a tie with the
+    /// head and is not yet recorded as a conflict.
     fn find_target(&self, view: &View, documents: &Documents) -> Option<(RevisionId, Vec<NodeId>)> {
         let kind = self.kind;
         let local_head = documents

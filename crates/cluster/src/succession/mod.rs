@@ -46,7 +46,7 @@ impl SuccessionTimer {
 
     /// Returns whether to start an attempt now. Call this only while no leader is reachable.
     ///
-    /// `nodes_ahead` is the number of eligible peers with a lower ID. Each such peer delays the attempt by
+    /// `nodes_ahead` is the number of responsive, eligible peers with a lower ID. Each such peer delays the attempt by
     /// `succession_stagger`, so that those peers can try first.
     ///
     /// After `true`, the caller must call [`SuccessionTimer::on_attempt_finished`].

@@ -176,7 +176,7 @@ impl AcmeController {
         let result = match names.iter().find(|name| !is_in_spec(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
             // Store the request in the secrets before `expedite` starts the order. If the request were stored later,
-            // the scheduler would see it as a second request, and would place a second order.
+            // the scheduler could see it as a second request, and place a second order.
             None => self.store_renewal_request(&names, revoke, author).await,
         };
         if result.is_ok() {
@@ -273,7 +273,7 @@ impl LeaderTask for AcmeController {
         outcome.unwrap_or_else(Outcome::Failed)
     }
 
-    /// Stops all orders. Besides a loss of leadership, this also happens if there is no spec or the fleet is on hold.
+    /// Stops all orders. This also happens on a leader that has no quorum or no spec, or if the fleet is on hold.
     fn step_down(&mut self) {
         self.term_state = None;
         self.conditions.update(&BTreeMap::new());

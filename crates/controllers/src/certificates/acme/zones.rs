@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of orders that may concurrently write to one zone and wait for propagation. All Route 53 zones share this
-/// limit, because Route 53 limits the request rate per account, and DNS failover needs part of that rate.
+/// limit, because Route 53 allows five requests per second per account, and DNS failover needs part of that rate.
 const MAX_CONCURRENT_WRITERS: usize = 4;
 const MAX_CNAME_DEPTH: usize = 8;
 
