@@ -103,7 +103,7 @@ pub struct Traffic {
     pub queue: u64,
     /// The count for the last second: new sessions of a backend or server, or client requests of a node.
     pub rate: u64,
-    /// The number of failed requests. For a backend or server, the count restarts when HAProxy reloads.
+    /// Failed requests, each counted once. For a backend or server, the count restarts when HAProxy reloads.
     pub errors: u64,
 }
 

@@ -91,7 +91,7 @@ pub(crate) struct ProxyBaseline {
     pub(crate) recent: Counts,
     /// Requests served per second in the recent period.
     pub(crate) rate: f64,
-    /// The lowest request rate in the recent period or in any of the newest [`RATE_BUCKETS`] buckets.
+    /// The lowest request rate in the recent period or in any full bucket among the newest [`RATE_BUCKETS`].
     pub(crate) min_rate: f64,
     /// The lowest share of the node's requests that the proxy served in any bucket.
     pub(crate) min_share: f64,

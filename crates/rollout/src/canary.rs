@@ -34,8 +34,8 @@ const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The minimum length of the *confirmation window*. That window starts at a retry. An alarm that recurs within the
 /// window is confirmed.
 const MIN_CONFIRMATION_SECONDS: f64 = 30.0;
-/// The confirmation window lasts this many times as long as the first alarm's detection time. For example, an alarm
-/// after 20 s gives a window of 60 s. The window is capped at the maximum duration of the analysis.
+/// An alarm's confirmation window lasts this many times as long as its detection time. For example, an alarm after 20 s
+/// gives a window of 60 s. The product is capped at the maximum duration of the analysis, before the minimum applies.
 const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
 /// The wave fails after this many alarms, even if no alarm was confirmed.
 const MAX_ALARMS: usize = 4;

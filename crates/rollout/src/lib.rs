@@ -3,8 +3,8 @@
 //! The crate does no I/O and reads no clock. Callers pass in [`Sample`]s of HAProxy's statistics.
 //!
 //! The [`Scope`] of a change lists the frontends and backends that it can affect. The analysis compares their traffic
-//! with the node's earlier traffic, the [`Baseline`]. The verdict is passed, failed or inconclusive. A change never
-//! passes if data is missing.
+//! with the node's earlier traffic, the [`Baseline`]. The verdict is passed, failed or inconclusive. Missing data never
+//! counts as a pass.
 //!
 //! - [`Canary`] runs on the leader during a rollout. It also compares the canaries with the nodes that run the old
 //!   spec. It confirms a suspected regression by rolling back and retrying.

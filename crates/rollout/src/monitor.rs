@@ -388,8 +388,8 @@ fn has_unusual_failures(backend: &ProxyId, interval: &Interval, baseline: &Basel
 /// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and
 /// supports traffic analysis.
 ///
-/// `is_exempt` receives an alarm's `names`, and returns whether the user has exempted the alarm with `--accept`. An
-/// exempt alarm cannot fail the revision.
+/// `is_exempt` receives an alarm's `names`, and returns whether the alarm is exempt, for example because of `--accept`.
+/// An exempt alarm cannot fail the revision.
 pub fn combine(
     revision: Revision,
     reports: &[(&NodeId, Option<&ChangeReport>)],

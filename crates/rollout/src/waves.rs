@@ -32,12 +32,12 @@ impl Scope {
     /// Scores each node by how much of the change its traffic exercises.
     ///
     /// The score is the total weight of the proxies (frontends and backends) that are *busy* on the node. A proxy is
-    /// busy if its request rate on this node exceeds a quarter of its highest rate on any node. A passive node that
-    /// gets only health probes therefore scores nothing.
+    /// busy if its request rate on this node exceeds a quarter of its highest rate on any node. Health probes alone
+    /// therefore do not make a passive node a canary.
     ///
     /// With n proxies in total, the weight of a proxy is:
     ///
-    /// - n² if the change modifies or removes the proxy, or takes a route away from it;
+    /// - n² if the change adds, modifies or removes the proxy, or the proxy gains or loses a route;
     /// - n if the change affects the proxy in another way;
     /// - 1 if the proxy is unaffected.
     ///

@@ -39,8 +39,8 @@ struct AcknowledgedWrite {
     is_committed: bool,
 }
 
-/// Remembers earlier states of a simulation, and checks each new state against them. In the maps and sets, a `usize` is
-/// a node's index.
+/// Remembers earlier states of a simulation, and checks each new state against them. In the maps and sets, a `usize`
+/// key is a node's index.
 #[derive(Debug, Default)]
 pub(crate) struct InvariantChecker {
     /// Whether the plan has forced writes. A forced write may turn committed revisions into conflicts.

@@ -88,7 +88,8 @@ fn is_healthy(tally: &Tally) -> bool {
 }
 
 /// Evaluates a backend without thresholds. The backend is up if an active server is serving. Servers that are failing
-/// or down cause a WARNING, unless they were deliberately taken out of service.
+/// or down cause a WARNING, unless they were deliberately taken out of service. The status is also WARNING if only
+/// backups are serving.
 pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
     use ServerState::{GoingDown, Unchecked, Untested, Up};
     let (up, total) = (tally.up(), tally.total());

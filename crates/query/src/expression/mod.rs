@@ -198,7 +198,7 @@ fn syntax_error(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
     }
 }
 
-/// Returns the 0-based byte offset at which the subexpression `id` starts.
+/// Returns the 0-based byte offset that the parser recorded for the syntax node `id`.
 fn offset(positions: &SourceInfo, id: u64) -> usize {
     let span = positions.offset_for(id);
     span.map_or(0, |(start, _)| usize::try_from(start).unwrap_or_default())

@@ -417,7 +417,7 @@ fn query_of_all_rows_and_columns_fits_the_per_row_budget() {
 #[test]
 fn type_size_and_result_depth_are_bounded() {
     // Each step uses its input as both the key and the value of a map literal. That would double the size of the
-    // inferred type at each step. The compiler prevents this by requiring string keys.
+    // inferred type at each step. The compiler prevents this by requiring scalar keys.
     let source = format!("[1]{}", ".map(a,{a:a})".repeat(200));
     let error = Expression::compile(&source).unwrap_err();
     assert!(
@@ -456,8 +456,8 @@ fn longest_and_deepest_expressions_terminate() {
 
 #[test]
 fn record_fields_stay_accessible_through_dyn_values() {
-    // Each expression mixes a statistics row (a *record*) with a value of another type, so the result has CEL's dynamic
-    // type, `dyn`. The row's fields must remain readable.
+    // Each expression mixes a *record* (a statistics row or a load balancer) with a value of another type, so the
+    // result has CEL's dynamic type, `dyn`. The record's fields must remain readable.
     for source in [
         "[lbs[0].servers[0], 1][0].scur",
         "[lbs[0].servers, [dyn(1)]][0][0].scur",
