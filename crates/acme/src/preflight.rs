@@ -39,8 +39,8 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub enum PreflightOutcome {
     /// Every name leads to this fleet.
     Confirmed,
-    /// Some names were unreachable from this node, and all other names lead to this fleet. A CA may still reach them.
-    /// For example, a fleet behind a router without hairpin NAT is reachable only from outside.
+    /// No name failed, but some were unreachable from this node. A CA may still reach them. For example, a fleet behind
+    /// a router without hairpin NAT is reachable only from outside.
     ///
     /// `digest` is a hash of the unreachable names and their addresses.
     Inconclusive { digest: String },

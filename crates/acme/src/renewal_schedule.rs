@@ -13,7 +13,7 @@ use crate::renewal_info::RenewalWindow;
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// A certificate whose lifetime is shorter than this is renewed after half of its lifetime, instead of two thirds.
 const SHORT_LIFETIME: SignedDuration = SignedDuration::from_hours(10 * 24);
-/// The lifetime to pass to [`retry_delay`] if no certificate exists yet.
+/// The lifetime to pass to [`retry_delay`] if no certificate exists yet, or if the retry is not for an order.
 pub const DEFAULT_LIFETIME: SignedDuration = SignedDuration::from_hours(64 * 24);
 /// The maximum interval between renewal batches. Batching lets one write of the secrets store many certificates.
 const MAX_BATCH_INTERVAL: SignedDuration = SignedDuration::from_mins(20);

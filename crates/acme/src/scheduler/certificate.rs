@@ -30,9 +30,9 @@ use crate::renewal_schedule::{
 
 /// No certificate is renewed automatically before it is this old, however short its lifetime.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
-/// A certificate that resulted from an early renewal must be this old before it is renewed in turn. This prevents a
-/// renewal loop if a CA always suggests immediate renewal. The value respects Let's Encrypt's limit of one duplicate
-/// certificate per 34 hours.
+/// A certificate that resulted from an early renewal is not renewed before this age or its default renewal time,
+/// whichever comes first. This prevents a renewal loop if a CA always suggests immediate renewal. The value respects
+/// Let's Encrypt's limit of one duplicate certificate per 34 hours.
 const MIN_AGE_AFTER_EARLY_RENEWAL: SignedDuration = SignedDuration::from_hours(36);
 
 pub(super) struct ManagedCertificate {

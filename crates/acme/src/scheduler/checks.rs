@@ -90,7 +90,7 @@ impl PreflightCheck {
     pub(super) fn record(&mut self, outcome: PreflightOutcome, now: Timestamp) {
         if self.run.finish() {
             self.first_checked_at.get_or_insert(now);
-            // Use the time since the first check as the interval. Later checks thus run 1, 2, 4, 8... seconds after it.
+            // Using the time since the first check as the interval doubles the interval each time, up to the maximum.
             let interval = self
                 .age(now)
                 .clamp(MIN_PREFLIGHT_INTERVAL, MAX_PREFLIGHT_INTERVAL);

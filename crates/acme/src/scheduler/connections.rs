@@ -1,8 +1,8 @@
 //! Tracks the connection to each CA, and the backoffs that apply to all certificates at a CA.
 //!
-//! Some failures affect every certificate, such as an outage of the CA or a rate limit on the account. After such a
-//! failure, the fleet retries once per CA instead of once per certificate. The failure does not increase the backoff of
-//! any individual certificate.
+//! Some failures affect every certificate, such as a failed attempt to connect or a rate limit on the account. After
+//! such a failure, the fleet retries once per CA instead of once per certificate. The failure does not increase the
+//! backoff of any individual certificate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,15 +8,15 @@
 //! 4. [`Scheduler::write_to`] adds new certificates, backoffs and pending orders to the secrets. The next leader starts
 //!    from that state.
 //!
-//! A certificate is *due* if it has not been issued yet, or if it is time to renew it. It then passes through these
-//! steps:
+//! A certificate is *due* if it has not been issued yet, must be replaced, or has reached its renewal time. It then
+//! passes through these steps:
 //!
 //! ```text
 //! preflight check ─▶ place and validate ─▶ store order and key ─▶ finalize and download ─▶ store certificate
 //! ```
 //!
 //! The *preflight check* tests locally whether the CA's validation is likely to succeed. An order is *pending* from
-//! when the CA accepts it until its certificate is stored.
+//! when the CA accepts it until its certificate is downloaded.
 //!
 //! The certificate's private key is stored before finalization. If this leader crashes, the next leader can therefore
 //! download and use the certificate.

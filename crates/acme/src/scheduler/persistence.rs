@@ -17,8 +17,9 @@ use crate::{AcmeError, new_account};
 const MAX_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(60);
 /// How long an urgent change may remain unwritten: a backoff, an account change, or a certificate that is needed now.
 const MAX_URGENT_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(2);
-/// The minimum interval between automatic replacements of the account key. The key is replaced when a CA deactivates
-/// the account. If the CA soon deactivates the new account too, another replacement is unlikely to help.
+/// The minimum interval between automatic replacements of the account key. The key is replaced if a deactivated account
+/// blocks a missing or urgent certificate. If the CA soon deactivates the new account too, another replacement is
+/// unlikely to help.
 const KEY_REPLACEMENT_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// The PEM delimiter that ends a certificate. The first certificate in a stored bundle is the leaf.
@@ -162,7 +163,7 @@ impl ManagedCertificate {
     /// Stores the newly issued certificate, if any. If the old certificate is compromised, queues it for revocation.
     fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
         // Issuance records from older hafleet versions lack the `request` field. `complete_record` has filled in that
-        // field in memory. Copy it to the record in the secrets.
+        // field in memory. That change triggers no write of its own, so every write copies the field.
         if let (Some(in_secrets), Some(completed)) =
             (account.issued.get_mut(&self.name), self.record())
         {

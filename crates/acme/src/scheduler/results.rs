@@ -46,7 +46,7 @@ impl ManagedCertificate {
     /// Records a preflight outcome, and may end the backoffs that failed challenges have caused.
     ///
     /// The backoffs end if the outcome has changed since the last order attempt, and is now confirmed or inconclusive.
-    /// Such a change suggests that a user has fixed DNS.
+    /// Such a change suggests that a user has fixed DNS. [`MAX_EARLY_RETRIES`] limits how often this happens.
     pub(super) fn record_preflight(&mut self, outcome: PreflightOutcome, now: Timestamp) {
         self.preflight.record(outcome, now);
         let progress = &mut self.progress;
@@ -187,7 +187,7 @@ impl ManagedCertificate {
         self.reset_progress();
     }
 
-    /// Returns whether `now` is within the first third of the stored certificate's lifetime.
+    /// Returns whether a renewal at `now` is early: within the first third of the stored certificate's lifetime.
     fn is_early_renewal(&self, now: Timestamp) -> bool {
         // A certificate that had to be replaced regardless of the renewal schedule does not count as renewed early.
         if self.needs_replacement {

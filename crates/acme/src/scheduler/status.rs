@@ -20,7 +20,7 @@ pub struct CertificateStatus {
     pub renewal_time: Option<Timestamp>,
     /// A page on which the CA explains the renewal time.
     pub explanation_url: Option<String>,
-    /// Whether an order is in progress, or its certificate has yet to be stored.
+    /// Whether an order task is running, or an issued certificate has yet to be stored.
     pub is_running: bool,
     /// The reason why a due certificate has not been issued yet. Empty if nothing is holding it up.
     pub message: String,
@@ -144,7 +144,7 @@ impl ManagedCertificate {
     }
 
     /// Returns the problem to report, if any. A renewal is overdue once it has been failing for as long as the maximum
-    /// retry delay. That delay is one day, or 1/24 of the lifetime of a short-lived certificate.
+    /// retry delay. That delay is 1/24 of the certificate's lifetime, but at least an hour and at most a day.
     pub(super) fn problem(&self, now: Timestamp) -> Option<OrderProblem> {
         let failing_for = now.duration_since(self.progress.failing_since?);
         let has_valid_certificate = self

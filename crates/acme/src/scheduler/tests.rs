@@ -440,7 +440,7 @@ fn slow_order_is_resumed_by_the_next_leader() {
 }
 
 #[test]
-fn resume_error_abandons_the_order_only_if_another_ca_is_available() {
+fn temporary_resume_error_abandons_the_order_only_if_another_ca_is_available() {
     for (certificate, expected_orders) in [(ONE_CA, vec![FIRST]), (TWO_CAS, vec![FIRST, SECOND])] {
         let mut leader = TestLeader::new();
         leader.world.resume_errors.insert(FIRST, error(Unreachable));

@@ -10,7 +10,8 @@ use crate::audit::AuditLog;
 /// The number of records returned if the request sets no limit.
 const DEFAULT_LIMIT: u32 = 100;
 
-/// Returns the most recent records, newest first. The response's `missing` field lists the errors from failed peers.
+/// Returns the most recent records, newest first by each node's clock. The response's `missing` field lists the errors
+/// from failed peers.
 pub(crate) async fn list(
     fleet: &Fleet,
     audit: &AuditLog,

@@ -19,7 +19,8 @@ const MAX_LISTED: usize = 5;
 /// Returns whether restoring the spec `restored` must put the fleet on hold. `active` is the fleet's current spec, or
 /// `None` if the fleet has no spec or is already on hold.
 ///
-/// A hold is needed if `restored` adds an ACME certificate or an *address*: a DNS name, VIP or Elastic IP.
+/// A hold is needed if `active` is `None`, or if `restored` adds an ACME certificate or an *address*: a DNS name, VIP
+/// or Elastic IP.
 ///
 /// The exception is a fleet that already serves an address of `restored`. A hold would release that address, so the
 /// fleet has to manage the additions immediately. That is an error unless `may_take_over` is set.

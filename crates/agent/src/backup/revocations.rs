@@ -40,7 +40,7 @@ pub(super) async fn restore(trust: &TrustApi, backup: &Backup) -> Result<(), Fai
     reissue(trust, &to_reissue).await
 }
 
-/// Signs the entries of `lists` with this fleet's intermediate CA. Each entry keeps its original revocation time.
+/// Signs the entries of `lists` with this fleet's intermediate CA. Each entry keeps its original cutoff time.
 async fn reissue(trust: &TrustApi, lists: &[RevocationList]) -> Result<(), Failure> {
     let ca = trust.enrollment.ca_provider.wait_for_current().await.ok_or_else(|| {
         let reason = "the backup revokes users, and only an intermediate CA can revoke them in this fleet";

@@ -166,7 +166,7 @@ impl Config {
     /// `HAFLEET_AGENT_LOG__FORMAT` sets `log.format`.
     ///
     /// # Errors
-    /// Returns all errors. Each names its file or variable, the setting, the invalid value and the allowed values.
+    /// Returns all errors. Each names its source, the setting, the invalid value and the allowed values.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let file_error = match path.metadata() {
             Ok(metadata) if metadata.is_file() => None,

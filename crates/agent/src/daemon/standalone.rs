@@ -137,8 +137,8 @@ impl Standalone {
 
     /// Restarts HAProxy if it is down.
     ///
-    /// If something that the configuration needs is missing, such as a file, HAProxy starts without it. A later call
-    /// reloads the complete configuration once nothing is missing.
+    /// If a bind is unavailable, for example because its port is in use or its certificate is missing, HAProxy starts
+    /// without that bind. A later call reloads the complete configuration once all binds are available.
     async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;
@@ -167,8 +167,8 @@ impl Standalone {
     }
 }
 
-/// Rewrites the fleet's certificate files from the local store. The files are on an in-memory file system, so a reboot
-/// deletes them. If this node cannot decrypt a certificate without its peers, HAProxy starts without that certificate.
+/// Rewrites the fleet's certificate files from the local store, for example after a reboot has cleared a tmpfs. If this
+/// node cannot decrypt a certificate without its peers, HAProxy starts without that certificate.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
     let restore = || -> Result<(), String> {
         let store = open_store(config).map_err(|error| with_causes(&error))?;

@@ -292,7 +292,8 @@ struct ServerStatus<'a> {
 /// - Servers in other zones appear as backups.
 /// - The spec's real backup servers, the *last resorts*, have weight 0 and so appear to be draining.
 ///
-/// `last_resorts` lists the names of the last resorts. It is `None` for a backend without `prefer_own_zone`.
+/// `last_resorts` lists the names of the last resorts. It is `None` if the backend has no `prefer_own_zone`, or if the
+/// names are unknown.
 fn server_statuses<'a>(
     servers: &[Row<'a>],
     last_resorts: Option<&[Arc<str>]>,
