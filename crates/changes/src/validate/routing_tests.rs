@@ -15,7 +15,7 @@ use super::Validator;
 /// The warnings about routing tests that did not reject the spec.
 #[derive(Default)]
 pub(super) struct TestWarnings {
-    /// Test failures that the current spec has too, and routing rules that the tests cannot evaluate.
+    /// Version differences that the current spec has too, and routing rules that the tests cannot evaluate.
     pub(super) results: Vec<Diagnostic>,
     /// The routing rules that no test covers.
     pub(super) uncovered: Vec<Diagnostic>,

@@ -153,7 +153,7 @@ impl Validator {
             return unavailable("no node with this version is live".to_owned());
         }
 
-        // Prefer nodes that have applied the current spec, because only their rejection can be an error.
+        // Query nodes that failed to apply the current spec last, because their rejection would only be a warning.
         live.sort_by_key(|member| has_failed_to_apply(member));
         let attempts = live.into_iter().take(MAX_NODES_PER_VERSION).zip(0..);
         let attempts = attempts.map(|(member, index)| {

@@ -81,9 +81,9 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    // If a rollout is in progress, the write waits for it to finish, and the spec may change during that wait.
-    // `base_revision` is the spec's revision before the wait. It lets the leader reject this write if the write would
-    // undo such a change.
+    // With `--wait`, the write waits for a rollout in progress to finish, and the spec may change during that wait.
+    // `base_revision` is the spec's revision before the wait. Without `--overwrite`, it lets the leader reject this
+    // write if the write would undo such a change.
     let base_revision = match &watcher {
         Some(watcher) if !args.waves.overwrite => Some(watcher.base_revision.as_str()),
         _ => None,
@@ -125,7 +125,7 @@ pub(super) fn print_warnings(warnings: &[v1::Finding], file: &SpecFile) {
     }
 }
 
-/// Prints the warnings of a write without file names or line numbers. Use this if the spec is not from a local file.
+/// Prints the warnings of a write whose spec is not from a local file.
 pub(super) fn print_fleet_warnings(response: &v1::WriteSpecResponse) {
     for warning in &response.warnings {
         print::note(&format!("{} (warning)", Diagnostic::from(warning.clone())));

@@ -1,7 +1,7 @@
 //! Shows and triggers the renewal of ACME certificates, for `hafleet certificate list` and `renew`.
 //!
 //! An *order* ([`v1::CertificateOrder`]) is the renewal state of one certificate. `order.name` is the certificate's
-//! name, `order.names` are its domains, and `order.issuers` are the ACME CAs to try.
+//! name, `order.names` are its domains, and `order.issuers` are the ACME CAs to try, in order.
 
 use std::collections::BTreeMap;
 

@@ -153,7 +153,7 @@ async fn validate_on_fleet(
         .map_err(|status| file.rpc_failure(&status))?
         .into_inner();
     let warnings: Vec<Diagnostic> = response.warnings.into_iter().map(Into::into).collect();
-    // A test can fail without failing the call: if the current spec fails that test too, the fleet only warns about it.
+    // The fleet only warns about a test that fails over one HTTP version, if the current spec fails it in the same way.
     // Do not count such tests as passed.
     let paths = warnings.iter().map(|warning| &warning.path);
     let failed: BTreeSet<_> = paths.filter(|path| path.starts_with("tests[")).collect();

@@ -110,8 +110,8 @@ fn leader_ignored_feed(response: &v1::WriteSpecResponse) -> bool {
     let Some(revision) = &response.revision else {
         return false;
     };
-    // `hafleet file put --feed` also submits an edit. `--feed` marks that edit as automated, so that rollbacks do not
-    // revert it. A leader that supports `--feed` sets `feed_file` in the new revision.
+    // `hafleet file put --feed` also submits an edit. `--feed` marks that edit as automated, so that rollbacks keep it
+    // by default. A leader that supports `--feed` sets `feed_file` in the new revision.
     let has_new_content = !response.unchanged && revision.digest != revision.parent_digest;
     has_new_content && revision.feed_file.is_empty()
 }

@@ -183,7 +183,7 @@ fn find_unmanaged_haproxy() -> Option<String> {
 }
 
 /// Replaces the certificate of a machine that is already a node. Requires `--join`, and a current certificate that
-/// either cannot be loaded or is rejected. In all other cases, fails because the machine is already initialised.
+/// either cannot be loaded or is rejected.
 async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let config = Config::load(Path::new(AGENT_CONFIG_PATH)).map_err(Failure::invalid)?;
     let node = &config.node_id;

@@ -80,7 +80,7 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
             }
         };
         for version in &versions {
-            // If the spec already has a file of this name, a node name is added to make it unique: `a-lb2.lst`.
+            // If a file with other content already has this name, a node name is added to it: `a-lb2.lst`.
             let name_clash_suffix = version.nodes.first().map_or("", String::as_str);
             let name_in_spec =
                 imported.add(Path::new(path), kind, version.content, name_clash_suffix);

@@ -24,7 +24,8 @@ const STATS_PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct ServerStates(BTreeMap<String, String>);
 
 impl ServerStates {
-    /// Queries `haproxy` through a socket or stats page that `config_text` defines. Returns `None` if none responds.
+    /// Queries `haproxy` through its master socket, or a socket or stats page that `config_text` defines. Returns
+    /// `None` if none responds.
     pub(super) async fn query(haproxy: &HaproxyInstance, config_text: &str) -> Option<Self> {
         match haproxy.responsive_socket(config_text).await {
             Some(socket) => Self::from_socket(&socket).await,

@@ -41,7 +41,7 @@ struct UndoReport {
 }
 
 /// Shows what the undo would discard, asks for confirmation, and reverts the adoption. If HAProxy fails to load its
-/// original configuration, the undo is cancelled: the agent's configuration is written back, and the agent restarts.
+/// original configuration, the undo is cancelled: the managed haproxy.cfg is written back, and the agent restarts.
 pub(super) async fn run(
     args: &AdoptArgs,
     config: &Config,
@@ -186,7 +186,7 @@ fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
     let changes = diff.iter_all_changes();
     let inserted = changes.filter(|change| change.tag() == ChangeTag::Insert);
     // Ignore a line that has only moved or changed its whitespace. Also compare file paths without their directories,
-    // because `adopt --merge` moves the referenced files to another directory.
+    // because `adopt --merge` rewrites the paths to refer to the fleet's copies of the files.
     let collapse_whitespace = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     let normalize = |line: &str| collapse_whitespace(&strip_directories(line));
     let adopted_lines: BTreeSet<_> = adopted.lines().map(normalize).collect();
