@@ -34,8 +34,9 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between HTTP/2 pings on an idle connection.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
-/// The time to wait for a ping response before closing the connection. The timeout can be this short because closing a
-/// connection by mistake is harmless: the node is not marked as dead, and the client reconnects immediately.
+/// The time to wait for a ping response before closing the connection. An unresponsive host is detected within the ping
+/// interval plus this timeout. Closing a connection by mistake is harmless: the node is not marked as dead, and the
+/// client reconnects immediately.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
 #[derive(Debug, thiserror::Error)]

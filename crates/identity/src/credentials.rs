@@ -352,7 +352,7 @@ impl Credentials {
 
     /// Issues a short-lived substitute for a user certificate that has expired but passes every other check.
     ///
-    /// Certificates from single sign-on get no substitute. Also returns `None` if this node has no fleet-wide
+    /// Returns `None` for a temporary certificate, such as one from single sign-on, or if this node has no fleet-wide
     /// intermediate CA.
     fn substitute_for_expired(&self, leaf: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
         let details = certificate::parse_der(leaf).ok()?;

@@ -61,7 +61,7 @@ impl RootCa {
     /// `revoked_before`. The new CA's validity then starts no earlier than the cutoff, so the new CA is not revoked.
     ///
     /// # Errors
-    /// Fails if the cutoff is in the future, or key generation or signing fails.
+    /// Fails if the cutoff is more than `CLOCK_SKEW` in the future, or key generation or signing fails.
     pub fn issue_node_intermediate(
         &self,
         node: &NodeId,

@@ -258,7 +258,7 @@ fn hold_syn_without_nft_queue_support_fails_safely() {
                 assert!(matches!(error, ApplyError::Handover(_)), "{error}");
                 assert!(is_running(first.pid) && !error.is_permanent());
                 let message = hafleet_model::with_causes(&error);
-                // This kernel lacks nftables queues. The error must say so, and must not be a syntax error in the rule.
+                // This kernel lacks nftables queues. The kernel must have rejected the rule, not nft's parser.
                 let is_kernel_error = message.contains("Could not process rule");
                 assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }

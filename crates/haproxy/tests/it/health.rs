@@ -54,7 +54,7 @@ fn health_check_loaded_at_startup_can_be_toggled_without_a_reload() {
         let up = spawn_app("up").await;
         let first = apply(&mut proxy, &spec(up, 10, CHECK), 1).await;
         let running = socket(&home, 1);
-        // Turn the check off and on again, twice. `sequence` numbers the spec revisions.
+        // Turn the check off and on again, twice.
         for sequence in [2, 4] {
             wait_for_status(&running, "down", "DOWN").await;
             let off = apply(&mut proxy, &spec(up, 10, ""), sequence).await;

@@ -161,7 +161,8 @@ fn reload_without_handover_loses_few_requests() {
             failures,
             successes,
         } = reload_under_traffic(HandoverChoice::None).await;
-        // Without a handover, the connections in the old process's accept queue are reset. Up to 5% may fail.
+        // Without a handover, the connections in the old process's accept queue are reset. No others are lost, because
+        // the RTT is negligible. Allow 5%.
         assert!(
             u64::try_from(failures.len()).unwrap() < successes / 20,
             "{failures:?}"

@@ -232,8 +232,8 @@ fn changed_haproxy_responds_like_a_freshly_started_one() {
             let strategy = (any_spec(case), any_manual_edit());
             let (spec, manual_edit) = strategy.new_tree(&mut runner).unwrap().current();
             let text = with_port(&spec, CHANGED_PORT);
-            // Apply the spec in two steps, as the agent does. First, execute a plan that `plan_fast` makes without
-            // querying HAProxy. Second, call `apply`, which queries HAProxy and must revert any drift without a reload.
+            // Apply the spec in two steps, as the agent does. First, execute a plan from `plan_fast`, which does not
+            // check for drift. Second, call `apply`, which must revert any drift without a reload.
             let desired = render_spec(&proxy, &text);
             let plan = proxy.plan_fast(&desired).await.unwrap();
             let applied = proxy
