@@ -20,7 +20,7 @@ const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
 /// Controls which of a name's updates may be sent in the same provider request (*batch*) as those of other names. One
-/// invalid update fails the whole batch. Every name in a rejected batch therefore moves to the next stricter variant.
+/// invalid update fails the whole batch, so all names in such a shared batch move to the next stricter variant.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Isolation {
     #[default]

@@ -16,7 +16,8 @@ use crate::fence::Ownership;
 use crate::provider::ProviderError;
 use crate::record::RecordSet;
 
-/// The minimum interval between read-backs while the fleet is degraded, or while writes are pending.
+/// The minimum interval between the periodic read-backs of a degraded fleet. It also applies to the read-back after a
+/// write, while more writes are pending.
 const DEGRADED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of record sets that Route 53 returns per request.

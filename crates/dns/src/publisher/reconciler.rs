@@ -332,8 +332,8 @@ impl ZoneReconciler {
                 // has no write to confirm.
                 state.observe_and_confirm_write(decision.current.ownership.as_ref(), read_at);
             }
-            // After the provider rejects a name's change, that name is sent in separate batches. Let the name share
-            // batches again once it has nothing left to write or retry.
+            // A rejection may have isolated the name. Let the name share batches again once it has nothing left to
+            // write or retry.
             if decision.action == Action::Skip && !state.has_rejection(Instant::now()) {
                 state.isolation = Isolation::ShareAll;
             }

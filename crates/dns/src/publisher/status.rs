@@ -56,7 +56,8 @@ pub struct NameStatus {
     pub last_change: Option<LastChange>,
     /// The name's *ownership record*: a TXT record with the ID and term of the last leader to write the name.
     pub holder: Option<Ownership>,
-    /// The reasons why changes are blocked. If empty, the records are up to date or the next write will update them.
+    /// The reasons why changes are blocked, and warnings such as drift. If empty, the records are up to date or the
+    /// next write will update them.
     pub held_back: Vec<String>,
 }
 

@@ -10,7 +10,7 @@
 //!    other changes are sent in one batch per name.
 //! 2. If the batch of removals is rejected too, the removals are also sent in one batch per name.
 //!
-//! A failed batch is never resent unchanged. Instead, the reconciler plans again from the current records.
+//! A failed batch is not stored for a retry. Instead, the reconciler plans again from the current records.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -35,8 +35,8 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
 const REJECTED_REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The total time that one provider client may spend on single-name batches in one round of the reconciler. The
-/// remaining names wait for the next round. Without this limit, they could delay the removal of a newly failed node.
+/// The time after which a client starts no more single-name batches in one pass of the reconciler. The remaining names
+/// wait for a later pass or round. Without this limit, they could delay the removal of a newly failed node.
 const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// One attempt to write the fenced changes of one name. Each attempt puts a unique nonce in the ownership record.
@@ -341,7 +341,8 @@ impl ZoneReconciler {
         state.record_rejection(rejected_sets, reason, until);
     }
 
-    /// Packs `decisions` into as few batches as possible, and returns the batches in the order to send them.
+    /// Packs `decisions` into as few batches as the provider's limits and the names' isolation allow. Returns the
+    /// batches in the order to send them.
     fn build_batches(
         &mut self,
         provider: &dyn Provider,

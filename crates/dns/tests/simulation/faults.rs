@@ -6,7 +6,7 @@
 //!
 //! - No leader writes to a name after its successor has written to that name.
 //! - No value of an ownership record is reused.
-//! - No name loses all its addresses.
+//! - No name loses all its addresses, unless it is released.
 //!
 //! After the faults stop, the zone must converge to the spec of the leader with the highest term. In every third seed,
 //! that spec omits the name `each.test`, so the name must be deleted.

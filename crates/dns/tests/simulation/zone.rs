@@ -172,7 +172,7 @@ impl State {
     ///
     /// - Writes an ownership record whose value has been used before.
     /// - Writes a name in a lower term than an earlier writer did.
-    /// - Deletes all records of a name.
+    /// - Deletes all records of a name, but writes a new ownership record. A release is therefore no violation.
     ///
     /// `before` is the content of the zone before the batch.
     fn check_invariants(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {

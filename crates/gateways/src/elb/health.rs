@@ -225,7 +225,7 @@ pub(super) async fn describe(
     for id in requested {
         let is_registered = registered.contains(&id);
         let is_still_in_use = stats.is_still_in_use(&id);
-        // A deregistered instance can still be queried. The request fails only if the instance was never registered.
+        // A deregistered instance can still be queried, if it is still in use or a recent spec lists it.
         if !is_registered && !is_still_in_use && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }

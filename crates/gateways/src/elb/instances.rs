@@ -33,8 +33,8 @@ pub(super) fn ec2_ids(ids: impl IntoIterator<Item = String>) -> BTreeSet<String>
 
 /// Checks that the instances being registered exist in EC2.
 ///
-/// The check passes if EC2 does not respond. A missing instance then shows up later in `hafleet status`, when discovery
-/// cannot find it.
+/// The check passes if EC2 does not respond. The load balancer's discovery sources then fail too, which
+/// `hafleet status` reports.
 pub(super) async fn check_exist_in_ec2(
     agent: &dyn Elb,
     fleet: &FleetSnapshot,
