@@ -16,8 +16,8 @@ use crate::process::{ListeningSocket, ProcessId, listening, max_rtt, still_open}
 /// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
 ///
 /// While a [`Window`] is open, firewall rules block SYNs. If `window` is given, this function opens it and waits at
-/// least `settle` before it sends the signal. SYNs **stay blocked** until the caller calls [`Window::close`] or
-/// `max_window` elapses.
+/// least `settle` before it sends the signal. SYNs **stay blocked** until the caller calls [`Window::close`], or until
+/// the rules expire, at most 2 s after `max_window`.
 ///
 /// # Errors
 /// Fails if the process cannot be signalled or the window cannot be opened. The process is signalled even if the window
@@ -68,7 +68,8 @@ const MAX_RTT_SETTLE: Duration = Duration::from_millis(500);
 /// Added to the longest RTT estimate to allow for scheduling delays on both sides.
 const RTT_MARGIN: Duration = Duration::from_millis(5);
 
-/// Returns the settle time for the listeners at `addresses`: their clients' longest RTT, but at least `minimum`.
+/// Returns the settle time for the listeners at `addresses`: their clients' longest RTT plus [`RTT_MARGIN`], capped at
+/// [`MAX_RTT_SETTLE`], but at least `minimum`.
 pub(crate) fn settle_time(addresses: &[SocketAddr], minimum: Duration) -> Duration {
     let ports: BTreeSet<_> = addresses.iter().map(SocketAddr::port).collect();
     clamp_settle_time(ports.into_iter().filter_map(max_rtt).max(), minimum)

@@ -130,8 +130,8 @@ impl AppliedConfig {
         Self { files, ..self }
     }
 
-    /// Returns whether `backend` may have a server `name`. The result is exact for a backend that the spec's fields
-    /// define. For any other backend the result is `true`, because this summary does not list all raw servers.
+    /// Returns whether `backend` may have a server `name`. If the spec's fields define the backend, only its spec
+    /// servers count. For any other backend the result is `true`, because this summary does not list all raw servers.
     pub(crate) fn may_have_server(&self, backend: &str, name: &str) -> bool {
         let forms = self.servers.0.get(backend);
         forms.is_none_or(|forms| forms.values().flatten().any(|server| **server == *name))
@@ -164,8 +164,8 @@ impl AppliedConfig {
             .collect()
     }
 
-    /// Returns whether the `server` line of a raw server is the same in this summary and in `desired`. Only the servers
-    /// in `raw_backends` are compared. Any other server counts as unchanged.
+    /// Returns whether the `server` line of a raw server is the same in this summary and in `desired`. Only lines that
+    /// can be changed at runtime are compared. A server that has such a line in neither counts as unchanged.
     pub(crate) fn has_same_line(
         &self,
         desired: &RenderedConfig,
@@ -260,7 +260,7 @@ impl AppliedConfig {
     }
 
     /// Marks `servers` as reusable, because an interrupted apply may already have added them to HAProxy. The planner
-    /// reuses only leaving servers, so this records each of `servers` as leaving, unless it is already applied.
+    /// reuses only leaving servers, so each server that is not yet applied counts as leaving until the next update.
     pub(crate) fn allow_reuse<'s>(&mut self, servers: impl Iterator<Item = &'s RenderedServer>) {
         let mut forms_by_backend = BTreeMap::new();
         for server in servers {

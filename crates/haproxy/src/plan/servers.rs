@@ -202,7 +202,7 @@ fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Res
 }
 
 /// Applies an override of the admin state to a *raw* server, which is a server written in HAProxy syntax. When the
-/// override is removed, the server returns to its configured admin state. Nothing else about a raw server is changed.
+/// override is removed, the server returns to its configured admin state. This function changes no other state.
 fn compare_raw_override(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

@@ -51,7 +51,8 @@ impl MapRef {
     }
 
     /// Returns the category under which the map appears in a plan's summary. A map's name is `FRONTEND.PURPOSE`, such
-    /// as `web.paths`, and `PURPOSE` determines the category. Any `:` suffix, as in `web.paths:1`, is ignored.
+    /// as `web.paths`, and `PURPOSE` determines the category. Only `FRONTEND` may contain dots. Any `:` suffix, as in
+    /// `web.paths:1`, is ignored.
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
@@ -130,7 +131,8 @@ pub enum Step {
     },
     /// Removes an entry from a map (`del map`).
     RemoveEntry { map: MapRef, key: String },
-    /// Atomically replaces all entries of a map (`prepare map`, `commit map`). Used if the order of entries matters.
+    /// Atomically replaces all entries of a map (`prepare map`, `commit map`). Used if the order of entries matters, or
+    /// if a key is duplicated.
     ReplaceMap { map: MapRef, entries: Vec<MapEntry> },
     /// Updates a map or list attached to the spec (`add map`, `set map`, `del map` or their ACL equivalents).
     EditFile { name: String, edit: PatternEdit },

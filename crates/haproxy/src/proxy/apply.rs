@@ -252,7 +252,7 @@ impl Proxy {
     }
 
     /// Returns the complete configuration file for a process whose runtime socket is `socket`. The file consists of the
-    /// *prelude*, which holds the node-specific lines, followed by `rendered`.
+    /// *prelude*, which holds hafleet's per-process settings, followed by `rendered`.
     pub(super) fn config_text(
         &self,
         rendered: &RenderedConfig,

@@ -106,7 +106,7 @@ impl Inspector {
         add_binds(unavailable, text, &conflicts);
     }
 
-    /// Returns whether all binds that `active_process` omitted at startup are still unavailable.
+    /// Returns whether everything that `active_process` omitted at startup is a bind that is still unavailable.
     pub(super) fn omissions_persist(&self, active_process: &ActiveProcess) -> bool {
         let Ok(Some(text)) = self.files().read_config() else {
             return false;
@@ -122,7 +122,7 @@ impl Inspector {
         })
     }
 
-    /// Returns the binds that the active process omits, each with the reason.
+    /// Describes what the active process omits: binds, each with the reason, and servers with unresolvable names.
     pub fn omitted(&self) -> Vec<String> {
         self.live_process()
             .map_or_else(Vec::new, |current| current.omitted)

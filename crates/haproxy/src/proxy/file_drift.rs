@@ -107,7 +107,7 @@ impl Proxy {
     }
 
     /// Applies `edit` to a file that HAProxy has loaded. `name` is either the name of a file in the spec, or the
-    /// absolute path of an allow or deny list on this node.
+    /// absolute path of a CIDR list on this node.
     pub(super) async fn edit_file(
         &mut self,
         socket: &RuntimeSocket,

@@ -2,7 +2,7 @@
 //!
 //! The collector starts one *tap* per HAProxy process. A tap is a task that reads a *record* for each captured request.
 //! The tap also renews the process's *lease*, without which the process captures nothing. The collector publishes the
-//! records to subscribers in batches, and adjusts the sampling rate. A *gap* is a period in which nothing was captured.
+//! records to subscribers in batches, and adjusts the sampling rate. A *gap* is a period in which capture was inactive.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
