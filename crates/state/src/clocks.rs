@@ -200,7 +200,7 @@ pub fn with_date_header<B>(mut response: http::Response<B>) -> http::Response<B>
 /// Returns the live nodes with significant clock skew, and how many seconds each is ahead (negative if behind).
 ///
 /// Each node gossips its offset from the leader's clock. The skew is measured against the median of those offsets, not
-/// against the leader. If only the leader's clock is wrong, the result therefore lists only the leader.
+/// against the leader. If most nodes disagree with the leader's clock, the result therefore lists the leader.
 pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     let Some(leader) = &view.leadership.leader else {
         return BTreeMap::new();

@@ -130,7 +130,7 @@ fn sealing_waits_until_all_live_nodes_support_it() {
     let plaintext = document(&plaintext.text);
     assert_eq!(vault.read(Some(&plaintext)).unwrap(), secrets());
 
-    // There is one exception: secrets that include an intermediate CA's key are sealed despite `n2`.
+    // As an exception, secrets that include an intermediate CA's key are sealed despite `n2`.
     let mut with_intermediate_ca = secrets();
     let intermediate_ca = IntermediateCaKey {
         certificate: String::new(),

@@ -34,7 +34,8 @@ impl WriteResult {
     /// Returns the result for a write request whose content equals the `current` revision.
     ///
     /// Normally a quorum has already stored `current`, and nothing is written. If that cannot be confirmed, a fork
-    /// could still replace `current`. This function then commits the same content as a new revision by `author`.
+    /// could still replace `current`. This function then writes the same content as a new revision by `author`, and
+    /// returns that revision.
     pub async fn confirm_existing(cluster: &Cluster, current: &Document, author: &str) -> Self {
         let confirmed = cluster
             .ensure_committed(current, author, CONFIRM_TIMEOUT)

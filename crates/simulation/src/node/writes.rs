@@ -90,8 +90,8 @@ impl NodeProcess {
         let injector = self.config.injector;
         let term = self.view.leadership.term;
         let view = injector.view_for_write(&self.view);
-        // The first write of a document in each term collects the peers' heads. That term is then *prepared*, and later
-        // writes in the same term skip this step.
+        // A write first collects the peers' heads, unless an earlier write of this document has already *prepared* the
+        // term by doing so. `PendingWrite::prepares_term` defines which writes count.
         let prepared_term = injector.prepared_term(self.prepared_terms[kind_index], term);
         let started = PendingWrite::begin(&self.id, request, &view, prepared_term, now_ms);
         match started {

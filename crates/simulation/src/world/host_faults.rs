@@ -63,7 +63,7 @@ impl World<'_> {
         };
         let generation = process.generation + 1 + self.rng.between(0, 10_000);
         let mut report = blank_report(id, generation, address(node));
-        // A newly started agent is *settling*: it is still discovering its peers, and does not claim leadership yet.
+        // A newly started agent is *settling*: it is still discovering its peers, and does not replace a lost leader.
         report.is_settling = true;
         let facts = Facts {
             report: Arc::new(report),
