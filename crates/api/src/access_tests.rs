@@ -119,7 +119,7 @@ fn representative_methods_allow_the_expected_callers() {
 }
 
 #[test]
-fn audited_viewer_methods_are_those_that_evaluate_a_spec() {
+fn always_audited_viewer_methods_evaluate_a_spec() {
     let audited = ADMIN_METHODS.iter().filter(|(name, ..)| {
         let method = method(&format!("/hafleet.v1.Admin/{name}"));
         method.is_some_and(Method::is_audited)

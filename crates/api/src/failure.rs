@@ -157,7 +157,7 @@ pub enum Failure {
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     PreviouslyRolledBack(String),
     /// Another revision was written while the command waited, typically for a rollout. Applying the caller's spec would
-    /// undo that revision. The string describes the revision.
+    /// undo that revision. The string describes what would be undone.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]

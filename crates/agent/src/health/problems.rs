@@ -149,7 +149,7 @@ impl<'a> HealthSnapshot<'a> {
             return None;
         }
         let mut missing = node_ids(dead);
-        // Seed addresses that this node has never reached count as dead members too.
+        // While this node is new, seed addresses that it has never reached count as dead members too.
         missing.extend(self.view.unreached_seeds.iter().cloned());
         let symptom = format!(
             "No quorum: {live} of {known} known nodes are live, {quorum} required; changes are blocked"

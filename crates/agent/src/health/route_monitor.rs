@@ -23,11 +23,12 @@ use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The schedule for retrying tests that could not run. Once the tests of a spec have run, they are not repeated.
+/// The schedule for retrying tests that could not run. Each spec is tested only once per HAProxy version.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 300_000);
 /// The minimum interval between test runs, because API clients may change the spec very often.
 const MIN_RUN_INTERVAL: Duration = Duration::from_secs(3);
-/// The interval between runs is the last run's duration multiplied by this factor, which bounds the CPU use.
+/// The interval between runs is the last run's duration multiplied by this factor, which bounds the CPU use. It is
+/// clamped between [`MIN_RUN_INTERVAL`] and [`MAX_RUN_INTERVAL`].
 const INTERVAL_PER_RUN_TIME: u32 = 10;
 const MAX_RUN_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_LISTED_PARTS: usize = 3;

@@ -221,9 +221,9 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.canary.is_some() && !is_designated_canary {
-                // The rollout has ended, but the node's outdated report still shows the candidate. Hide the candidate.
-                // An API client that waits until all nodes apply a spec skips nodes with `own_configuration`, and must
-                // not skip this node.
+                // The node is no longer a canary, but its outdated report still shows the candidate. Hide the
+                // candidate. An API client that waits until all nodes apply a spec skips nodes with
+                // `own_configuration`, and must not skip this node.
                 status.own_configuration = None;
                 status.tries.clear();
             }

@@ -148,8 +148,8 @@ impl HttpConfig {
             return self.token_rejection_reason(Digest::of(token.trim().as_bytes()));
         }
         // A client may omit credentials if both it and the listener are on loopback, and no tokens are configured.
-        // Browsers always need credentials, because any web page can make a browser send this request. An `Origin`
-        // header suggests CSRF, and a non-loopback `Host` header suggests DNS rebinding.
+        // A request that a web page may have triggered still needs credentials: an `Origin` header suggests CSRF, and a
+        // non-loopback `Host` header suggests DNS rebinding.
         let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
         let may_omit_credentials = is_local && !is_browser && self.tokens.is_empty();

@@ -242,8 +242,8 @@ impl RevocationStore {
 
 /// The control loop that fetches CRLs from peers and announces this node's CRLs.
 ///
-/// The loop begins with a *startup check*, which fetches the CRLs of all peers. This node accepts no documents until
-/// that check finishes, so it cannot accept any from a revoked node (I11).
+/// The loop begins with a *startup check*, which requests the CRLs of all peers. This node accepts no documents until
+/// that check finishes, so that it accepts none from a revoked node (I11).
 pub(crate) struct RevocationLoop {
     store: RevocationStore,
     cluster: Cluster,

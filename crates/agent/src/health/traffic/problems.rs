@@ -219,7 +219,7 @@ enum OutlierKind {
 /// Compares the nodes for each backend, and returns the outliers that are not drained.
 ///
 /// A node without requests to a backend, such as a newly started node, is left out of that backend's comparison. A node
-/// that runs a local configuration instead of the fleet's spec is left out of all comparisons.
+/// that runs a local configuration or a candidate instead of the fleet's spec is left out of all comparisons.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
     for member in serving_nodes(snapshot).filter(|member| member.report.local_config.is_none()) {
