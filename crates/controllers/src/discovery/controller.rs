@@ -1,7 +1,7 @@
 //! The leader task that runs the discovery sources in an [`Engine`] and writes their results to the endpoints document.
 //!
 //! Only the leader runs sources. A new leader starts from the existing document, and keeps the servers of each source
-//! until that source responds. A suspiciously large removal of servers is *deferred*, and a user can then approve it.
+//! until that source responds. An implausible removal of servers is *deferred*, and a user can then approve it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Converts the discovery engine's status to API messages and to *conditions*, the faults that a node reports.
 //!
-//! Discovery polls *sources*, such as EC2 or Docker, for servers. If a poll would remove implausibly many servers,
-//! discovery *defers* the removal until more polls confirm it.
+//! Discovery polls *sources*, such as EC2 or Docker, for servers. It *defers* an implausible removal of servers until
+//! more polls confirm it.
 //!
 //! The API uses other names. `HeldBack` is a deferred removal, and `left_out` lists the items that a source skipped.
 

@@ -36,7 +36,7 @@ pub(crate) struct NodeServiceState {
 impl ServiceState {
     pub(crate) fn from_view(view: &View, drained: &BTreeSet<NodeId>) -> Self {
         let connected = view.members.iter().filter(|member| is_connected(member));
-        // A link is a direct connection to a peer. If this node has links to a quorum, a peer without a link is not
+        // A link is a direct connection to a peer. If this node has links to a quorum, a peer with a broken link is not
         // live. With fewer links, this node is probably partitioned itself, so gossip alone decides liveness.
         let connected = connected.map(|member| &member.report.id);
         let trusts_links = view.forms_quorum(connected);
@@ -103,7 +103,7 @@ impl NodeServiceState {
                 is_serving: health == DataPlaneHealth::Up
                     && !report.conditions.contains_key(&NodeCondition::AddressLost),
                 has_spec,
-                // A node whose agent is shutting down counts as drained, which removes it from DNS. After the agent has
+                // With `drain_on_stop`, a node whose agent is shutting down counts as drained. After the agent has
                 // exited, the node stays out of DNS until the agent is reachable again.
                 is_drained: is_drained || (is_live && report.is_stopping),
                 probe: None,

@@ -159,7 +159,7 @@ fn state_of_restarted_agent_depends_on_its_stored_spec() {
 }
 
 #[test]
-fn drain_overrides_a_successful_probe() {
+fn healthy_drained_node_is_draining() {
     let state = leader_state(vec![member("drained", Liveness::Live)]);
     assert_eq!(
         publication_state(&state, "drained", ProbeResult::Succeeded),

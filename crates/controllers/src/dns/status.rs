@@ -1,7 +1,7 @@
 //! Converts the DNS publisher's status to node conditions and API messages.
 //!
-//! In the API, `held_back` lists the reasons why a DNS name is not in its desired state. `holder` is the leader that
-//! currently owns the DNS name, and `standing` is a node's `PublicationState`.
+//! In the API, `held_back` lists the reasons why a DNS name's changes are blocked, and warnings such as drift. `holder`
+//! is the leader in the name's ownership record, and `standing` is a node's `PublicationState`.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -134,8 +134,8 @@ fn timestamp(at: SystemTime) -> pbjson_types::Timestamp {
     convert::timestamp(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Returns the node conditions for DNS names that are out of sync or have deferred changes. Such a name is reported as
-/// `DnsUnpublished` if it has no records at all, and otherwise as `DnsDrift`.
+/// Returns the node conditions for DNS names that are out of sync or have a `held_back` entry. Such a name is reported
+/// as `DnsUnpublished` if it has no records at all, and otherwise as `DnsDrift`.
 pub(crate) fn name_conditions(round: &RoundReport) -> BTreeMap<NodeCondition, String> {
     let names = round.names.iter();
     let affected = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());

@@ -65,7 +65,7 @@ pub(crate) fn rewrite(
             require_managed_weight(server, *weight, &targets.servers)?;
             context.set_server(&mut active, server, ServerSetting::Weight(*weight), *ttl)?
         }
-        // `Forget` removes a dead node from the fleet on an operator's request.
+        // `Forget` removes a dead node from the fleet on an admin's request.
         OverrideChange::Forget { node } => match targets.node(node) {
             _ if active.removed.contains_key(node) => false,
             None => return Err(unknown_node(node, targets)),

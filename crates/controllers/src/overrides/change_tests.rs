@@ -1,7 +1,7 @@
 //! Tests how requests change the overrides document.
 //!
-//! Two requests remove a node from the fleet: an operator *forgets* a dead node, or a node *leaves* on its own request.
-//! An operator *dismisses* a conflict so that `hafleet status` no longer shows it.
+//! Two requests remove a node from the fleet: an admin *forgets* a dead node, or a node *leaves* on its own request.
+//! An admin *dismisses* a conflict so that `hafleet status` no longer shows it.
 use hafleet_model::{Digest, RevisionId, Term};
 
 use super::*;

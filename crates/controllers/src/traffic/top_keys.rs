@@ -117,7 +117,7 @@ impl Slice {
         self.is_sampled |= request.one_in > 1;
     }
 
-    /// Evicts the less frequent half of the keys, ranked by their highest possible count.
+    /// Evicts at least half of the keys: those whose highest possible count is at most the median.
     fn evict_rare_keys(&mut self) {
         let upper_bound = |counts: &v1::TrafficCounts| counts.requests + counts.max_uncounted;
         let mut bounds: Vec<_> = self.keys.values().map(upper_bound).collect();

@@ -6,7 +6,7 @@
 //! - A *target* is a node's private IP, with which an address can be associated.
 //! - A *move* takes two EC2 calls: it disassociates the address, and then associates it with the new target.
 //! - An address is *working* if it may currently be serving clients.
-//! - An address is *stranded* if it is not associated with a node in service.
+//! - An address is *stranded* unless it is on a node that is in service and configured for its target.
 //! - A *dry run* is an EC2 call with `DryRun` set, which only tests the permission for a move.
 //! - The *fence* delays a move while another leader may be moving the same address, for example during a partition.
 //! - The *DNS leases* are ownership records in DNS that only one leader can hold. A leader without a quorum must hold

@@ -383,7 +383,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the fallback targets that are better than the current target of `address`, best first. Within a rank,
-    /// the target that failed longest ago comes first, so that retries rotate among the targets.
+    /// targets without a failure come first, then the one that failed longest ago, so that retries rotate.
     fn fallback_targets(&self, address: &ElasticIp) -> Vec<(&'a NodeId, &'a PrivateAddress)> {
         let current_rank = match self.holder(address).map(|(_, node)| node.eligibility()) {
             // This function is called only if `address` is not working. If the holder is in service, the cause must be
