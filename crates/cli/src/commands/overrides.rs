@@ -19,7 +19,7 @@ pub(crate) async fn run(target: &Target, printer: Printer) -> Result<(), Failure
 }
 
 /// Prints the result of an override write. The line starts with `summary`, such as `lb1 is drained`. Fails if no quorum
-/// has stored the write.
+/// has stored the write, unless the write was forced.
 pub(crate) fn report_override_write(
     response: &v1::WriteOverrideResponse,
     summary: &str,

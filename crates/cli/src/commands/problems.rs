@@ -44,7 +44,7 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     let all_entries = entries(PAGE);
     if args.ids.is_empty() {
         // List only the entries that describe a problem. Their title equals their ID, such as `backend-down`. Other
-        // entries have an ordinary title, such as "Messages".
+        // entries have an ordinary title, such as "Service discovery".
         let problems: Vec<_> = all_entries
             .into_iter()
             .filter(|entry| entry.id == entry.title)

@@ -86,8 +86,8 @@ pub(crate) async fn run(
 
     let current = fetch_current_revision(&mut client).await?;
     let history = fetch_history(&mut client).await?;
-    // `previewed_revision` is the last change at the time of the preview. The request sends it as the expected
-    // revision, so the rollback fails instead of undoing a change that the user has not seen.
+    // If the user names no revision, `previewed_revision` is the last change at the time of the preview. The request
+    // sends it as the expected revision, so the rollback fails instead of undoing a change that the user has not seen.
     let (revision, previewed_revision) = match (args.revision, &active_rollout) {
         (Some(revision), _) => (revision, None),
         // Only a dry run gets here. A real run would abort the rollout and leave the spec at its current revision.
@@ -278,7 +278,7 @@ async fn fetch_diff(
 
 /// Shows `plan`, and prompts if the rollback would affect clients or change who can sign in.
 ///
-/// Always prompts if the user named no revision. The last change may not be the one that the user means to undo: it
+/// Also prompts if the user named no revision. The last change may not be the one that the user means to undo: it
 /// could be another user's change, or an earlier rollback.
 async fn confirm(
     client: &mut Client,

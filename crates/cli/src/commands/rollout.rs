@@ -3,7 +3,7 @@
 //! There are two kinds of rollout. A *manual canary* runs a candidate spec on chosen nodes, the *canary nodes*, until a
 //! user promotes the candidate or it expires. A *staged rollout* (see [`waves`]) advances automatically.
 //!
-//! In protobuf and option names, `trial` means a manual canary, and `taken_back` is the record of the last rollback.
+//! In option names, `trial` means a manual canary. The protobuf field `taken_back` is the record of the last rollback.
 
 mod comparison;
 pub(crate) mod waves;

@@ -177,7 +177,6 @@ fn format_servers(reports: &[ServerReport]) -> String {
         let (backend, name) = server;
         let total: Performance = group.iter().map(|report| report.performance).sum();
         let is_slow = total.response_ms > slow_thresholds.get(backend.as_str()).copied();
-        // The request rate is never highlighted.
         let is_rate_abnormal = false;
         vec![
             plain(format!("{backend}/{name}")),

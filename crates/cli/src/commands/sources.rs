@@ -8,7 +8,7 @@
 //! - `going`: the servers whose removal is pending
 //! - `gone`: the servers whose removal was approved
 //! - `seen` and `needed`: the number of polls that have confirmed the removal, and the number required
-//! - `waiting`: the reason why a backend does not yet have the servers that its sources report
+//! - `waiting`: a message that names the backend's sources that have not responded yet
 //! - `left_out`: the entries of a source that discovery skipped
 
 use hafleet_api::v1;

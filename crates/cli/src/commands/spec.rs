@@ -115,8 +115,7 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
     let mut revisions = history.revisions.clone();
-    // `tried` lists the rollouts that were rolled back. Their candidates never became revisions, so insert an extra row
-    // for each. The rows stay sorted newest first.
+    // `tried` lists the rollouts that were rolled back. Insert an extra row for each, keeping the newest rows first.
     for canary in history.tried.iter().map(rolled_back_canary_entry) {
         let seconds = |info: &v1::RevisionInfo| info.written_at.as_ref().map(|at| at.seconds);
         let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&canary);

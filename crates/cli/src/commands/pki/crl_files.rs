@@ -32,7 +32,7 @@ pub(super) fn load(root_ca: &RootCa, directory: &Path) -> Result<Revocations, Fa
     Ok(revocations)
 }
 
-/// Saves `revocations` next to a node's certificate and key. The node then rejects revoked peers from its first start.
+/// Saves `revocations` with a node's or user's identity. A node then rejects revoked peers from its first start.
 pub(crate) fn save_with_identity(
     revocations: &Revocations,
     files: &IdentityFiles,

@@ -134,7 +134,8 @@ pub(crate) fn read_token(file: Option<&Path>) -> Result<JoinToken, Failure> {
     text.expose().parse().map_err(Failure::invalid)
 }
 
-/// Verifies that the certificate names this node, and that its root CA matches the digest in the token.
+/// Verifies that the certificate names this node, and that its root CA matches the digest in the token. The issuing
+/// node was authenticated against that same digest.
 fn verify_certificate(
     credentials: &Credentials,
     token: &JoinToken,

@@ -82,7 +82,8 @@ impl PkiClient {
         RevocationReport::cancel_tokens_and_collect(&mut self.client, users).await
     }
 
-    /// Returns whether `node` has an intermediate CA. Only such a node advertises an address for join requests.
+    /// Returns whether `node` advertises an address for join requests. A node does so if it has its own intermediate
+    /// CA, but also while it stores a valid join token.
     pub(super) async fn has_intermediate(&mut self, node: &NodeId) -> Result<bool, Failure> {
         let nodes = self.nodes().await?;
         let mut nodes = nodes.iter().filter(|entry| entry.id == node.as_str());

@@ -5,7 +5,7 @@
 //! servers, puts them into maintenance and runs their commands. Once their health checks pass, they return to service.
 //!
 //! A server is *out of service* if it was deliberately drained or put into maintenance. *Idle* is a broader term: no
-//! load balancer sends traffic to the server, for example because it is out of service or fails its health checks.
+//! load balancer sends new traffic to the server, for example because it is out of service or fails its health checks.
 //!
 //! [`journal`] persists the progress, so that a roll can be resumed after any interruption. [`fleet_client`]
 //! communicates with the fleet, and [`snapshot`] interprets the server states.

@@ -1,5 +1,5 @@
-//! Handles *staged* rollouts (rollouts with waves) for `hafleet apply`. The command waits for any earlier rollout to
-//! end, requests its own rollout, and shows the progress.
+//! Handles *staged* rollouts (rollouts with waves) for `hafleet apply`. The command requests a rollout, and shows its
+//! progress. With `--wait`, it first waits for an earlier rollout to end.
 //!
 //! In a `v1::Rollout`, `digest` identifies the candidate spec, and `waits` explains why the rollout is not advancing.
 //! The *verdict* is the result of the leader's traffic analysis. The *outcome* is either a promotion or a rollback.
@@ -317,7 +317,7 @@ fn recorded_outcome(
 
 /// Waits for the verdict on a *guarded* revision. Returns `None` if no verdict is known or expected.
 ///
-/// A single-node fleet cannot use a canary. If its spec has a `rollout` section, the leader *guards* each new revision
+/// A single-node fleet cannot use a canary. If its spec has a `rollout` section, the leader *guards* the new revision
 /// instead: it applies the revision directly, analyses the traffic, and rolls back on failure.
 ///
 /// # Errors
