@@ -256,7 +256,7 @@ impl Inspector {
         let socket = active_socket.unwrap_or_else(|| self.shared.files.socket(first_number));
         match self.prelude(rendered, &socket) {
             Ok(prelude) => rendered.preview(&prelude),
-            // One of this node's paths cannot be quoted in HAProxy syntax. Omit the node-specific lines at the top.
+            // One of this node's paths cannot be quoted in HAProxy syntax, so omit the prelude.
             Err(_) => rendered.body().to_owned(),
         }
     }
@@ -410,7 +410,7 @@ impl Inspector {
         &self.shared.settings.sandbox
     }
 
-    /// Returns the *prelude*, the node-specific lines at the top of `haproxy.cfg`. `socket` is the runtime socket path.
+    /// Returns the *prelude*, hafleet's own lines at the top of `haproxy.cfg`. `socket` is the runtime socket path.
     pub(super) fn prelude(
         &self,
         rendered: &RenderedConfig,
@@ -504,8 +504,8 @@ impl Inspector {
         let Some(binary) = &self.shared.binary else {
             return Ok(plan::plan(None, rendered));
         };
-        // The agent may have started HAProxy with some binds omitted, for example because a port was in use. Reload as
-        // soon as one of those binds becomes possible.
+        // The agent may have started HAProxy with parts of its configuration omitted, such as a bind whose port was in
+        // use. Reload as soon as one of those parts may be available.
         if !current.omitted.is_empty() && !self.omissions_persist(&current) {
             let reason = format!("HAProxy was started without {}", current.omitted.join("; "));
             return Ok(Plan::without_steps(ApplyMethod::Reload, reason));

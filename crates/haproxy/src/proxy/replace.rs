@@ -232,7 +232,7 @@ impl Proxy {
         self.stopwatch.start("have the old process close its ports");
         let settle = self.inspector.settings().settle;
         // The window must stay open while TCP handshakes in progress complete (`settle`), and while the old process
-        // closes its sockets. `max_window` is the time after which the window closes in any case.
+        // closes its sockets. After `max_window`, the rules are no longer renewed.
         let max_window = settle + ARM_TTL + CLOSE_TIMEOUT;
         let close_result = handover::close_sockets(
             old.process,

@@ -5,7 +5,7 @@
 //! is not assigned yet, or its certificate is missing. Omitted binds are reported, and restored once available.
 //!
 //! The *prelude* is the start of the configuration file, and sets local paths such as the runtime socket. The agent
-//! starts HAProxy either directly or through *the service*, a unit of the init system.
+//! starts HAProxy either directly or through *the service*, which an init system or another supervisor runs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -163,7 +163,7 @@ impl Proxy {
         Ok(Some(RestoreOutcome::new(restored, started_at)))
     }
 
-    /// Returns whether a certificate file of the last configuration is missing, for example because it was on a tmpfs.
+    /// Returns whether a fleet certificate of the last configuration is missing, for example because it was on a tmpfs.
     pub fn has_lost_certificates(&self) -> bool {
         let last = self.read_last_config().ok().flatten();
         let recorded = last.and_then(|last| last.recorded);

@@ -205,7 +205,7 @@ impl Proxy {
     ) -> Result<(), ApplyError> {
         let timeout = self.inspector.settings().verify_timeout;
         // If HAProxy runs in a container, its runtime socket is reached through a symlink into `/proc/PID/root`. The
-        // process with that PID may exit during the reload, so recreate the symlink before each connection attempt.
+        // process with that PID may exit during the reload, so update the symlink before each retry.
         let renew_symlink = || self.inspector.link_container_socket(&next.socket);
         verify::wait_until_serving(process, &next.socket, timeout, renew_symlink).await?;
         let current = next.to_active(process);
@@ -214,7 +214,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Restores the last good configuration file. If HAProxy was running before, also reloads the service and waits for
+    /// Restores the last good configuration file. If there was an `old` process, also reloads the service and waits for
     /// the new worker to respond.
     async fn roll_back_service(&mut self, old: Option<&ActiveProcess>) {
         self.restore_file();

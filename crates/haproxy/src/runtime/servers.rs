@@ -45,7 +45,7 @@ pub struct ServerState {
     pub check_address: Option<IpAddr>,
 }
 
-/// Returns the state that was set through the Runtime API or the statistics page, given the `srv_admin_state` bits.
+/// Returns the forced state in the `srv_admin_state` bits. The Runtime API, the statistics page and `disabled` set it.
 pub(crate) fn admin_state(bits: u32) -> AdminState {
     match bits {
         bits if bits & ADMIN_FORCED_MAINT != 0 => AdminState::Maint,

@@ -5,7 +5,7 @@
 //!
 //! - `pass-fds` passes the listening sockets to the new process.
 //! - `migrate` lets the kernel move queued connections to the new process.
-//! - `hold-syn` and `drop-syn` install firewall rules that hold or drop SYN packets until the new process listens.
+//! - `hold-syn` and `drop-syn` hold or drop SYN packets with firewall rules while the old process closes its sockets.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -220,7 +220,7 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
         std::fs::remove_file(&file).unwrap();
 
         let mut proxy = home.open().await;
-        // HAProxy starts without the lost certificate, and the cleartext bind serves requests.
+        // HAProxy starts without the TLS bind, and the cleartext bind serves requests.
         let restart = proxy.restore_last().await.unwrap().unwrap();
         assert!(restart.omitted.join("\n").contains("c9"), "{restart:?}");
         assert_eq!(

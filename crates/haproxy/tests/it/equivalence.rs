@@ -45,7 +45,7 @@ pub(crate) const LIVE_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::
 enum Variation {
     /// They differ only in what Runtime API commands can change.
     Runtime,
-    /// They differ in which backends exist, and in the servers of those backends.
+    /// They differ in their routes, in which backends exist, and in the servers and cookies of those backends.
     Backends,
     /// They have the same backends, but may differ in settings that need a reload, such as the balancing algorithm.
     Unrestricted,
