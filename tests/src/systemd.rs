@@ -1,7 +1,7 @@
 //! Runs a real systemd as PID 1 of a *machine*: a lightweight container in the network namespace of a test node.
 //!
 //! The machine's root file system is an overlay on the host's root. The machine therefore has the host's programs, and
-//! its writes never reach the host.
+//! writes to the overlay never reach the host.
 
 use std::fs;
 use std::io::Write as _;

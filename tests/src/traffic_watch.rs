@@ -16,7 +16,8 @@ use crate::{CliClient, Fleet, wait_for};
 /// Output lines, each with the time at which it arrived.
 type Lines = Arc<Mutex<Vec<(Instant, String)>>>;
 
-/// A running `tail` or `top`. Dropping it kills the process, and prints its stderr if the test has failed.
+/// A running command, such as `tail` or `top`. Dropping it kills the process, and prints its stderr if the test has
+/// failed.
 pub struct Watcher {
     child: Child,
     stdout: Lines,

@@ -206,7 +206,8 @@ impl Fleet {
     }
 
     /// Replaces all nodes with `count` new nodes named `m1`, `m2` and so on, without starting their agents. New node N
-    /// gets its own address, identity and empty home directory. It copies its other settings from the former node N.
+    /// gets its own address, identity and empty home directory, and uses the new nodes as seeds. It copies its other
+    /// settings from the former node N.
     ///
     /// Returns the former nodes, which are destroyed when dropped.
     pub fn replace_nodes(&mut self, count: u8, root_ca: RootCa) -> Vec<Node> {

@@ -266,7 +266,8 @@ impl Drop for Daemon {
     }
 }
 
-/// Writes the API server's certificate and key, and the admin's credentials. Returns the CA certificate.
+/// Writes the API server's certificate and key, and the admin's credentials. The key also signs service account tokens.
+/// Returns the CA certificate.
 fn write_credentials(directory: &ScratchDir, address: SocketAddr) -> CertificateDer<'static> {
     let generate = || -> Result<_, rcgen::Error> {
         let mut ca = CertificateParams::default();

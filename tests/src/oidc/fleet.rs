@@ -11,8 +11,8 @@ use crate::deadline::wait_until;
 use crate::fleet::{FLEET_TIMEOUT, Fleet};
 
 impl Fleet {
-    /// Returns a spec with the team `shop`, whose `sign_in` section lists `providers`. `ca_pem` is the CA that signed
-    /// the providers' HTTPS certificates.
+    /// Returns a spec with the team `shop` and a `sign_in` section that lists `providers`. `ca_pem` is the CA that
+    /// signed the providers' HTTPS certificates.
     pub fn spec_with_sign_in(&self, providers: &[Value], ca_pem: &str) -> String {
         let spec = self.spec_with_teams("first", &["shop"]);
         let (providers, files) = (json!(providers), json!({CA_FILE: ca_pem}));

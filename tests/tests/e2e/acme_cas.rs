@@ -372,7 +372,7 @@ fn revocation_notice_causes_one_renewal_and_shows_its_explanation() {
     acme.apply(&[TWO_CAS]);
     acme.wait_served(WWW, Some(&first));
     wait_for_renewal_info(2);
-    // The leader waits at least 36 hours between CA-requested renewals, so it does not renew the replacement yet.
+    // The replacement is not renewed yet, because CA-requested renewals of 90-day certificates are 36 hours apart.
     let due = acme.orders().unwrap()[0].due.unwrap().seconds;
     assert!(due > (acme.ca.state().now() + HOUR * 34).as_second());
 }

@@ -13,7 +13,7 @@ use jiff::SignedDuration;
 
 const DOMAINS: usize = 300;
 const DAYS: i32 = 120;
-/// The days on which the CA is down. The first certificates are valid for 90 days, so their renewal is due on day 60.
+/// The days on which the CA is down. The first certificates are valid for 90 days, so they become due around day 60.
 const OUTAGE_DAYS: std::ops::Range<i32> = 58..65;
 /// The number of orders that the account placed before the test. They push the total above the CA's limit of 300.
 const EARLIER_ORDERS: usize = 100;

@@ -198,7 +198,7 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
         || {
             let (new_thumbprint, after) = thumbprint_and_issuers();
             let listed = list_certificates(&fleet);
-            // The thumbprint identifies the ACME account key. That key must change, but the list of CAs must not.
+            // The thumbprint identifies the ACME account key. That key must change, but the account must not.
             // `unrevoked` is empty once no revocation is pending.
             let is_done = new_thumbprint != thumbprint
                 && after == issuers_before

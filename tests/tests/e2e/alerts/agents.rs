@@ -84,8 +84,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.has_errors_on(&[1], 8080)),
 ];
 
-/// Scenarios that stop or replace an agent. Unlike the other groups, these scenarios run one at a time, because they
-/// would interfere with each other.
+/// Scenarios that stop or replace an agent. They run one at a time, because they would interfere with each other.
 pub(crate) const RESTARTS: &[Scenario] = &[
     scenario("node-silent", |fixture| {
         fixture.fleet.kill_agent(3);

@@ -57,7 +57,7 @@ pub(crate) const FULL_DISKS: &[Scenario] = &[
 ];
 
 pub(crate) const LOST_ADDRESS: &[Scenario] = &[
-    // The client probe determines whether clients get errors. It skips node 3, which is withdrawn from DNS.
+    // The client probe skips node 3, which is withdrawn from DNS.
     scenario("address-lost", |fixture| {
         let address = fixture.fleet.node(3).address();
         fixture.run_on_node(3, &format!("ip address del {address}/24 dev eth0"));
@@ -71,7 +71,7 @@ pub(crate) const LOST_ADDRESS: &[Scenario] = &[
 ];
 
 /// An override is reported as "forgotten" if it is over a day old and has no expiry. These scenarios must run together,
-/// because they all rely on `drain-forgotten` to advance every clock by 25 hours (1500 minutes).
+/// because several rely on `drain-forgotten` to advance every clock by 25 hours (1500 minutes).
 pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("server-forgotten", |fixture| {
         let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
