@@ -140,7 +140,8 @@ fn with_addresses(line: &str, replacements: &[&str]) -> String {
 ///
 /// - An alert with `[FILE:12]` and `[ADDRESS:PORT]` refers to that address on line 12.
 /// - An alert with only `[FILE:12]` refers to all addresses on line 12.
-/// - An alert with only `[ADDRESS:PORT]` refers to that address on any line. HAProxy before 2.6 omits line numbers.
+/// - An alert with only `[ADDRESS:PORT]` refers to every bind that overlaps that address. HAProxy before 2.6 omits line
+///   numbers.
 fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
     let file_prefix = format!("[{}:", config.display());
     // The alert's line number is 1-based.

@@ -111,7 +111,7 @@ pub(super) fn not_found(name: &str) -> ElbError {
 }
 
 /// Builds a `PolicyDescription`. For a TLS policy, clients expect all attributes, including those that were never set.
-/// Any other policy lists only its stored attributes.
+/// Any other policy lists only its stored attributes, and clients expect exactly one for a cookie policy.
 pub(super) fn describe_policy(policy: &Policy) -> Value {
     let stored = policy.attributes.iter();
     let stored = stored.map(|attribute| (attribute.name.as_str(), attribute.value.as_str()));

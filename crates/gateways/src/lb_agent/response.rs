@@ -223,7 +223,7 @@ fn http_status(code: Code) -> StatusCode {
         Code::Aborted | Code::AlreadyExists => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        // These codes mean that the fleet has no quorum or no leader. A retry may succeed.
+        // The causes of these codes include a missing quorum or leader, so a retry may succeed.
         Code::FailedPrecondition | Code::Unavailable | Code::Cancelled => {
             StatusCode::SERVICE_UNAVAILABLE
         }

@@ -103,7 +103,7 @@ impl Settings {
         }
     }
 
-    /// Returns the local users who may make changes without a token, and the entries of `users` that match no account.
+    /// Returns the local users who may make changes without a token, and the entries of `users` that did not resolve.
     pub fn local_users(&self) -> (LocalUsers, Vec<String>) {
         LocalUsers::resolve(&self.users, &Account::all())
     }

@@ -24,7 +24,7 @@ pub(super) struct Inventory {
     pub(super) instances: Vec<Instance>,
     /// The members of each group, keyed by the ID or name given on the command line. Groups may overlap.
     pub(super) groups: BTreeMap<String, Vec<Instance>>,
-    /// Whether the query covers all regions. It does if neither `--region` nor the environment specifies a region.
+    /// Whether all regions were requested, because neither `--region` nor the environment specifies a region.
     pub(super) is_all_regions: bool,
     /// A warning about regions that were not queried.
     pub(super) warning: Option<String>,

@@ -177,7 +177,7 @@ impl Updater {
 }
 
 /// Writes the regions that have servers to the `.regions` file. An existing file is updated if the regions have
-/// changed. A missing file is created only if the update queried all AWS regions.
+/// changed. A missing file is created only if no region was specified.
 fn update_regions_file(
     target: &Target,
     recorded_regions: Option<&BTreeSet<String>>,

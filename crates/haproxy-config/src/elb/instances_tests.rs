@@ -1,9 +1,9 @@
 //! Tests how the instances of an ELB load balancer become HAProxy servers. An instance is given as an IP address, a
 //! host name, or the name of a server in one of the spec's backends.
 //!
-//! An instance is *invalid* if it points at an agent port or at loopback, or if its host name does not resolve. An
-//! invalid instance is reported, and gets no server. As an exception, an instance that is given as a loopback IP
-//! address is reported but keeps its server, unless it points at an agent port.
+//! An instance is *invalid* if it points at an agent port or at a loopback socket that no backend uses, or if its host
+//! name does not resolve. An invalid instance is reported, and gets no server. As an exception, an instance with a
+//! literal loopback address is reported but keeps its server, unless it points at an agent port.
 
 use hafleet_model::spec::load;
 

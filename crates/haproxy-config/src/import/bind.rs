@@ -171,7 +171,6 @@ fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Va
         }
     }
 
-    // `min_version` is `None` if the line has no `ssl-min-ver` and the global default uses `no-tlsv…` or `force-…`.
     let min_version = min_version.filter(|min_version| min_version.starts_with("TLSv1."));
     let min_version =
         min_version.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;

@@ -54,7 +54,7 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
             None => raw.keep(line),
         }
     }
-    // If the original has no `hard-stop-after`, its old processes run without a time limit. `0s` preserves that.
+    // Without `hard-stop-after`, old processes run without a time limit. `0s` preserves that, unlike hafleet's default.
     let hard_stop_after = fields.entry("hard_stop_after");
     hard_stop_after.or_insert_with(|| json!("0s"));
     raw.insert_into(&mut fields);

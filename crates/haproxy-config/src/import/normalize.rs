@@ -2,7 +2,7 @@
 //! that the converted spec renders the equivalent of the original file.
 //!
 //! Inherited settings are expanded, durations use one unit, and the implicit options of servers and binds are made
-//! explicit. The lines that hafleet generates for every configuration do not affect clients, so they are ignored
+//! explicit. Lines that hafleet adds to every configuration and that do not affect clients are ignored
 //! (`docs/src/spec.md`, "Import").
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! Tests the import of a `haproxy.cfg` as a spec. Supported directives become spec fields. Other directives are kept as
-//! text in `raw` fields, and the import's `notes` explain why. As a last resort, the whole file is kept *verbatim* in
-//! the spec's `haproxy_cfg` field.
+//! text in `raw` fields. The import's `notes` explain why a proxy, bind or server stays raw. As a last resort, the
+//! whole file is kept *verbatim* in the spec's `haproxy_cfg` field.
 
 use proptest::prelude::*;
 
@@ -299,7 +299,7 @@ fn unusual_files_are_imported_either_fully_or_verbatim() {
         );
     }
 
-    // A spec cannot express a `defaults` section that inherits from another, so the whole file is kept verbatim.
+    // A spec cannot express a `defaults` section that inherits from the main one, so the whole file is kept verbatim.
     let import = imported("defaults a\ndefaults b from a\nfrontend x from a\n bind :80\n");
     assert!(
         import.notes[0]
