@@ -43,7 +43,8 @@ pub const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout for a call that is forwarded to a named node. `LeaveFleet` takes longest: the node steps down, waits for
 /// a new leader, and then waits for that leader's write.
 const NODE_TIMEOUT: Duration = Duration::from_secs(27);
-/// The size of a gRPC message prefix: a compression flag and a four-byte length (gRPC over HTTP/2, "Requests").
+/// The size of a gRPC message prefix: a compression flag, which is unused here, and a four-byte length (gRPC over
+/// HTTP/2, "Requests").
 const FRAME_HEADER_BYTES: usize = 5;
 
 /// Resolves the destination of a call from the agent's view of the cluster.

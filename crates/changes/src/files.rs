@@ -86,8 +86,8 @@ impl SpecFiles {
         parse_with_timeout(permit.cloned(), resolve).await?
     }
 
-    /// Resolves the files of the spec `text`. `contents` has the files that the caller sent, by name. All other files
-    /// must already be stored by the fleet.
+    /// Resolves the files of the spec `text`. `contents` has the files that the caller sent, by name. All other
+    /// attachments must already be stored by the fleet.
     pub(crate) fn resolve(
         &self,
         text: &str,

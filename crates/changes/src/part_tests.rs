@@ -390,7 +390,7 @@ async fn part_change_during_a_canary_must_stay_within_the_candidates_grant() {
 async fn part_change_is_rejected_during_a_last_wave() {
     let (_node, changes) = start().await;
     // `apply` selects no canary in a single-node fleet. It goes straight to the last wave, which writes the spec and
-    // then monitors the fleet for 30 s.
+    // then analyses the traffic.
     let monitored = format!("{}rollout: {{settle: 30s}}\n", changed_spec());
     apply_spec(&changes, proposal(monitored)).await.unwrap();
     let rejected = remove_cart(&changes, "ada").await.unwrap_err();

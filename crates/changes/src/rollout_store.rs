@@ -135,8 +135,8 @@ impl RolloutStore {
     /// Ensures that writing `spec` cannot revive a candidate on any node. Returns a warning if `spec` ends a rollout.
     ///
     /// - If `spec` is the base of the stored candidate, rolls that candidate back.
-    /// - If this node stores no candidate, replicates this node's overrides to a quorum. Another node may have missed
-    ///   the end of a rollout, and may still store its candidate.
+    /// - If this node stores no candidate, replicates this node's overrides to a quorum, unless the write is forced.
+    ///   Another node may have missed the end of a rollout, and may still store its candidate.
     pub(crate) async fn prepare_spec_write(
         &self,
         spec: &str,

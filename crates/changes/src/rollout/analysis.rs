@@ -67,8 +67,8 @@ impl Rollouts {
         }))
     }
 
-    /// Returns the nodes that can be canaries for `spec`. A node's `coverage` score is higher if the node has traffic
-    /// on more of the affected proxies.
+    /// Returns the nodes that can be canaries for `spec`. A node's `coverage` scores how much of the change its traffic
+    /// exercises.
     pub(crate) async fn eligible_nodes(&self, spec: &str) -> Vec<EligibleNode> {
         let view = self.fleet.view();
         let members = view

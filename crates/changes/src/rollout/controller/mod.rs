@@ -189,7 +189,7 @@ impl RolloutController {
     }
 
     /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. A rollout stays unassigned that long
-    /// if the previous leader failed before it could assign the canaries.
+    /// if the previous leader failed while it waited for discovery sources, or during a suspension.
     ///
     /// If the rollout has a plan of waves, a new wave starts. A manual rollout (`apply --canary`) has no plan, and is
     /// rolled back.

@@ -135,7 +135,7 @@ pub(super) fn pid_request() -> PartialResultRequest {
 }
 
 /// Converts a node's poll `response` to an observation. The observation also lists the node's *degraded* backends,
-/// which have servers that are not up. That list comes from the gossip report of `member`.
+/// in which some or all servers are down. That list comes from the gossip report of `member`.
 pub(super) fn observation(
     response: Result<PartialResult, PartialResultError>,
     member: Option<&Member>,
