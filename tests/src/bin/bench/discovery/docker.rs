@@ -48,8 +48,8 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
         ip.args(["route", "add", CONTAINER_SUBNET, "via", &gateway]);
         fleet.node(number).namespace().output(&mut ip);
     }
-    // Each round removes one of two servers. By default, discovery would wait to confirm such a large removal, so the
-    // spec raises `max_shrink`.
+    // Each round removes one of two servers, which reaches the default `max_shrink` of 50%. The spec raises that limit,
+    // so that no removal has to wait for confirmation.
     fleet.apply(
         1,
         &spec_with_source("docker: { port: 80 }", &["max_shrink: 90"]),

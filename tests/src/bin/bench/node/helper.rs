@@ -1,8 +1,8 @@
 //! The helper process, which manages one HAProxy for a benchmark. It reads one JSON request per line from standard
 //! input, and writes each response to standard output.
 //!
-//! `Proxy` reads `/proc/net`, so it must run in HAProxy's network namespace. That needs a separate process, because
-//! `/proc/net` shows the namespace of the process, not that of the calling thread.
+//! `Proxy` inspects local sockets, so it must run in HAProxy's network namespace. That needs a separate process,
+//! because `/proc/self/net` shows the namespace of the process, not that of the calling thread.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};

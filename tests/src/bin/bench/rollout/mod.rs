@@ -61,7 +61,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
             threads.push(scope.spawn(|| measure_bad_changes(bad_runs)));
         }
         if is_selected("good") {
-            // Apply ten good changes per topology even in quick mode. A smaller sample would be meaningless.
+            // A full run has only ten good changes per topology, so quick mode does not reduce them.
             threads.push(scope.spawn(|| measure_good_changes(good_runs.max(10))));
         }
         if is_selected("replay") {

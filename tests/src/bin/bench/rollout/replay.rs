@@ -24,7 +24,7 @@ const MIN_HISTORY_SECS: usize = 60;
 const MAX_HISTORY_SECS: usize = 600;
 /// A replay starts at least this many seconds before the end of the recording.
 const MAX_REPLAY_SECS: usize = 300;
-/// The interval at which agents sample their counters while no rollout is running.
+/// The interval at which agents sample their counters while nothing changes.
 const IDLE_INTERVAL_SECS: usize = 5;
 // The recording has no reloads and no wall-clock times, so all samples use the same placeholders.
 const PROCESS_ID: u64 = 1;

@@ -65,8 +65,8 @@ impl Application {
             // Each service listens on ten ports, and its backend uses the first `SERVERS` of them. The TCP backend uses
             // port 8139, the last port of `SERVICE_BEHIND_TCP`.
             let (first, last) = (port(service, 0), port(service, 9));
-            // The paths `/broken` and `/missing` always fail. The `req.hdr` conditions match no normal request. They
-            // match only after the benchmark has applied one of the faulty specs in `super::changes`.
+            // The paths `/broken` and `/missing` always fail. The `req.hdr` conditions fail no normal request. They
+            // cause errors only after the benchmark has applied one of the faulty specs in `super::changes`.
             write!(
                 text,
                 "frontend s{service}\n  bind {address}:{first}-{last}{tls}\n  \
