@@ -5,7 +5,7 @@
 //! A private [extension](crate::extension), the *revoked-holders extension*, revokes certificates by name, so the
 //! signer needs no record of serial numbers. Each entry in the extension has a [`Holder`], such as a node or user, and
 //! a *cutoff* time. The entry revokes the holder's certificates whose validity began before the cutoff. It also revokes
-//! all renewals of those certificates.
+//! an intermediate CA's renewals of those certificates.
 //!
 //! `nextUpdate` is ignored. The entries of a stale CRL are still correct, and the fleet must keep working if an
 //! operator forgets to reissue the CRL.

@@ -29,7 +29,8 @@ impl Backoff {
         delay
     }
 
-    /// Returns `initial * 2^doublings`, capped at the maximum. This is for callers that count failures themselves.
+    /// Returns the initial delay doubled `doublings` times (at most 16), and capped at the maximum. This is for callers
+    /// that count failures themselves.
     pub fn delay(&self, doublings: u32) -> Duration {
         let factor = 1 << doublings.min(MAX_DOUBLINGS);
         self.initial.saturating_mul(factor).min(self.max)

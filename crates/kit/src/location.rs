@@ -239,7 +239,7 @@ impl Location {
     }
 }
 
-/// Checks that the owner of each followed symlink also owns `directory`, which contains the resolved entry.
+/// Checks that each of the `link_owners` also owns `directory`, which contains the resolved entry.
 fn check_symlink_owners(directory: &OwnedFd, link_owners: &[u32]) -> io::Result<()> {
     let owner = rustix::fs::fstat(directory)?.st_uid;
     match link_owners.iter().find(|link_owner| **link_owner != owner) {

@@ -72,7 +72,7 @@ impl Stopwatch {
 pub fn block_in_place<T>(body: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(body),
-        // No other worker thread can take over the tasks. Agents never get here: their runtime is multi-threaded.
+        // No other worker thread can take over the tasks. Agents always use a multi-threaded runtime.
         _ => body(),
     }
 }

@@ -1,8 +1,8 @@
 //! The policy for server addresses that come from discovery or an API rather than from a user's spec.
 //!
-//! Some services, such as the agent, trust every connection from a node's address. HAProxy's connections to backend
-//! servers also come from a node's address. Such a service must therefore not become a backend server, or it would
-//! trust every client that HAProxy forwards to it.
+//! Some services, such as the agent, give extra trust to local or fleet-internal connections. HAProxy's connections to
+//! backend servers come from the node itself. Such a service must therefore not become a backend server, or it would
+//! extend that trust to every client that HAProxy forwards to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -210,7 +210,8 @@ fn reserved_kind(address: IpAddr) -> Option<&'static str> {
 /// Returns the IPv4 address that `address` embeds, or else `address` itself. This keeps IPv6 forms of an IPv4 address
 /// from bypassing the policy.
 ///
-/// The recognised forms are IPv4-mapped (RFC 4291), IPv4-translated (RFC 2765), NAT64 (RFC 6052) and 6to4 (RFC 3056).
+/// The recognised forms are IPv4-compatible and IPv4-mapped (RFC 4291), IPv4-translated (RFC 2765), NAT64 (RFC 6052)
+/// and 6to4 (RFC 3056).
 pub(crate) fn canonical_ip(address: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = address else {
         return address;

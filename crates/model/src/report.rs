@@ -188,7 +188,7 @@ pub enum NodeCondition {
     /// The node cannot reach live nodes that others can reach.
     #[serde(rename = "path")]
     PeersUnreachable,
-    /// The agent or HAProxy runs without one of its listeners, because another program is using the port.
+    /// The agent or HAProxy runs without one of its listeners, for example because another program is using the port.
     #[serde(rename = "port")]
     PortInUse,
     #[serde(rename = "twin")]
@@ -227,10 +227,10 @@ pub enum NodeCondition {
     ElasticIpsImmovable,
     #[serde(rename = "ways")]
     RoutingTestsFailing,
-    /// The agent setting `lb_agent.users` lists users that do not exist on the machine, or are shared accounts.
+    /// The agent setting `lb_agent.users` lists a user that does not exist on the machine, or is `nobody` (UID 65534).
     #[serde(rename = "users")]
     UnknownUsers,
-    /// The emulated ELB API listens without TLS, so private keys that clients upload to it are not encrypted.
+    /// Other hosts can reach the emulated ELB API without TLS, so private keys that they upload are not encrypted.
     #[serde(rename = "clear")]
     PlaintextKeyUpload,
     /// The agent cannot use a token file that protects `/metrics`.

@@ -1,6 +1,6 @@
 //! The union of all installed certificate revocation lists (CRLs). A CRL entry names either a serial number or a
 //! certificate *holder*, such as a node or user. An entry for a holder has a *cutoff* time. The entry revokes the
-//! holder's certificates that were issued before the cutoff, and all renewals of those certificates.
+//! holder's certificates whose validity began before the cutoff, and an intermediate CA's renewals of those.
 //!
 //! An entry stays in force even if a later CRL from the same CA omits it, because the omission may be accidental. For
 //! example, two admins may revoke concurrently, an admin's copy of the CA directory may be outdated, or an older CLI

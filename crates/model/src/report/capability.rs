@@ -42,7 +42,7 @@ impl Capability {
 
     /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`:
     ///
-    /// - `PATH`, such as `.backends[].proto`, matches the field with any value.
+    /// - `PATH`, such as `.backends[].proto`, matches the field with any value, and so covers all fields below it.
     /// - `PATH: object` matches only if the value is a mapping.
     /// - `PATH: "ldap"` matches only if the value is the quoted string.
     pub const SPEC_FIELDS: &[(Self, &[&str])] = &[
