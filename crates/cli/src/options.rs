@@ -13,7 +13,7 @@ use crate::prompt::ConfirmArgs;
 
 pub(crate) const AGENT_CONFIG_PATH: &str = "/etc/hafleet/agent.toml";
 
-/// The default value of `--wait` for commands that change the spec. It must be long enough for a whole rollout.
+/// The time limit of `--wait` without a value, in commands that change the spec. It must cover a whole rollout.
 pub(crate) const DEFAULT_WRITE_WAIT: &str = "15m";
 
 /// Connection options: the agents to contact and the identity to use.

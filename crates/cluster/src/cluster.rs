@@ -1,7 +1,8 @@
 //! [`Cluster`], the handle through which the rest of the agent uses this crate, and its errors.
 //!
 //! The *driver* is the cluster's main loop. A revision consists of a *header* (its metadata) and a *body* (its text).
-//! A revision is *committed* once it is certain to stay in the history, usually because a quorum has acknowledged it.
+//! A revision is *committed* once only a write without a quorum could displace it from the history. Usually this means
+//! that a quorum has acknowledged the revision.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

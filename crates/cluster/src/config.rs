@@ -114,8 +114,8 @@ pub struct Timing {
     /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
     /// shutdown.
     pub fast_election_delay: Duration,
-    /// The gap between the nodes' attempts to replace an unreachable leader. A node waits this long for each eligible
-    /// peer with a lower ID.
+    /// The gap between the nodes' attempts to replace an unreachable leader. A node waits this long for each
+    /// responsive, eligible peer with a lower ID.
     pub succession_stagger: Duration,
     /// The longest tolerated pause of this node's main loop. After a longer pause, its observations of peers are stale.
     pub stall_threshold: Duration,

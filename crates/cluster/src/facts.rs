@@ -22,7 +22,7 @@ pub(crate) const MAX_VALUE_LEN: usize = 1024;
 pub(crate) const MAX_TERM: Term = Term(1 << 53);
 /// The maximum length of a string within a gossip value.
 const MAX_TEXT_LEN: usize = 480;
-/// The maximum length of the message of a *condition*: a fault that a node reports about itself.
+/// The maximum length of the message of a *condition*: a fault that a node reports.
 const MAX_CONDITION_LEN: usize = 240;
 /// The maximum length of an HAProxy version or exit status.
 const MAX_SHORT_TEXT_LEN: usize = 40;

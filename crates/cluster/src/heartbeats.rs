@@ -15,7 +15,7 @@ use chitchat::{Chitchat, ChitchatId, Heartbeat};
 /// The number of gossip intervals without a heartbeat after which an unreachable peer is considered dead.
 const DEAD_AFTER_INTERVALS: u32 = 4;
 /// The number of gossip intervals for which a heartbeat counts as recent. A peer without a recent heartbeat may merely
-/// have paused for a second. It is therefore not considered dead, but other nodes are queried about it.
+/// have paused for a second. That justifies querying other nodes about the peer, but does not prove a failure.
 const RECENT_HEARTBEAT_INTERVALS: u32 = 2;
 
 /// Tracks when each peer's heartbeat last advanced.

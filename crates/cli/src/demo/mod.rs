@@ -1,6 +1,6 @@
 //! `hafleet demo`: runs a complete fleet on the local machine, for experiments.
 //!
-//! Each node is an agent process with its own HAProxy. The nodes have consecutive loopback addresses, starting at
+//! Each node is an agent process with its own HAProxy. The nodes have separate loopback addresses, starting at
 //! 127.0.0.11. Four small backend servers receive the traffic of simulated clients. All files are in one directory, and
 //! all processes stop when the command exits.
 

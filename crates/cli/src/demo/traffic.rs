@@ -2,8 +2,9 @@
 //!
 //! One *noisy* client floods the login page, and the *ordinary* clients browse the site.
 //!
-//! Users cannot block a loopback address, so each client pretends to have a public address in `X-Forwarded-For`.
-//! HAProxy accepts that header because the requests come from `PROXY_ADDRESS`, a trusted proxy in the default spec.
+//! Users cannot block a loopback address, so each client sends an address from a documentation range in
+//! `X-Forwarded-For`. HAProxy accepts that header because the requests come from `PROXY_ADDRESS`, a trusted proxy in
+//! the default spec.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

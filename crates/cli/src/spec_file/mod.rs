@@ -438,7 +438,8 @@ fn starts_with_section(text: &str) -> bool {
     first_word(text).is_some_and(is_section_keyword)
 }
 
-/// Returns whether `text` is a haproxy.cfg. Any `.cfg` file qualifies, unless it starts like YAML or JSON.
+/// Returns whether `text` is a haproxy.cfg: it starts with a section keyword, or it is from a `.cfg` file and does not
+/// start like YAML or JSON.
 fn is_haproxy_cfg(path: &Path, text: &str) -> bool {
     let Some(word) = first_word(text) else {
         return false;

@@ -13,9 +13,9 @@ use crate::failure::Failure;
 
 /// Reads the files that `loaded` references, keyed by entry name. Paths are relative to the spec's `directory`.
 ///
-/// An entry is normally read from its `from` file. If the entry has a digest (`sha256`), that file may be missing.
-/// The fallback is then `directory/ENTRY_NAME`, which `hafleet spec get --into` writes. The fallback is used only if
-/// it matches the digest. Otherwise the entry is skipped, because the fleet may already have the content.
+/// An entry is normally read from its `from` file. If the entry has a digest (`sha256`), that file may be unset or
+/// missing. The fallback is then `directory/ENTRY_NAME`, which `hafleet spec get --into` writes. The fallback is used
+/// only if it matches the digest. Otherwise the entry is skipped, because the fleet may already have the content.
 ///
 /// # Errors
 /// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.
