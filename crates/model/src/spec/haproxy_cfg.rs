@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use super::{Publication, Spec, load};
 
 impl Spec {
-    /// Returns a copy with only the *preserved sections*. These are the spec sections that `haproxy.cfg` cannot
-    /// express, so they are kept when a complete `haproxy.cfg` replaces the spec.
+    /// Returns a copy with only the *preserved sections*, which are kept when a complete `haproxy.cfg` replaces the
+    /// spec: DNS records, floating IPs, rollout rules, backup settings, tests, ACME certificates and sign-in providers.
     ///
     /// The copy has only the `files` that the preserved sections refer to. Teams are not preserved, so the copy's
     /// sign-in rules have no `teams`.

@@ -19,8 +19,8 @@ pub struct Publication {
     pub records: Vec<PublishedName>,
     /// The handling of records that were changed outside hafleet.
     pub drift: Drift,
-    /// How long a leader without a quorum waits before it takes over a DNS name or moves an Elastic IP. The wait
-    /// restarts whenever another leader makes a change.
+    /// How long a leader without a quorum must see no changes by another leader before it takes over a DNS name or
+    /// moves an Elastic IP.
     pub lease_ttl: TimeSpan,
     /// The maximum number of Route 53 API requests per second for managing records. AWS allows 10 per account.
     pub requests_per_second: u16,

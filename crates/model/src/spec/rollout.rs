@@ -151,7 +151,7 @@ impl FromStr for Times {
 pub enum Wave {
     /// A total number of nodes, including those of earlier waves.
     Count(usize),
-    /// A percentage of all nodes.
+    /// A percentage of the nodes that can be canaries.
     Share(u8),
     /// Specific nodes.
     Nodes(BTreeSet<NodeId>),

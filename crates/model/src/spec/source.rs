@@ -22,7 +22,7 @@ pub enum Source {
     Dns(DnsSource),
     /// Keys in etcd.
     Etcd(EtcdSource),
-    /// Docker containers. Each node queries its own Docker engine.
+    /// Docker containers. Each node that has a Docker engine queries its own engine.
     Docker(DockerSource),
     /// A JSON file on the leader's machine.
     File(FileSource),

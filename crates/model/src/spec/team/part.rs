@@ -318,8 +318,8 @@ pub struct PartCertificate {
 }
 
 impl PartCertificate {
-    /// Converts this certificate to a spec entry named `TEAM@HOST`, where `HOST` is the first of `names`. The prefix
-    /// `TEAM@` keeps the entry from replacing an admin's certificate that is named after the same host.
+    /// Converts this certificate to a spec entry named `TEAM@HOST`, where `HOST` is the first of `names`, with `_` for
+    /// `*`. The prefix `TEAM@` keeps the entry from replacing an admin's certificate that is named after the same host.
     pub(super) fn to_order(&self, team: &Team) -> CertificateOrder {
         let first = self.names.first().map_or("", String::as_str);
         CertificateOrder {

@@ -16,7 +16,7 @@ use crate::spec::{
 
 pub const MAX_PART_BYTES: usize = 256 * 1024;
 
-/// A parsed part and its source text. The part has not been checked against the fleet's spec.
+/// A part that is valid by itself, and its source text. Only the merge checks the part against the fleet's spec.
 #[derive(Debug, Clone)]
 pub struct LoadedPart {
     pub part: Part,
