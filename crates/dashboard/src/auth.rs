@@ -6,7 +6,7 @@
 //! A login link starts a [`BrowserSession`], which has a secret path prefix and a cookie. Each request needs both. The
 //! cookie alone is not enough, because browsers also send it to other ports on the same host.
 //!
-//! A [`Session`] belongs to a user rather than to a browser. All browser sessions of one user share it.
+//! A [`Session`] belongs to a user rather than to a browser. Several browser sessions may share it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -377,7 +377,7 @@ impl Session {
         Ok(spec_notice(response, &message))
     }
 
-    /// Approves a removal of servers that service discovery has deferred until a user confirms it.
+    /// Approves a removal of servers that service discovery has deferred.
     async fn confirm_removals(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
         // The form field `going` lists the servers that the page showed as awaiting removal by discovery.

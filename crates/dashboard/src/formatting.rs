@@ -17,7 +17,7 @@ pub(crate) fn count(number: u64) -> String {
     text
 }
 
-/// Formats a number: `0`, `2.5`, `1,204`. Numbers below 10 keep one decimal place, and larger numbers are rounded.
+/// Formats a number: `0`, `2.5`, `1,204`. Numbers below 10 keep at most one decimal place, and larger ones keep none.
 pub(crate) fn decimal(number: f64) -> String {
     match number {
         number if number < 10.0 => format!("{number:.1}").trim_end_matches(".0").to_owned(),

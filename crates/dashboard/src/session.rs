@@ -69,7 +69,7 @@ impl DashboardUser {
     }
 }
 
-/// One user's dashboard state, shared by all of that user's browsers.
+/// One user's dashboard state, which several of that user's browsers may share.
 pub struct Session {
     pub(crate) user: DashboardUser,
     pub(crate) fleet: FleetClient,

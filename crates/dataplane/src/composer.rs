@@ -305,8 +305,8 @@ impl Composer {
         self.rejected.insert(revision_id, reason);
     }
 
-    /// Returns the newest endpoints that were not rejected. Tries `endpoints`, the applied endpoints, and then earlier
-    /// revisions. Fails if too many revisions were rejected, or if the earlier revisions are not in this node's store.
+    /// Returns `endpoints` unless they were rejected. Otherwise tries the applied endpoints if they are older, and then
+    /// earlier revisions. Fails if too many revisions were rejected, or if an earlier one is not in this node's store.
     fn newest_usable_endpoints(
         &self,
         mut endpoints: EndpointsRevision,

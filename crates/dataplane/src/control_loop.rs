@@ -462,7 +462,7 @@ impl DataPlaneLoop {
             };
         }
         if substitute.is_none() && self.running_candidate.is_some() {
-            // The rollout has ended, but HAProxy still runs its candidate. The previous report remains accurate.
+            // HAProxy still runs the withdrawn candidate, so the previous report remains accurate.
             return;
         }
         let reported =
@@ -659,9 +659,9 @@ impl Reconcile for DataPlaneLoop {
 
 /// Waits until HAProxy stops or resumes serving.
 ///
-/// Normally the loop's timer checks HAProxy's health. After a failed apply, however, the loop can back off for minutes.
-/// This function polls HAProxy during that backoff. At other times it never polls: it first sleeps for two timer
-/// intervals, and the next round cancels it after one.
+/// Normally the loop's timer checks HAProxy's health. The timer does not run while an apply is deferred or backs off,
+/// which can take minutes. This function polls HAProxy during such a wait. At other times it never polls: it first
+/// sleeps for two timer intervals, and the next round cancels it after one.
 async fn serving_changed(haproxy: Inspector, was_serving: bool) {
     loop {
         tokio::time::sleep(2 * SCHEDULE.interval).await;

@@ -70,8 +70,8 @@ async fn change_coinciding_with_timer_is_not_lost() {
     // Drain the notifications caused by the first round.
     while control_loop.changed().now_or_never().is_some() {}
 
-    // The timer round must either apply this change or leave it pending. A round that applies a change also updates
-    // `last_drift_check`, so the test compares that timestamp.
+    // The timer round must either apply this change or leave it pending. A timer round that applies a change also
+    // updates `last_drift_check`, so the test compares that timestamp.
     control_loop.overrides.mark_changed();
     let previous_drift_check = control_loop.last_drift_check;
     control_loop.reconcile(Activation::Timer).await;

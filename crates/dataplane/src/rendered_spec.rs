@@ -35,7 +35,7 @@ pub enum SpecOrigin {
     /// A change to a team's part. Team members are not admins, so the restrictions of [`SpecPermission::Preview`] apply
     /// even if the change is to be applied.
     ///
-    /// `skip_team_tests` skips the routing tests in the team's parts. The routing tests in the spec itself always run.
+    /// `skip_team_tests` skips the routing tests in the team's parts, but not those in the spec itself.
     Part { skip_team_tests: bool },
 }
 

@@ -1,5 +1,5 @@
-//! The DNS page, which lists the records that the fleet publishes. A DNS name is *held back* if its records need a
-//! change that the leader has deferred.
+//! The DNS page, which lists the records that the fleet publishes. A DNS name is shown as *held back* if a change to
+//! its records is blocked, or if it has a warning such as drift.
 
 use hafleet_api::v1::{self, dns_node::Standing};
 use maud::{Markup, html};

@@ -67,7 +67,7 @@ impl Draft {
             spec: self.text.clone(),
             expected_revision: self.base_revision.clone(),
             comment: self.comment.clone(),
-            // Allows the leader to start a rollout instead of applying the spec immediately.
+            // Without this flag, the leader rejects a call that would start a rollout.
             can_follow: true,
             ..Default::default()
         };

@@ -87,8 +87,8 @@ fn source_row(source: &v1::SourceStatus) -> Markup {
     }
 }
 
-/// A server removal that discovery has deferred, because the backend would lose suspiciously many servers. The removal
-/// takes effect once `required_polls` consecutive polls agree, or once an operator confirms it.
+/// A server removal that discovery has deferred because it looks implausible. The removal takes effect once
+/// `required_polls` consecutive polls agree, or once an operator confirms it.
 struct PendingRemoval<'a> {
     backend: &'a str,
     /// The number of servers that the backend has now.

@@ -308,8 +308,7 @@ pub(crate) async fn submit(
         match write_draft(&draft, action, session).await {
             Ok(notice) => {
                 session.fleet.invalidate_snapshot().await;
-                // A notice is the message that the next page shows. It has a revision if the spec was applied.
-                // Otherwise a canary has started, so go to the Fleet page, which shows canaries.
+                // The notice has no revision if a canary or a rollout has started. The Fleet page shows those.
                 let page = match notice.revision {
                     Some(_) => "spec",
                     None => "fleet",

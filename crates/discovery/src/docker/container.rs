@@ -104,7 +104,7 @@ fn addresses(
     Ok(addresses)
 }
 
-/// Returns `None` if the container has no valid address. Docker then reports an empty string or a placeholder text.
+/// Parses an address. Docker reports a missing address as an empty string, and an invalid one as placeholder text.
 fn parse_ip(text: Option<String>) -> Option<IpAddr> {
     text?.parse().ok()
 }
