@@ -1,6 +1,6 @@
 //! `hafleet backend roll` runs a user's *command*, such as a deployment, for each server of a backend. The roll takes
 //! each server out of service while the command runs. It handles `--at-a-time` servers per *batch*, and keeps at least
-//! `--min-up` percent of the servers up. A roll stops at the first failure, and can be resumed.
+//! `--min-up` percent of the active servers up. A roll stops at the first failure, and can be resumed.
 
 use std::fs;
 use std::io::{Read as _, Write as _};

@@ -231,9 +231,9 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
         list.backends.iter().any(|backend| backend.servers == 2)
     });
 
-    // Both pods become unready. Removing both would empty the backend, so discovery defers the removal until
-    // `shrink_confirm` responses have confirmed it. With 100 responses required, the test sees only the request for an
-    // operator's approval. Meanwhile, requests must still reach one of the pods.
+    // Both pods become unready. Removing the first is within `max_shrink`, and may take effect. Removing both would
+    // empty the backend, so discovery defers that until an operator approves it or 100 responses (`shrink_confirm`)
+    // have confirmed it. Meanwhile, requests must still reach one of the pods.
     pods.iter().for_each(|pod| cluster.set_ready(pod, false));
     wait_source_list_contains(&fleet, "has no ready pods");
     wait_source_list_contains(&fleet, "hafleet source approve app");

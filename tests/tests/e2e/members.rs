@@ -2,7 +2,8 @@
 //!
 //! - A *witness* is a node that counts towards the quorum, but runs no HAProxy.
 //! - A *seed* is a peer address in `agent.toml`. A new node assumes that every seed is a member, even a seed that it
-//!   has never reached. Its status lists such seeds in `unmet_seeds`. The assumption ends once the node is in a quorum.
+//!   has never reached. Its status lists such seeds in `unmet_seeds`. The assumption ends once the node has founded a
+//!   fleet or a leader has admitted it.
 //! - `majority` in a status is the quorum size.
 //! - `node leave` removes a live node from the fleet, and `node forget` removes a dead node.
 
@@ -263,7 +264,7 @@ fn partitioned_nodes_reunite_after_forgetting_each_other() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // Just after the partition heals, the follower may still reject this leader's writes. The command then reports a
+    // The follower rejects this write if it has just promised to follow a different leader. The command then reports a
     // missing quorum, but the leader still stores the dismissal and replicates it later.
     assert!(
         matches!(dismissed.code, Some(0 | EXIT_REFUSED)),

@@ -274,7 +274,8 @@ fn broken_feed_keeps_the_previous_deny_list() {
         fleet.client().run(&[&args[..], options].concat())
     };
 
-    // A *feed* is a deny list that a job downloads regularly. This feed has 21 networks and one invalid line.
+    // A *feed* is a job that regularly replaces a file, here a deny list. This list has 21 networks and one invalid
+    // line.
     let networks = |count: u8| (0..count).map(|last| format!("192.0.2.{last}\n"));
     let feed = format!("; header comment\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
