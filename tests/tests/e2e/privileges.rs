@@ -1,7 +1,7 @@
 //! Tests an agent that runs as a non-root user, with only the two Linux capabilities that its systemd unit grants.
 //!
-//! A *handover* is the method by which a new HAProxy process takes over the listening ports during a reload. The
-//! methods are `pass-fds`, `drop-syn` and `migrate`.
+//! A *handover* is the method by which a new HAProxy process takes over the listening ports during a reload. These
+//! tests cover `pass-fds`, `drop-syn` and `migrate`.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};

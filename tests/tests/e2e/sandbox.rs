@@ -297,8 +297,8 @@ fn viewer_cannot_check_new_raw_lines() {
     rejected.expect_stderr(&["global.raw[0]", "lua-load", "the admin role"]);
     check("ada", &with_lua).expect_failure(EXIT_INVALID, &["report: make=false"]);
 
-    // A viewer's spec may repeat the raw lines of the current spec, even lines that reference files. Other fields may
-    // change freely.
+    // A viewer's spec may repeat the raw lines of the current spec, even lines that reference files. The viewer may
+    // also change ordinary fields, such as a port.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
     // Make the address list invalid. HAProxy's error then quotes the invalid line, which only an admin may see.
     fs::write(&list, "confidential-line\n").expect("a file");

@@ -146,8 +146,7 @@ fn revoking_a_user_invalidates_sessions_and_earlier_tokens_on_every_node() {
     let replayed = fleet.login_with_token(&job, "ci", &token, &[]);
     replayed.expect_failure(EXIT_REFUSED, &["was revoked"]);
 
-    // A token issued after the revocation is accepted. To lock a user out permanently, the OIDC provider must stop
-    // issuing tokens.
+    // A token issued after the revocation is accepted, because the OIDC provider decides who can sign in again.
     wait_until("a newer token is accepted", FLEET_TIMEOUT, || {
         let login = fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[]);
         login.code == Some(0)

@@ -201,7 +201,7 @@ fn login_keeps_admin_issued_identity_and_verifies_the_node() {
     assert_eq!(read_key(), key);
 
     // `login` sends the token only to a node that it has verified with the root CA in `--ca`. A node fetches `/keys`
-    // from the issuer when it receives a token, so the number of fetches shows whether the token was sent.
+    // from the issuer when it receives its first token, so the number of fetches shows whether the token was sent.
     let foreign = hafleet_tests::ca::TestCa::create("shop", fleet.scratch().directory("foreign"));
     let foreign_ca = foreign.issue_user("eve", "viewer").join("ca.pem");
     let token_file = fleet.scratch().file("token", &token);
