@@ -561,7 +561,8 @@ fn only_root_and_listed_local_users_may_write() {
     fleet.suspend_agent(1);
     let config = config_with("closed");
     // Declare one more byte than is sent. The handler then starts on the headers and checks the caller, while the body
-    // is still pending. With a complete body, the HTTP server could see the closed connection first and skip the handler.
+    // is still pending. With a complete body, the HTTP server could see the closed connection first and skip the
+    // handler.
     let request = format!(
         "POST /reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{config}",
         config.len() + 1
