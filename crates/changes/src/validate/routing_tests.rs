@@ -41,13 +41,13 @@ impl Validator {
 
         let has_version_difference = failures
             .iter()
-            .any(|failure| failure.version_difference.is_some());
+            .any(|failure| failure.version_specific_failure.is_some());
         let known_differences = match has_version_difference {
             true => self.stored_version_differences(rendered).await,
             false => BTreeSet::new(),
         };
         let is_known = |failure: &TestFailure| {
-            let difference = failure.version_difference.as_ref();
+            let difference = failure.version_specific_failure.as_ref();
             difference.is_some_and(|difference| known_differences.contains(difference))
         };
         let (tolerated, errors): (Vec<_>, Vec<_>) = failures.into_iter().partition(is_known);
@@ -79,7 +79,7 @@ impl Validator {
         let report = stored.run_tests(&self.renderer.inspector).await;
         let failures = report.unwrap_or_default().failures.into_iter();
         failures
-            .filter_map(|failure| failure.version_difference)
+            .filter_map(|failure| failure.version_specific_failure)
             .collect()
     }
 }

@@ -48,6 +48,7 @@ pub async fn block(
 ) -> RpcResult<v1::WriteBlocksResponse> {
     let remote_ip = caller(&request)?.remote.ip();
     let (audit, author, request) = split_write_request(request)?;
+    // `owned` is an alternative to `networks` that also names an owner.
     let Selection { networks, owner } = Selection::parse(request.networks, request.owned, &audit)?;
     check_size(&networks, &request.comment)?;
     let ttl = parse_duration(request.lasting)?;
@@ -116,7 +117,8 @@ fn add_block<'n>(
     })
 }
 
-/// Removes blocks. Fails if another block would still overlap a requested CIDR, unless the request sets `exact`.
+/// Removes blocks. A request lists the CIDRs either in `networks`, or with an optional owner in `exact`. With
+/// `networks`, the call fails if another block would still overlap one of the CIDRs.
 pub async fn unblock(
     blocklist: &BlocklistHandle,
     request: Request<v1::UnblockNetworksRequest>,

@@ -2,8 +2,8 @@
 //!
 //! A condition consists of *alternatives*, separated by `||`. An alternative is a list of *terms* that must all match.
 //!
-//! A term has a *difference* if it reads an input that a dry run cannot reproduce, such as the time or a counter. All
-//! other terms are *reproducible*: they behave as in production.
+//! A dry run cannot reproduce some inputs, such as the time or a counter. Each such input is a *difference* between the
+//! dry run and production. A term that reads none of them is *reproducible*.
 
 use std::fmt;
 
@@ -80,8 +80,8 @@ impl<'t> Condition<'t> {
             return vec![(action_difference, Vec::new())];
         }
         let differences = self.alternatives.iter().filter_map(|terms| {
-            // Prefer any other kind to `Destination`. That kind is suppressed for requests that specify their
-            // destination, and the alternative's other differences would then go unreported.
+            // Choose `Destination` only if it is the only difference. It is not reported for requests that specify
+            // their destination, so choosing it could hide the other differences.
             let kinds = terms
                 .iter()
                 .filter_map(|term| term.difference)

@@ -340,9 +340,9 @@ impl RenderedConfig {
     /// `keywords` is only an optimization: if the body contains none of them, no line is tested. `is_match` must
     /// therefore accept only lines that contain a keyword.
     ///
-    /// Do not reword the prefixes that callers pass. The agent reloads HAProxy if both the digest and the
-    /// [`ReloadSignature`] have changed. An agent upgrade can change the signature: hafleet 0.2.0 computed it
-    /// differently for templates and `haproxy_cfg`. A new prefix would change the digest too, and cause a reload.
+    /// Do not reword the prefixes that callers pass, because that would change the digest. Only an unchanged digest
+    /// prevents a reload after an upgrade from 0.2.0, which computed a different [`ReloadSignature`] for templates and
+    /// `haproxy_cfg`.
     fn comment_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
         // Search for each word of a keyword separately, because the body may have any whitespace between the words.
         let may_occur = |keyword: &&str| {

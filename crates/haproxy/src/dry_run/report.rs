@@ -1,8 +1,8 @@
 //! Compares a spec's routing tests with their *traces*, and reports failures and warnings.
 //!
 //! The *dry run* sends each test's request to a sandboxed HAProxy. A trace records how HAProxy routed that request over
-//! one HTTP version. A trace's *differences* are the rules that the dry run cannot evaluate as production would.
-//! Traces represent each rule as a [`Diagnostic`] that holds only the rule's location and text.
+//! one HTTP version. It also lists the rules that the dry run cannot evaluate as production would, each with the reason
+//! (a [`DryRunDifference`]). Traces represent each rule as a [`Diagnostic`] with only the rule's location and text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ pub struct TestFailure {
     pub diagnostic: Diagnostic,
     /// Set if the test fails over one HTTP version but passes over another. The text describes the test and its wrong
     /// result. It has no line numbers, so that callers can recognise the same failure in two different specs.
-    pub version_difference: Option<String>,
+    pub version_specific_failure: Option<String>,
 }
 
 impl TestFailure {
@@ -44,7 +44,7 @@ impl TestFailure {
         traces: &RequestTraces,
         locate: impl Fn(Diagnostic) -> Diagnostic,
     ) -> Option<Self> {
-        let (reason, version_difference) = match traces {
+        let (reason, version_specific_failure) = match traces {
             Ok(traces) => explain_failure(test, traces)?,
             Err(reason) => (reason.clone(), None),
         };
@@ -52,7 +52,7 @@ impl TestFailure {
             Diagnostic::new(format!("tests[{index}]"), format!("{}: {reason}", test.url));
         Some(Self {
             diagnostic: locate(diagnostic),
-            version_difference,
+            version_specific_failure,
         })
     }
 }
@@ -85,7 +85,7 @@ impl TestReport {
     }
 }
 
-/// Returns the reason why `test` fails and its [`TestFailure::version_difference`], or `None` if it passes.
+/// Returns the reason why `test` fails and its [`TestFailure::version_specific_failure`], or `None` if it passes.
 fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, Option<String>)> {
     let (trace, mismatch) = traces
         .iter()
@@ -100,7 +100,7 @@ fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, O
         ),
         None => mismatch,
     };
-    let version_difference = passing.map(|_| format!("{test:?} {reason}"));
+    let version_specific_failure = passing.map(|_| format!("{test:?} {reason}"));
     if !trace.rules.is_empty() {
         reason.push_str(&format!(", decided by {}", describe_all(&trace.rules)));
     }
@@ -114,7 +114,7 @@ fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, O
             kind.reason()
         ));
     }
-    Some((reason, version_difference))
+    Some((reason, version_specific_failure))
 }
 
 fn describe_all(rules: &[Diagnostic]) -> String {

@@ -300,8 +300,8 @@ pub struct DiscoveredServers {
 pub struct Discovery {
     /// The polling interval for sources that do not push changes. Jitter shortens each interval by up to 10%.
     pub poll_interval: TimeSpan,
-    /// The maximum percentage of a backend's servers that one update may remove. If an update exceeds this limit or
-    /// removes all servers, the removal is delayed until `shrink_confirm` responses confirm it.
+    /// The maximum percentage of a backend's servers that may be removed within one poll interval. A larger removal, or
+    /// the removal of all servers, is delayed until `shrink_confirm` responses confirm it.
     pub max_shrink: u8,
     /// The number of consecutive discovery responses that must confirm a removal that `max_shrink` has delayed.
     pub shrink_confirm: u32,

@@ -149,8 +149,8 @@ impl<'a> Repository<'a> {
         self.run_job_triggered_as(job, job)
     }
 
-    /// Runs the command of `job` as if the event that starts another job had started it. `trigger` is the name of that
-    /// other job, and determines the event and Git reference in the ID token.
+    /// Runs the command of `job`, but with the ID token of the job named `trigger`. That token has the event and the Git
+    /// reference that normally start `trigger`.
     fn run_job_triggered_as(&self, job: &str, trigger: &str) -> CommandOutput {
         // Finds the workflow's YAML block `name`. An empty line ends each block. GitHub's jobs are indented under
         // `jobs:`, whereas GitLab's are top-level keys.
