@@ -126,17 +126,14 @@ impl Fault for BrokenDisk {
             let unfit_reason = broken_node
                 .map(|broken_node| broken_node.unfit.clone())
                 .unwrap_or_default();
-            match unfit_reason.is_empty() {
-                false => Ok(unfit_reason),
-                true => Err(format!("{status:#?}")),
+            // In a soak test, the node may still be reporting the previous fault, such as a full disk.
+            match unfit_reason.contains("Read-only file system") {
+                true => Ok(unfit_reason),
+                false => Err(format!("{status:#?}")),
             }
         });
         let data_dir = node.settings().data_dir().display().to_string();
-        for fragment in [
-            data_dir.as_str(),
-            "Read-only file system",
-            "repair the file system",
-        ] {
+        for fragment in [data_dir.as_str(), "repair the file system"] {
             assert!(reason.contains(fragment), "no {fragment:?} in: {reason}");
         }
         let leader = fleet.wait_leader();
