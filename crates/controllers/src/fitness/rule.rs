@@ -136,7 +136,9 @@ impl FitnessRule {
         if let Some(Cooldown { reason, until, .. }) = &self.cooldown {
             if now < *until && leadership.is_another_fit {
                 self.next_deadline = Some(*until);
-                return Some(reason.clone());
+                // Report a current storage fault instead of the cooldown's cause, which may be hours old.
+                let storage_fault = faults.get(&Job::Storage);
+                return Some(storage_fault.map_or_else(|| reason.clone(), JobFault::to_string));
             }
             // The cooldown has expired, or no other node can lead. Faults that persist get a new grace period.
             self.cooldown = None;

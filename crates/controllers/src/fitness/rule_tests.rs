@@ -66,10 +66,22 @@ fn denied_leader_steps_down_and_stays_unfit_during_cooldown() {
     fixture.faults.clear();
     assert!(
         fixture.unfit_reason_at(4).is_some(),
-        "the hold outlasts the fault"
+        "the cooldown outlasts the fault"
     );
     assert!(fixture.unfit_reason_at(602).is_some());
     assert_eq!(fixture.unfit_reason_at(603), None);
+}
+
+#[test]
+fn new_storage_fault_is_reported_during_a_cooldown() {
+    let mut fixture = Fixture::denied_leader();
+    fixture.unfit_reason_at(0);
+    assert!(fixture.unfit_reason_at(3).is_some());
+    fixture.leadership.is_leader = false;
+    fixture.faults = [(Job::Storage, JobFault::Denied("read-only disk".into()))].into();
+    assert_eq!(fixture.unfit_reason_at(4).unwrap(), "read-only disk");
+    fixture.faults.clear();
+    assert_eq!(fixture.unfit_reason_at(5).unwrap(), "no credentials");
 }
 
 #[test]
