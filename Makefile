@@ -56,7 +56,7 @@ build-tests: test-deps build-without-ec2 ## build the tests and the binaries tha
 test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fuzz, simulate, simulate-mutations and test-long (1 to 2 hours)
 
 .PHONY: test-long
-test-long: test-deps build ## run the fault, attack and alert tests with realistic durations, and the simulated months and years (70 minutes)
+test-long: test-deps build ## run the fault, attack and alert tests with realistic durations, and the simulated months and years (55 minutes)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e
 	$(MAKE) test-rollouts
