@@ -87,7 +87,7 @@ mod files {
             &self.0
         }
 
-        pub(crate) fn generation_of(&self, _: &Path) -> Option<u64> {
+        pub(crate) fn process_number_of(&self, _: &Path) -> Option<u64> {
             None
         }
     }
