@@ -20,7 +20,7 @@ pub use files::{FileKind, NamedFile, named_files};
 pub use names::{is_host_name, is_name};
 pub use quote::{escape_log_format, quote_word};
 pub use server::Server;
-pub use tokenizer::{normalize_whitespace, split, without_comment};
+pub use tokenizer::{normalize_whitespace, raw_words, split, without_comment};
 
 /// The keywords that start a section, as listed in the Configuration Manual's table of contents and in HAProxy 3.x.
 const SECTION_KEYWORDS: [&str; 21] = [
@@ -98,8 +98,7 @@ pub fn sections(text: &str) -> Vec<Section<'_>> {
         lines: Vec::new(),
     }];
     for (index, line) in text.lines().enumerate() {
-        let first = tokenizer::raw_words(line).next().unwrap_or_default();
-        if is_section_keyword(tokenizer::strip_redundant_quotes(first)) {
+        if is_section_keyword(keyword(line)) {
             sections.push(Section {
                 header: plain_words(line),
                 line: index,
@@ -130,9 +129,15 @@ pub fn words_affecting_proxy<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
 
 /// Splits a line into words and drops its comment. Keeps quotes and escapes, except redundant quotes around a word.
 pub fn plain_words(line: &str) -> Vec<&str> {
-    tokenizer::raw_words(line)
+    raw_words(line)
         .map(tokenizer::strip_redundant_quotes)
         .collect()
+}
+
+/// Returns the first of the [`plain_words`] of `line` without parsing the rest, or an empty string if there is none.
+pub fn keyword(line: &str) -> &str {
+    let first = raw_words(line).next().unwrap_or_default();
+    tokenizer::strip_redundant_quotes(first)
 }
 
 /// Tracks the settings that proxies inherit. `T` holds the settings of one section, in a form that the caller chooses.

@@ -2,7 +2,7 @@
 
 /// Splits a line into words and drops its comment. The words keep their quotes, escapes and quoted whitespace
 /// (Configuration Manual, section 2.2, "Quoting and escaping").
-pub(super) fn raw_words(line: &str) -> impl Iterator<Item = &str> {
+pub fn raw_words(line: &str) -> impl Iterator<Item = &str> {
     let mut rest = line;
     std::iter::from_fn(move || {
         let word;
@@ -20,15 +20,16 @@ fn split_first_word(text: &str) -> (&str, &str) {
 /// Returns the offset of the first unquoted whitespace or `#`, or the length of `text`.
 fn first_word_end(text: &str) -> usize {
     let mut open_quote = None;
-    let mut chars = text.char_indices();
-    while let Some((offset, c)) = chars.next() {
-        match (c, open_quote) {
-            ('\'' | '"', None) => open_quote = Some(c),
-            (_, Some(open)) if c == open => open_quote = None,
+    // All special characters are ASCII, so they cannot occur inside a multi-byte character.
+    let mut bytes = text.bytes().enumerate();
+    while let Some((offset, byte)) = bytes.next() {
+        match (byte, open_quote) {
+            (b'\'' | b'"', None) => open_quote = Some(byte),
+            (_, Some(open)) if byte == open => open_quote = None,
             // Skip the escaped character. Inside single quotes, a backslash has no special meaning.
-            ('\\', None | Some('"')) => drop(chars.next()),
-            ('#', None) => return offset,
-            (_, None) if is_blank(c) => return offset,
+            (b'\\', None | Some(b'"')) => drop(bytes.next()),
+            (b'#', None) => return offset,
+            (_, None) if is_blank(char::from(byte)) => return offset,
             _ => {}
         }
     }
@@ -124,7 +125,7 @@ mod tests {
 
     #[test]
     fn splits_lines_like_haproxy() {
-        let cases: [(&str, &[&str]); 8] = [
+        let cases: [(&str, &[&str]); 9] = [
             (
                 "\tserver  a\t192.0.2.1:80 ",
                 &["server", "a", "192.0.2.1:80"],
@@ -139,6 +140,7 @@ mod tests {
             ("word#comment", &["word"]),
             ("# all of it", &[]),
             (r"end\", &[r"end\"]),
+            ("\\é 'à b'\u{a0}ü c", &["\\é", "à b\u{a0}ü", "c"]),
         ];
         for (line, words) in cases {
             assert_eq!(split(line), words, "{line}");

@@ -10,7 +10,7 @@ use hafleet_kit::Account;
 
 use crate::files::Files;
 use crate::process::{ProcessId, ProcessMode, find_by_config};
-use crate::text::{plain_words, sections};
+use crate::text::{keyword, sections};
 
 /// The unprivileged user that HAProxy's packages create.
 const HAPROXY_USER: &str = "haproxy";
@@ -183,7 +183,7 @@ fn needs_root(body: &str) -> Option<String> {
     body.lines().find_map(|line| {
         let line = line.split('#').next().unwrap_or("");
         words.clear();
-        words.extend(line.split_whitespace());
+        words.extend(line.split_ascii_whitespace());
         let reason = match words.as_slice() {
             ["lua-load" | "lua-load-per-thread", ..] => "Lua may read and write files",
             ["external-check" | "insecure-fork-wanted", ..] | ["option", "external-check", ..] => {
@@ -224,7 +224,7 @@ fn global_keywords(body: &str) -> impl Iterator<Item = &str> {
     let global = sections(body).into_iter();
     let global = global.filter(|section| section.kind() == "global");
     let lines = global.flat_map(|section| section.lines);
-    lines.filter_map(|(_, line)| plain_words(line).first().copied())
+    lines.map(|(_, line)| keyword(line))
 }
 
 /// Finds the account named [`HAPROXY_USER`]. Ignores that account if it has root's UID.

@@ -18,7 +18,7 @@ use hafleet_model::spec::Diagnostic;
 use super::prelude::MAPS_DIR_VAR;
 use super::spec_files::{self, FilePurpose, FileRegistry};
 use crate::patterns::PatternUsage;
-use crate::text::{escape_log_format, quote_word, split};
+use crate::text::{escape_log_format, quote_word, raw_words};
 
 /// HAProxy's limit on the words in a line (`MAX_LINE_ARGS`).
 const MAX_WORDS: usize = 64;
@@ -413,7 +413,7 @@ impl<'a> Line<'a> {
     pub(super) fn end(self) {
         // Each word and its separator take at least two bytes, so a shorter line cannot exceed the word limit.
         let may_be_long = self.text.len() >= 2 * MAX_WORDS;
-        if may_be_long && split(&self.text).len() > MAX_WORDS {
+        if may_be_long && raw_words(&self.text).count() > MAX_WORDS {
             let message = format!(
                 "the generated line has more than {MAX_WORDS} words, which is HAProxy's limit: \
                  split the rule or use fewer values"

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::text::{Bind, Inheritance, parse_socket_address, plain_words, sections};
+use crate::text::{Bind, Inheritance, keyword, parse_socket_address, plain_words, sections};
 
 /// Bind options that put the socket in another network namespace, on one interface, or on a possibly non-local address
 /// (Configuration Manual, section 5.1). Such a bind is skipped, because a [`Listener`] cannot describe its socket.
@@ -93,15 +93,15 @@ fn listeners_with_line_numbers(text: &str) -> Vec<(usize, Listener)> {
         let mut binds = Vec::new();
         let mut if_depth = 0_usize;
         for (index, line) in &section.lines {
-            match plain_words(line).as_slice() {
-                [".if", ..] => if_depth += 1,
-                [".endif", ..] => if_depth = if_depth.saturating_sub(1),
+            match keyword(line) {
+                ".if" => if_depth += 1,
+                ".endif" => if_depth = if_depth.saturating_sub(1),
                 // The condition is not evaluated, so the mode is unknown.
-                ["mode", ..] if if_depth > 0 => settings.is_http = false,
-                ["mode", mode, ..] => settings.is_http = *mode == "http",
-                ["disabled", ..] => settings.is_disabled = true,
-                ["enabled", ..] if if_depth == 0 => settings.is_disabled = false,
-                ["bind", ..] if if_depth == 0 => {
+                "mode" if if_depth > 0 => settings.is_http = false,
+                "mode" => settings.is_http = plain_words(line).get(1) == Some(&"http"),
+                "disabled" => settings.is_disabled = true,
+                "enabled" if if_depth == 0 => settings.is_disabled = false,
+                "bind" if if_depth == 0 => {
                     binds.extend(in_line(line).into_iter().map(|bind| (*index, bind)));
                 }
                 _ => {}
