@@ -98,7 +98,8 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
         .map(|(port, positions)| {
             let backends = positions
                 .iter()
-                .map(|position| build_backend(spec, *position));
+                .map(|position| position.resolve(spec))
+                .map(|(balancer, listener)| build_backend(spec, balancer, listener));
             (
                 build_frontend(spec, *port, positions),
                 backends.collect::<Vec<_>>(),
@@ -276,13 +277,23 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
     }
 }
 
-pub(super) fn find_static_server<'a>(spec: &'a Spec, name: &str) -> Option<&'a Server> {
-    let mut servers = spec.backends.iter().flat_map(|backend| &backend.servers);
-    servers.find(|server| server.name == name).map(Arc::as_ref)
+/// Returns the address of `instance` if the spec determines it. The address is an IP address or a host name.
+///
+/// Returns `None` for an EC2 instance and for the name of a discovered server, whose addresses come from discovery.
+pub(super) fn static_address<'a>(spec: &'a Spec, instance: &'a str) -> Option<&'a str> {
+    match Instance::parse(instance)? {
+        Instance::Address(address) => Some(address),
+        Instance::Named(name) => {
+            let mut servers = spec.backends.iter().flat_map(|backend| &backend.servers);
+            let server = servers.find(|server| server.name == name)?;
+            Some(&server.address)
+        }
+        Instance::Ec2(_) => None,
+    }
 }
 
-fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
-    let (balancer, listener) = position.resolve(spec);
+/// Builds the backend of `listener`, without its discovered servers.
+pub(super) fn build_backend(spec: &Spec, balancer: &LoadBalancer, listener: &Listener) -> Backend {
     let instance_protocol = listener.instance_protocol();
     let is_http = listener.protocol.is_http();
     let server_tls = instance_protocol.is_tls().then_some(ServerTls {
@@ -310,20 +321,10 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
     let mut servers = Vec::new();
     let mut ec2_ids = Vec::new();
     for instance in &balancer.instances {
-        match Instance::parse(instance) {
-            Some(Instance::Ec2(id)) => ec2_ids.push(id.to_owned()),
-            Some(Instance::Address(address)) => {
-                servers.push(Arc::new(static_server(instance, address)));
-            }
-            // `name` refers to a server in another backend. If that server is static, copy its address. If it is a
-            // discovered server, `instances::sync_instances` handles it instead.
-            Some(Instance::Named(name)) => {
-                let existing = find_static_server(spec, name);
-                servers.extend(
-                    existing.map(|existing| Arc::new(static_server(name, &existing.address))),
-                );
-            }
-            None => {}
+        if let Some(address) = static_address(spec, instance) {
+            servers.push(Arc::new(static_server(instance, address)));
+        } else if let Some(Instance::Ec2(id)) = Instance::parse(instance) {
+            ec2_ids.push(id.to_owned());
         }
     }
 

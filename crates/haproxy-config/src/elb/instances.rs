@@ -13,12 +13,12 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use hafleet_model::endpoints::{Endpoint, effective_spec};
+use hafleet_model::endpoints::{Endpoint, add_servers, effective_spec};
 use hafleet_model::spec::load_balancer::{Instance, Listener};
 use hafleet_model::spec::{Backend, LoadBalancer, Server};
 use hafleet_model::{AddressVerdict, AgentPorts, Endpoints, Spec};
 
-use super::expand::{expanded, find_static_server};
+use super::expand::{build_backend, expanded, static_address};
 
 /// The runtime data that a node needs to check instance addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -72,24 +72,36 @@ impl fmt::Display for InstanceAddressError {
     }
 }
 
-/// Returns the instance host names that nodes must resolve.
-pub fn host_names(spec: &Spec) -> BTreeSet<String> {
-    if spec.haproxy_cfg.is_some() {
-        return BTreeSet::new();
-    }
+/// An instance whose address is a host name.
+#[derive(Debug, Clone, Copy)]
+pub struct HostInstance<'a> {
+    pub balancer: &'a LoadBalancer,
+    /// The instance, as listed in the load balancer. This is also the name of its HAProxy servers.
+    pub name: &'a str,
+    pub host: &'a str,
+}
+
+/// Returns the instances whose addresses nodes must resolve.
+pub fn host_instances(spec: &Spec) -> impl Iterator<Item = HostInstance<'_>> {
     let balancers = spec.load_balancers.iter();
-    let listening = balancers.filter(|balancer| !balancer.listeners.is_empty());
-    let instances = listening.flat_map(|balancer| &balancer.instances);
-    let host_name = |instance| match Instance::parse(instance)? {
-        Instance::Address(address) => address.parse::<IpAddr>().is_err().then_some(address),
-        Instance::Named(name) => {
-            let server = find_static_server(spec, name)?;
-            has_host_name(server).then_some(server.address.as_str())
-        }
-        Instance::Ec2(_) => None,
-    };
-    let names = instances.map(String::as_str).filter_map(host_name);
-    names.map(str::to_owned).collect()
+    let rendered =
+        balancers.filter(|balancer| spec.haproxy_cfg.is_none() && !balancer.listeners.is_empty());
+    rendered.flat_map(move |balancer| {
+        balancer.instances.iter().filter_map(move |name| {
+            let host = static_address(spec, name).filter(|address| is_host_name(address))?;
+            Some(HostInstance {
+                balancer,
+                name,
+                host,
+            })
+        })
+    })
+}
+
+/// Returns the distinct host names of the [`host_instances`].
+pub fn host_names(spec: &Spec) -> BTreeSet<String> {
+    let hosts = host_instances(spec).map(|instance| instance.host);
+    hosts.map(str::to_owned).collect()
 }
 
 /// Returns the instances in `spec` whose addresses an API client may not register.
@@ -101,17 +113,18 @@ pub fn invalid_instances(
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return Vec::new();
     }
-    let no_zone = None;
-    let effective = compose_unchecked(spec, endpoints, no_zone, &context.agents);
-    let listeners = listeners_by_backend(spec);
     let backend_addresses = server_addresses(spec, endpoints);
     let mut instances = Vec::new();
-    for backend in &effective.backends {
-        let Some((balancer, _)) = listeners.get(&backend.name) else {
-            continue;
-        };
+    // Build one backend at a time, which is much cheaper than composing the whole spec.
+    for (balancer, listener) in listeners(spec) {
+        let mut backend = build_backend(spec, balancer, listener);
+        if !backend.sources.is_empty() {
+            let discovered = endpoints.for_backend(&backend.name);
+            add_servers(spec, &mut backend, discovered, &context.agents);
+        }
+        sync_instances(&mut backend, balancer, listener.instance_port, endpoints);
         for server in &backend.servers {
-            let Some(error) = address_error(backend, server, context, &backend_addresses) else {
+            let Some(error) = address_error(&backend, server, context, &backend_addresses) else {
                 continue;
             };
             let instance = InvalidInstance {
@@ -136,23 +149,19 @@ pub fn compose(
     zone: Option<&str>,
     context: &AddressContext,
 ) -> Spec {
-    let mut effective = compose_unchecked(spec, endpoints, zone, &context.agents);
-    retain_allowed_instances(spec, endpoints, context, &mut effective);
-    effective
-}
-
-/// Like [`compose`], but does not check instance addresses.
-fn compose_unchecked(
-    spec: &Spec,
-    endpoints: &Endpoints,
-    zone: Option<&str>,
-    agents: &AgentPorts,
-) -> Spec {
-    let mut effective = effective_spec(expanded(spec).into_owned(), endpoints, zone, agents);
-    let listeners = listeners_by_backend(spec);
+    let expanded = expanded(spec).into_owned();
+    let mut effective = effective_spec(expanded, endpoints, zone, &context.agents);
+    if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
+        return effective;
+    }
+    let listeners_by_backend: BTreeMap<_, _> = listeners(spec)
+        .map(|(balancer, listener)| (balancer.backend_name(listener.port), (balancer, listener)))
+        .collect();
+    let backend_addresses = server_addresses(spec, endpoints);
     for backend in &mut effective.backends {
-        if let Some((balancer, listener)) = listeners.get(&backend.name) {
+        if let Some((balancer, listener)) = listeners_by_backend.get(&backend.name) {
             sync_instances(backend, balancer, listener.instance_port, endpoints);
+            retain_allowed_instances(backend, context, &backend_addresses);
         }
     }
     effective
@@ -200,44 +209,32 @@ fn sync_instances(
     }
 }
 
-/// Removes disallowed instances from `effective`, and replaces host names with their IP addresses. `effective` is the
-/// result of [`compose_unchecked`] for `spec`.
+/// Removes disallowed instances from `backend`, and replaces host names with their IP addresses.
 fn retain_allowed_instances(
-    spec: &Spec,
-    endpoints: &Endpoints,
+    backend: &mut Backend,
     context: &AddressContext,
-    effective: &mut Spec,
+    backend_addresses: &BTreeSet<SocketAddr>,
 ) {
-    if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
-        return;
-    }
-    let listeners = listeners_by_backend(spec);
-    let backend_addresses = server_addresses(spec, endpoints);
-    for backend in &mut effective.backends {
-        if !listeners.contains_key(&backend.name) {
-            continue;
+    let servers = std::mem::take(&mut backend.servers);
+    let is_allowed = |server: &Arc<Server>| {
+        match address_error(backend, server, context, backend_addresses) {
+            None => true,
+            // Keep a loopback IP address, because a user may have written it in the spec. Remove a host name that
+            // resolves to loopback.
+            Some(InstanceAddressError::Loopback(_)) => !is_host_name(&server.address),
+            Some(_) => false,
         }
-        let servers = std::mem::take(&mut backend.servers);
-        let is_allowed = |server: &Arc<Server>| {
-            match address_error(backend, server, context, &backend_addresses) {
-                None => true,
-                // Keep a loopback IP address, because a user may have written it in the spec. Remove a host name that
-                // resolves to loopback.
-                Some(InstanceAddressError::Loopback(_)) => !has_host_name(server),
-                Some(_) => false,
-            }
-        };
-        backend.servers = servers
-            .into_iter()
-            .filter(is_allowed)
-            .filter_map(|server| with_resolved_address(server, context))
-            .collect();
-    }
+    };
+    backend.servers = servers
+        .into_iter()
+        .filter(is_allowed)
+        .filter_map(|server| with_resolved_address(server, context))
+        .collect();
 }
 
 /// Replaces the host name of `server`, if any, with its IP address. Returns `None` if the name is not resolved yet.
 fn with_resolved_address(server: Arc<Server>, context: &AddressContext) -> Option<Arc<Server>> {
-    if !has_host_name(&server) {
+    if !is_host_name(&server.address) {
         return Some(server);
     }
     let address = context.names.get(&server.address)?.as_ref()?;
@@ -247,14 +244,12 @@ fn with_resolved_address(server: Arc<Server>, context: &AddressContext) -> Optio
     }))
 }
 
-/// Maps the name of each generated backend to its load balancer and listener.
-fn listeners_by_backend(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
-    let balancers = spec.load_balancers.iter();
-    let listeners = balancers.flat_map(|balancer| {
+/// Returns all listeners, each with its load balancer.
+fn listeners(spec: &Spec) -> impl Iterator<Item = (&LoadBalancer, &Listener)> {
+    spec.load_balancers.iter().flat_map(|balancer| {
         let listeners = balancer.listeners.iter();
-        listeners.map(move |listener| (balancer.backend_name(listener.port), (balancer, listener)))
-    });
-    listeners.collect()
+        listeners.map(move |listener| (balancer, listener))
+    })
 }
 
 /// Returns the addresses of the static and discovered servers in `spec.backends`. A loopback instance is allowed if its
@@ -270,8 +265,9 @@ fn server_addresses(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> 
         .collect()
 }
 
-fn has_host_name(server: &Server) -> bool {
-    server.address.parse::<IpAddr>().is_err() && server.socket().is_none()
+/// Returns whether a server's `address` is a host name, rather than an IP address or the path of a UNIX socket.
+fn is_host_name(address: &str) -> bool {
+    address.parse::<IpAddr>().is_err() && !address.contains('/')
 }
 
 /// Checks the address of `server`, both with its traffic port and with its health check port.

@@ -47,7 +47,7 @@ pub fn effective_spec(
 }
 
 /// Appends the usable `endpoints` to the servers of `backend`. Returns the endpoints that were appended.
-fn add_servers<'a>(
+pub fn add_servers<'a>(
     spec: &Spec,
     backend: &mut Backend,
     endpoints: &'a [Endpoint],

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 
-pub use effective::effective_spec;
+pub use effective::{add_servers, effective_spec};
 pub use services::{SkippedService, skipped_services};
 
 /// The maximum number of discovered servers across all backends.
