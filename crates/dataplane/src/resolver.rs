@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hafleet_cluster::{Cluster, View};
 use hafleet_haproxy::Inspector;
-use hafleet_haproxy::elb::instances::{AddressContext, host_names};
+use hafleet_haproxy::elb::instances::{AddressContext, host_instances, host_names};
 use hafleet_model::{AgentPorts, Spec};
 use hafleet_query::{RowKind, Statistics};
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, SpecCache};
@@ -60,20 +60,19 @@ impl HostResolver {
     pub async fn resolve_new(&self, spec: &Spec) {
         let mut names = host_names(spec);
         names.retain(|name| !self.cache.borrow().contains_key(name));
-        self.refresh(names).await;
+        self.refresh(spec, names).await;
     }
 
-    async fn refresh(&self, names: BTreeSet<String>) {
+    async fn refresh(&self, spec: &Spec, names: BTreeSet<String>) {
         if names.is_empty() {
             return;
         }
         let results = join_all(names.into_iter().map(resolve)).await;
-        update_cache(&self.cache, results, self.running_addresses()).await;
+        update_cache(&self.cache, results, self.running_addresses(spec)).await;
     }
 
-    /// Returns the addresses of the running HAProxy's servers, by server name. If an instance was registered by host
-    /// name, that host name is also its server name.
-    async fn running_addresses(&self) -> BTreeMap<String, IpAddr> {
+    /// Returns the address that the running HAProxy uses for each host name in `spec`.
+    async fn running_addresses(&self, spec: &Spec) -> BTreeMap<String, IpAddr> {
         let with_info = false;
         let response = self
             .inspector
@@ -83,16 +82,29 @@ impl HostResolver {
             .ok()
             .flatten()
             .and_then(|response| Statistics::parse(&response.stat).ok());
-        let Some(statistics) = statistics else {
-            return BTreeMap::new();
-        };
-        let rows = statistics.rows_of_kind(RowKind::Server);
-        let addresses = rows.filter_map(|row| {
-            let address: SocketAddr = row.field("addr")?.parse().ok()?;
-            Some((row.service().to_owned(), address.ip()))
-        });
-        addresses.collect()
+        statistics
+            .map(|statistics| addresses_by_host(spec, &statistics))
+            .unwrap_or_default()
     }
+}
+
+/// Maps each host name in `spec` to the address of an instance's server in `statistics`.
+fn addresses_by_host(spec: &Spec, statistics: &Statistics) -> BTreeMap<String, IpAddr> {
+    let servers: BTreeMap<_, _> = statistics
+        .rows_of_kind(RowKind::Server)
+        .filter_map(|row| {
+            let address: SocketAddr = row.field("addr")?.parse().ok()?;
+            Some(((row.proxy().to_owned(), row.service()), address.ip()))
+        })
+        .collect();
+    let addresses = host_instances(spec).filter_map(|instance| {
+        let balancer = instance.balancer;
+        let address = balancer.listeners.iter().find_map(|listener| {
+            servers.get(&(balancer.backend_name(listener.port), instance.name))
+        })?;
+        Some((instance.host.to_owned(), *address))
+    });
+    addresses.collect()
 }
 
 /// Stores the `results` of lookups. A name that failed to resolve keeps its previous address. After an agent restart,
@@ -175,7 +187,7 @@ impl Reconcile for ResolverLoop {
             cache.retain(|name, _| names.contains(name));
             false
         });
-        self.resolver.refresh(names).await;
+        self.resolver.refresh(&spec.spec, names).await;
         Outcome::Done
     }
 }
@@ -232,6 +244,23 @@ mod tests {
             let (_, addresses) = resolve(name.to_owned()).await;
             assert_eq!(addresses, [IpAddr::from([127, 0, 0, 1])], "{name}");
         }
+    }
+
+    #[test]
+    fn running_address_is_found_for_host_names_and_server_names() {
+        let text = "version: 1
+backends: [{name: app, servers: [{name: web1, address: b.example, port: 80}]}]
+load_balancers: [{name: shop, listeners: [{port: 80, instance_port: 80}], instances: [a.example, web1]}]";
+        let spec = hafleet_model::spec::load(text).unwrap().spec;
+        let backend = spec.load_balancers[0].backend_name(80);
+        let page = format!(
+            "# pxname,svname,type,addr,\n{backend},a.example,2,192.0.2.1:80,\n{backend},web1,2,192.0.2.2:80,\n\
+             other,web1,2,192.0.2.3:80,\n"
+        );
+        let expected = [("a.example", 1), ("b.example", 2)]
+            .map(|(host, last_byte)| (host.to_owned(), IpAddr::from([192, 0, 2, last_byte])));
+        let statistics = Statistics::parse(&page).unwrap();
+        assert_eq!(addresses_by_host(&spec, &statistics), expected.into());
     }
 
     #[tokio::test]
