@@ -85,8 +85,8 @@ struct CanaryNode {
     started_at: Option<Duration>,
     /// The traffic on the old spec during a suspension. It becomes the fresh baseline for the next attempt.
     suspended_traffic: Interval,
-    /// A backend whose servers are mostly down on this node but not on the peers, and the time when they went down.
-    servers_down: Option<(Duration, DegradedBackend)>,
+    /// The backends whose servers are mostly down on this node but not on the peers, and when each went down.
+    servers_down: Vec<(Duration, DegradedBackend)>,
 }
 
 #[derive(Debug, Default)]
@@ -266,15 +266,19 @@ impl Canary {
         }
 
         // Track how long a backend has been mostly down on this node, while the same backend works on the peers.
-        let down = degraded.into_iter().find(|backend| {
+        let down = degraded.into_iter().filter(|backend| {
             // `accepted` names the proxies that are exempt from the analysis.
             let is_accepted = self.rules.accepted.contains(&backend.backend);
             is_mostly_down(backend)
                 && self.peers.has_working_servers(&backend.backend)
                 && !is_accepted
         });
-        let since = node.servers_down.take().map_or(now, |(since, _)| since);
-        node.servers_down = down.map(|backend| (since, backend));
+        let down = down.map(|backend| {
+            let mut previous = node.servers_down.iter();
+            let previous = previous.find(|(_, previous)| previous.backend == backend.backend);
+            (previous.map_or(now, |(since, _)| *since), backend)
+        });
+        node.servers_down = down.collect();
     }
 
     /// Suspends the wave if a canary raises an alarm. Fails the wave instead if the alarm confirms an earlier alarm, or
@@ -381,7 +385,7 @@ impl Canary {
             }
             node.analysis = None;
             node.started_at = None;
-            node.servers_down = None;
+            node.servers_down.clear();
         }
         // The new attempt must last for at least the confirmation window of the last alarm.
         let window_seconds = self
@@ -465,7 +469,7 @@ impl CanaryNode {
 
     /// Returns an alarm if most servers of a backend have been down for [`SERVERS_DOWN_TIME`].
     fn servers_alarm(&self, now: Duration) -> Option<Suspect> {
-        let (since, backend) = self.servers_down.as_ref()?;
+        let (since, backend) = self.servers_down.iter().min_by_key(|(since, _)| *since)?;
         let proxy = ProxyId::backend(&backend.backend);
         let (up, expected, cause) = (backend.up, backend.expected, &backend.cause);
         (now >= *since + SERVERS_DOWN_TIME).then(|| Suspect {

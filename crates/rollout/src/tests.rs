@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hafleet_model::report::DegradedBackend;
 use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::{self, StopAt};
 use hafleet_model::{NodeId, Revision, Term};
@@ -382,6 +383,45 @@ fn canary_is_inconclusive_without_enough_data() {
     node.monitor = Monitor::default();
     let (conclusion, _) = node.run_canary(frontend_change(), &[], normal, normal);
     assert_verdict(&conclusion, Verdict::Inconclusive, "no traffic history");
+}
+
+#[test]
+fn servers_alarm_needs_the_same_backend_down_for_five_seconds() {
+    // Each entry lists the backends that are down on the canary during one second. Returns the second of the alarm.
+    let alarm_second = |outages: &[&[&str]]| {
+        let (mut node, mut peer) = (
+            Node::after_a_minute_of(normal),
+            Node::after_a_minute_of(normal),
+        );
+        let mut canary = node.start_canary(frontend_change(), &[]);
+        outages.iter().position(|backends| {
+            let degraded = backends.iter().map(|backend| DegradedBackend {
+                backend: (*backend).to_owned(),
+                is_down: false,
+                up: 1,
+                expected: 3,
+                down: Vec::new(),
+                cause: String::new(),
+                since_ms: 0,
+            });
+            let observation = Observation::Running {
+                is_candidate: true,
+                sample: node.tick(normal),
+                degraded: degraded.collect(),
+            };
+            let observations = [
+                (node.id.clone(), observation),
+                (
+                    NodeId::new("lb2").unwrap(),
+                    running(peer.tick(normal), false),
+                ),
+            ];
+            canary.observe(node.now, observations.into()).is_some()
+        })
+    };
+    let (big, small, both): (&[&str], &[&str], &[&str]) = (&["big"], &["small"], &["small", "big"]);
+    assert_eq!(alarm_second(&[big, big, big, both, both, both]), Some(5));
+    assert_eq!(alarm_second(&[big, big, big, small, small, small]), None);
 }
 
 #[test]
