@@ -45,6 +45,8 @@ struct FileRead {
     process: ProcessId,
     counters: String,
     at: Instant,
+    /// Whether the dump failed, so that the loaded entries are unknown.
+    has_failed: bool,
 }
 
 impl FileRead {
@@ -54,6 +56,11 @@ impl FileRead {
         size > SMALL_FILE_BYTES
             && (self.process, &self.counters) == (next.process, &next.counters)
             && next.at.saturating_duration_since(self.at) < interval
+    }
+
+    /// Returns whether this read shows that `process`, which now reports `counters`, has no keys besides the file's.
+    fn rules_out_added_keys(&self, process: ProcessId, counters: &str) -> bool {
+        !self.has_failed && self.process == process && self.counters == counters
     }
 }
 
@@ -126,7 +133,7 @@ impl Proxy {
             .file_reads
             .0
             .remove(name)
-            .filter(|read| read.process == process && read.counters == counters);
+            .filter(|read| read.rules_out_added_keys(process, counters));
         // An HAProxy rule or an operator may already have added the keys that `edit` adds. Delete those keys first, to
         // avoid duplicates. Deleting is slow for large maps before HAProxy 2.9, so skip it if possible: if the counters
         // are the same as at the last read, no keys have been added.
@@ -169,10 +176,11 @@ impl Proxy {
         let (Some((patterns, counters)), Some(usage)) = (loaded_file, file.usage()) else {
             return false;
         };
-        let read = FileRead {
+        let mut read = FileRead {
             process,
             counters: counters.to_owned(),
             at: Instant::now(),
+            has_failed: false,
         };
         let last_read = self.file_reads.0.get(name);
         if last_read.is_some_and(|last_read| last_read.is_still_valid(&read, text.len())) {
@@ -185,10 +193,11 @@ impl Proxy {
             // Only log the failure. A file that is too large to read in time must not block the rest of the plan.
             Err(error) => {
                 tracing::warn!(file = name, error = %with_causes(&error), "failed to check a file for drift");
+                read.has_failed = true;
                 false
             }
         };
-        // A failed read is recorded as if it had found no drift. Otherwise every drift check would retry a large file.
+        // A failed read is recorded too. Otherwise every drift check would retry a large file.
         if has_drifted {
             self.file_reads.0.remove(name);
         } else {
@@ -259,12 +268,27 @@ mod tests {
     }
 
     #[test]
+    fn failed_read_does_not_rule_out_added_keys() {
+        let process = ProcessId::of(std::process::id()).unwrap();
+        let read = |has_failed| FileRead {
+            process,
+            counters: "0 entry_cnt=5".to_owned(),
+            at: Instant::now(),
+            has_failed,
+        };
+        assert!(read(false).rules_out_added_keys(process, "0 entry_cnt=5"));
+        assert!(!read(false).rules_out_added_keys(process, "0 entry_cnt=6"));
+        assert!(!read(true).rules_out_added_keys(process, "0 entry_cnt=5"));
+    }
+
+    #[test]
     fn large_file_is_read_rarely_unless_counters_change() {
         const MIB: usize = 1024 * 1024;
         let first = FileRead {
             process: ProcessId::of(std::process::id()).unwrap(),
             counters: "0 entry_cnt=5".to_owned(),
             at: Instant::now(),
+            has_failed: false,
         };
         let after = |seconds, counters: &str| FileRead {
             counters: counters.to_owned(),
