@@ -403,31 +403,6 @@ fn import_includes_referenced_files() {
 }
 
 #[test]
-fn colour_is_disabled_by_a_pipe_or_the_no_color_variable() {
-    let scratch = ScratchDir::new();
-    let file = write_file(&scratch, "bad.yaml", "version: 9\n");
-    let client = local_client(&scratch);
-    // `script` runs the command on a pseudo-terminal.
-    let on_terminal = |environment: &str| {
-        let command = format!(
-            "env {environment} {} spec check {file}",
-            hafleet_tests::host::hafleet_binary().display()
-        );
-        let mut script = std::process::Command::new("script");
-        script.args(["-qec", &command, "/dev/null"]);
-        client.run_command(script)
-    };
-    // The escape sequences for foreground colours start with `ESC [ 3`.
-    assert!(
-        !on_terminal("NO_COLOR=1").stdout.contains("\x1b[3"),
-        "{}",
-        on_terminal("NO_COLOR=1")
-    );
-    let piped = client.run(&["spec", "check", &file]);
-    assert!(!piped.stderr.contains('\x1b'), "{piped}");
-}
-
-#[test]
 fn agent_check_validates_the_config_without_starting() {
     let scratch = ScratchDir::new();
     let client = local_client(&scratch);

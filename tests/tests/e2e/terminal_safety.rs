@@ -1,11 +1,13 @@
-//! Terminal safety: untrusted text is escaped, and destructive commands ask for confirmation.
+//! Terminal safety: untrusted text is escaped, destructive commands ask for confirmation, and colour is optional.
 
+use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::client::CommandOutput;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::terminal::{CTRL_D, Terminal};
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
@@ -201,4 +203,30 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     scripted_apply.expect_stderr(&["warning: clients will lose port 8080", "--yes"]);
     let left = client.run(&leave).expect_code(0);
     left.expect_stderr(&["warning: n1 will leave the fleet", "--yes"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn colour_is_disabled_by_a_pipe_or_the_no_color_variable() {
+    let fleet = Fleet::builder().nodes(1).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let client = fleet.client();
+    // The escape sequences for foreground colours start with `ESC [ 3`.
+    let has_colour = |suffix: &str, no_color: &str| {
+        let command = format!("{} status {suffix}", hafleet_binary().display());
+        // `script` runs the command on a pseudo-terminal.
+        let mut script = Command::new("script");
+        script
+            .args(["-qec", &command, "/dev/null"])
+            .env("HAFLEET_ENDPOINT", &client.endpoints[0])
+            .env("HAFLEET_IDENTITY", client.identity.as_ref().unwrap())
+            .env("TERM", "xterm")
+            .env("NO_COLOR", no_color);
+        let output = client.run_command(script);
+        assert!(output.stdout.contains("n1"), "{output}");
+        output.stdout.contains("\x1b[3")
+    };
+    assert!(has_colour("", ""));
+    assert!(!has_colour("", "1"));
+    assert!(!has_colour("| cat", ""));
 }
