@@ -47,6 +47,8 @@ const TOLERATED_EXTRA_SECONDS: f64 = 0.25;
 const TOLERATED_EXTRA_REQUESTS: f64 = 3.0;
 /// Latency scores rise more slowly than other scores, because successive intervals count the same slow requests again.
 const MAX_LATENCY_EVIDENCE_PER_SECOND: f64 = 1.5;
+/// A frontend may be at `maxconn` for this many times as long as in its whole history.
+const TOLERATED_SATURATION_FACTOR: u64 = 2;
 
 const FRONTEND_METRICS: [Metric; 6] = [
     Metric::Errors,
@@ -183,7 +185,7 @@ impl Analysis {
                         )
                     }
                     Metric::Latency => self.latency_evidence(proxy, &counts, &references, seconds),
-                    Metric::Saturation => saturation_evidence(&counts, &references),
+                    Metric::Saturation => self.saturation_evidence(proxy, &counts, peers),
                     // `Empty` detects a proxy that closes connections without responding. Any sent byte rules that out.
                     Metric::Empty if counts.bytes_out > 0 => f64::NEG_INFINITY,
                     _ => self.ratio_evidence(proxy, metric, &counts, &references),
@@ -377,6 +379,29 @@ impl Analysis {
         .min(MAX_LATENCY_EVIDENCE_PER_SECOND * seconds)
     }
 
+    /// Returns infinite evidence if a frontend has reached `maxconn` unusually. Otherwise returns negative infinity,
+    /// which resets the score.
+    ///
+    /// Saturation is usual if it also occurs on a peer, or occurred just before the change. Older saturation excuses
+    /// only a burst of similar length, because no other metric sees clients that wait in the kernel's backlog.
+    fn saturation_evidence(&self, proxy: &ProxyId, counts: &Counts, peers: &[&Interval]) -> f64 {
+        let is_gainer = self.scope.gainers.contains(proxy);
+        let donors = self.scope.donors.iter().filter(|_| is_gainer);
+        let (mut is_ongoing, mut past_samples) = (false, 0);
+        for reference in donors.chain([proxy]) {
+            let baseline = self.baseline.get(reference);
+            is_ongoing |= baseline.recent.saturated > 0
+                || peers.iter().any(|peer| peer.get(reference).saturated > 0);
+            past_samples = baseline.history.saturated.saturating_add(past_samples);
+        }
+        let samples_so_far = self.totals.get(proxy).saturated;
+        let is_burst = samples_so_far < past_samples.saturating_mul(TOLERATED_SATURATION_FACTOR);
+        match counts.saturated > 0 && !is_ongoing && !is_burst {
+            true => f64::INFINITY,
+            false => f64::NEG_INFINITY,
+        }
+    }
+
     fn is_traffic_loss_accepted(&self, proxy: &ProxyId) -> bool {
         let mut names = self.scope.accepting_names(proxy);
         names.any(|name| self.rules.accepted.contains(name))
@@ -523,16 +548,6 @@ impl Analysis {
                     .any(is_large_enough)
         });
         unexplained.map(|(proxy, _)| proxy)
-    }
-}
-
-/// Returns infinite evidence if a frontend has reached `maxconn` and none of its references did. Otherwise returns
-/// negative infinity, which resets the score.
-fn saturation_evidence(counts: &Counts, references: &[Counts]) -> f64 {
-    let is_usual = references.iter().any(|reference| reference.saturated > 0);
-    match counts.saturated > 0 && !is_usual {
-        true => f64::INFINITY,
-        false => f64::NEG_INFINITY,
     }
 }
 

@@ -385,6 +385,33 @@ fn canary_is_inconclusive_without_enough_data() {
     assert_verdict(&conclusion, Verdict::Inconclusive, "no traffic history");
 }
 
+/// Normal traffic, with the frontend at its connection limit.
+fn saturated(haproxy: &mut Haproxy) {
+    normal(haproxy);
+    let row = haproxy
+        .rows
+        .entry((FRONTEND, haproxy.frontend))
+        .or_default();
+    row.extend([("slim", 1), ("scur", 1)]);
+}
+
+#[test]
+fn past_saturation_excuses_only_a_similar_burst() {
+    let mut node = Node::after_a_minute_of(normal);
+    node.run(1, saturated);
+    node.reload();
+    node.run(60, normal);
+    let (conclusion, rollback_seconds) = node.run_canary(frontend_change(), &[], normal, saturated);
+    assert_verdict(&conclusion, Verdict::Failed, "web has reached maxconn");
+    assert!(rollback_seconds <= Some(6), "{rollback_seconds:?}");
+
+    // Saturation that began before the change is not a regression, however long it lasts.
+    let mut node = Node::after_a_minute_of(normal);
+    node.run(2, saturated);
+    let (_, rollback_seconds) = node.run_canary(frontend_change(), &[], saturated, saturated);
+    assert_eq!(rollback_seconds, None);
+}
+
 #[test]
 fn servers_alarm_needs_the_same_backend_down_for_five_seconds() {
     // Each entry lists the backends that are down on the canary during one second. Returns the second of the alarm.
