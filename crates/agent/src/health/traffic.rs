@@ -106,7 +106,13 @@ impl TrafficTracker {
         };
         let report = &local.report;
         // Discard a sample that overlaps an apply or a reload, because its counters may belong to either spec.
-        let is_changing = matches!(report.apply, ApplyState::Applying { .. });
+        let is_changing = match report.apply {
+            ApplyState::Applying { .. } => true,
+            // A node reports `Waiting` as soon as it starts to apply a candidate or a local configuration. It sets
+            // `local_config` and `canary` only afterwards.
+            ApplyState::Waiting => self.running.is_some() && report.local_config.is_none(),
+            _ => false,
+        };
         if is_changing || (report.apply.running(), report.data_plane.pid) != (revision, pid) {
             return;
         }
