@@ -26,6 +26,16 @@ const NO_NEW_SERVICES: Range<u32> = 0..0;
 /// The first service number that [`latency_increase`] uses. Earlier measurements use lower numbers.
 const FIRST_LATENCY_SERVICE: u32 = 2_000;
 
+/// How requests reach a new service.
+#[derive(Clone, Copy)]
+enum Route {
+    /// By the new host `new<N>.test`, which takes effect immediately.
+    Host,
+    /// By the path `/new<N>/` of all hosts. This takes requests from other routes, so the agent first waits for the
+    /// health checks of the new servers.
+    Path,
+}
+
 /// Runs the measurements with a small and a large spec. `scale` reduces the number of rounds in a quick benchmark.
 pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
@@ -35,27 +45,34 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
     ] {
         let fleet = super::start_fleet(haproxy_binary);
         let mut api = ApiClient::new(&fleet);
-        fleet.apply_and_wait(1, &spec(&fleet, backends, NO_NEW_SERVICES));
+        for (route, route_name) in [(Route::Host, "host"), (Route::Path, "path")] {
+            fleet.apply_and_wait(1, &spec(&fleet, backends, route, NO_NEW_SERVICES));
 
-        // Each round keeps the services of the earlier rounds, and adds one more.
-        let times: Vec<_> = (1..=scale(100))
-            .map(|number| {
-                let elapsed = time_first_response(&fleet, &mut api, backends, 1..number + 1);
-                progress("add a service", number, scale(100), "served");
-                elapsed
-            })
-            .collect();
-        let name = format!(
-            "add a service to {backends} backends, until the first response, p{percentile}"
-        );
-        let note = format!(
-            "p50 {:.1} ms, p99 {:.1} ms",
-            percentile_ms(&times, 50),
-            percentile_ms(&times, 99)
-        );
-        let result =
-            Measurement::must_be_below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
-        results.push(result.with_note(note));
+            // Each round keeps the services of the earlier rounds, and adds one more.
+            let times: Vec<_> = (1..=scale(100))
+                .map(|number| {
+                    let elapsed =
+                        time_first_response(&fleet, &mut api, backends, route, 1..number + 1);
+                    progress("add a service", number, scale(100), "served");
+                    elapsed
+                })
+                .collect();
+            let name = format!(
+                "add a service with a new {route_name} to {backends} backends, until the first response, p{percentile}"
+            );
+            let note = format!(
+                "p50 {:.1} ms, p99 {:.1} ms",
+                percentile_ms(&times, 50),
+                percentile_ms(&times, 99)
+            );
+            let result = Measurement::must_be_below(
+                &name,
+                percentile_ms(&times, percentile),
+                "ms",
+                limit_ms,
+            );
+            results.push(result.with_note(note));
+        }
 
         results.push(match backends {
             SMALL_SPEC_BACKENDS => service_churn(&fleet, &mut api, scale(100)),
@@ -68,8 +85,8 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
 /// Returns a spec with two kinds of services:
 ///
 /// - `backends` idle services, which only make the spec larger. Each has three unreachable servers.
-/// - A working service at the path `/new<N>/` for each number N in `new_services`.
-fn spec(fleet: &Fleet, backends: u32, new_services: Range<u32>) -> String {
+/// - A working service with a `route` for each number N in `new_services`.
+fn spec(fleet: &Fleet, backends: u32, route: Route, new_services: Range<u32>) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n- name: web\n  binds: [{address: node, port: 8080}]\n  default_backend: app\n  routes:\n",
     );
@@ -79,9 +96,11 @@ fn spec(fleet: &Fleet, backends: u32, new_services: Range<u32>) -> String {
         line(format!("  - {{host: b{number}.test, backend: b{number}}}"));
     }
     for number in new_services.clone() {
-        line(format!(
-            "  - {{path_prefix: /new{number}/, backend: new{number}}}"
-        ));
+        let condition = match route {
+            Route::Host => format!("host: new{number}.test"),
+            Route::Path => format!("path_prefix: /new{number}/"),
+        };
+        line(format!("  - {{{condition}, backend: new{number}}}"));
     }
     line(
         "backends:\n- {name: app, raw: [http-request return status 200 hdr x-from app]}".to_owned(),
@@ -114,16 +133,21 @@ fn time_first_response(
     fleet: &Fleet,
     api: &mut ApiClient,
     backends: u32,
+    route: Route,
     new_services: Range<u32>,
 ) -> Duration {
-    let path = format!("/new{}/", new_services.end - 1);
-    let text = spec(fleet, backends, new_services);
+    let number = new_services.end - 1;
+    let (host, path) = (format!("new{number}.test"), format!("/new{number}/"));
+    let text = spec(fleet, backends, route, new_services);
     let started = Instant::now();
     api.apply(text);
-    let probe = || {
-        let mut connection =
-            KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
-        let response = connection.get(&path).ok()?;
+    // Reuse the connection until it fails. One connection per probe would exhaust the client's ports.
+    let mut idle_connection = None;
+    let mut probe = || {
+        let open = || KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address());
+        let mut connection = idle_connection.take().or_else(|| open().ok())?;
+        let response = connection.get_at(&host, &path).ok()?;
+        idle_connection = Some(connection);
         // Until the new route exists, the default backend responds. Only that backend sets this header.
         response.header("x-from").is_none().then_some(())
     };
@@ -139,7 +163,7 @@ fn time_first_response(
 
 /// Adds and removes services under load, and checks for failed requests, reloads and memory growth.
 fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement {
-    let base_spec = spec(fleet, SMALL_SPEC_BACKENDS, NO_NEW_SERVICES);
+    let base_spec = spec(fleet, SMALL_SPEC_BACKENDS, Route::Path, NO_NEW_SERVICES);
     api.apply(base_spec.clone());
     let load = change::start_load(fleet, RATE);
     sleep_for(Duration::from_secs(2));
@@ -148,7 +172,13 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
     let memory = || to_f64(fleet.node(1).wait_single_haproxy().resident_bytes());
     let memory_before = memory();
     for number in 1..=rounds {
-        time_first_response(fleet, api, SMALL_SPEC_BACKENDS, number..number + 1);
+        time_first_response(
+            fleet,
+            api,
+            SMALL_SPEC_BACKENDS,
+            Route::Path,
+            number..number + 1,
+        );
         api.apply(base_spec.clone());
         reloads.poll(fleet);
         progress("add and remove a service", number, rounds, "done");
@@ -177,7 +207,12 @@ fn latency_increase(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measur
         while started.elapsed() < LOAD_DURATION {
             if has_changes {
                 next_service += 1;
-                api.apply(spec(fleet, backends, FIRST_LATENCY_SERVICE..next_service));
+                api.apply(spec(
+                    fleet,
+                    backends,
+                    Route::Path,
+                    FIRST_LATENCY_SERVICE..next_service,
+                ));
             }
             sleep_for(Duration::from_secs(1));
         }
