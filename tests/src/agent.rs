@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use crate::clock;
 use crate::deadline::{wait_for, wait_until};
 use crate::namespace::Namespace;
 use crate::process::Process;
@@ -188,6 +189,7 @@ impl Agent {
 impl Drop for Agent {
     fn drop(&mut self) {
         self.kill();
+        clock::remove_shared_memory(self.child.id());
     }
 }
 

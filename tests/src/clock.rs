@@ -58,6 +58,14 @@ pub fn write_offset(file: &Path, seconds: i64) {
     fs::rename(&temporary, file).expect("clock offset file should be writable");
 }
 
+/// Removes the shared memory and the semaphore that libfaketime leaves behind if process `pid` is killed.
+pub fn remove_shared_memory(pid: u32) {
+    for name in ["faketime_shm", "sem.faketime_sem"] {
+        // The files exist only for a killed process with a fake clock.
+        let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
+    }
+}
+
 fn offset_path(settings: &AgentSettings) -> PathBuf {
     settings.home.join(OFFSET_FILE)
 }
