@@ -61,6 +61,11 @@ impl DnsFleet {
         let fixture = Self::prepare("shop", 3, Route53Fixture::start());
         fixture.publish(extra_fields);
         fixture.wait_published(&[1, 2, 3]);
+        // The leader updates its status only after Route 53 has responded.
+        fixture.wait_dns_list(1, |list| {
+            let states = list.nodes.iter().map(v1::DnsNode::standing);
+            states.eq([v1::dns_node::Standing::InService; 3])
+        });
         fixture
     }
 

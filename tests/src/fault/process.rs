@@ -181,6 +181,9 @@ impl fmt::Display for SuspendedHaproxy {
 impl Fault for SuspendedHaproxy {
     fn inject(&mut self, runner: &FaultRunner) {
         self.suspended = runner.fleet().node(self.node).haproxy_processes();
+        // `haproxy -c` validates a write. Suspending it would block all writes until the validation times out.
+        self.suspended
+            .retain(|process| !process.arguments().iter().any(|argument| argument == "-c"));
         self.suspended
             .iter()
             .for_each(|process| process.signal(Signal::STOP));
