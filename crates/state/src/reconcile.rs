@@ -19,7 +19,7 @@ pub enum Activation {
     Start,
     /// An input has changed.
     Change,
-    /// The periodic interval has elapsed.
+    /// The interval has elapsed since the last round. This never occurs while inputs change more often than that.
     Timer,
     /// The delay after a failed or deferred round has elapsed.
     Retry,

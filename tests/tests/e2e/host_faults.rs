@@ -165,3 +165,26 @@ fn leader_with_a_hung_disk_is_replaced() {
     wait_problem_cleared(&fleet, others[0], "disk-fails");
     stop_and_assert_no_failures(load);
 }
+
+/// Each restart of a follower changes the leader's view of the fleet. Those changes must not postpone the disk check.
+#[test]
+#[ignore = "needs root"]
+fn leader_with_a_full_disk_is_replaced_while_a_follower_keeps_restarting() {
+    let fleet = Fleet::builder().breakable_machines().start();
+    let (leader, restarting) = (fleet.wait_leader(), fleet.wait_follower());
+    let observer = fleet.all_except(&[leader, restarting])[0];
+    fleet.restart_agent(restarting);
+    disk::fill(&fleet.node(leader).settings().data_dir());
+    wait_for("another node leads", Duration::from_secs(30), || {
+        wait_for("the follower is up", FLEET_TIMEOUT, || {
+            fleet.status_of(restarting)
+        });
+        fleet.restart_agent(restarting);
+        let status = fleet.status_of(observer)?;
+        let leader_id = status.leadership.unwrap_or_default().leader;
+        match leader_id.is_empty() || leader_id == fleet.node(leader).id() {
+            true => Err(leader_id),
+            false => Ok(()),
+        }
+    });
+}

@@ -27,12 +27,13 @@ use hafleet_state::{Activation, Outcome, Reconcile, Schedule};
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use features::FeatureCheck;
 use resources::{RequiredResources, Resource, ResourceKind};
 use rule::{FitnessRule, Job, JobFault};
 
-/// The loop wakes when a leader task reports a fault or the view changes. The timer repeats the disk and clock checks.
+/// The loop wakes when a leader task reports a fault or the view changes. The interval is that of the host checks.
 pub const SCHEDULE: Schedule = Schedule::every_ms(3_000).backoff_ms(1_000, 5_000);
 
 /// The free disk space that an agent needs to validate a configuration and to grow the store.
@@ -93,6 +94,8 @@ pub struct FitnessLoop {
     faults: watch::Receiver<BTreeMap<Job, JobFault>>,
     fitness: Fitness,
     host: HostCheck,
+    /// When the leader must next check its disk and clock.
+    next_host_check: Instant,
     features: FeatureCheck,
     required_resources: RequiredResources,
     rule: FitnessRule,
@@ -112,6 +115,7 @@ impl FitnessLoop {
             faults: fitness.faults.subscribe(),
             fitness: fitness.clone(),
             host,
+            next_host_check: Instant::now(),
             features,
             required_resources: required,
             cluster,
@@ -245,10 +249,12 @@ impl Reconcile for FitnessLoop {
         }
     }
 
-    async fn reconcile(&mut self, activation: Activation) -> Outcome {
+    async fn reconcile(&mut self, _: Activation) -> Outcome {
         let leadership = leadership_state(&self.view.borrow_and_update());
-        // The leader's disk check writes a file, so it runs only on the timer. A follower's check costs nothing.
-        if activation == Activation::Timer || !leadership.is_leader {
+        // The leader's disk check writes a file, so it runs once per interval. A follower's check costs nothing. The
+        // loop's timer cannot schedule the check, because each change of the view restarts that timer.
+        if !leadership.is_leader || Instant::now() >= self.next_host_check {
+            self.next_host_check = Instant::now() + SCHEDULE.interval;
             self.record_host_faults(leadership.is_leader).await;
         }
         let mut faults = self.faults.borrow_and_update().clone();
@@ -262,7 +268,7 @@ impl Reconcile for FitnessLoop {
         self.rule.end_cooldown_unless(|resource| {
             self.required_resources.current().contains_key(resource)
         });
-        let now = tokio::time::Instant::now();
+        let now = Instant::now();
         let failed_job_reason = self.rule.decide(now, leadership, &faults);
         let unfit_reason = self.features.unfit_reason().or(failed_job_reason);
         if unfit_reason != self.reported_unfit_reason {
