@@ -145,7 +145,7 @@ impl Group {
             ]
             .concat(),
             Self::Node => node::measure(scale(arguments.reloads), &arguments.part),
-            Self::Discovery => discovery::measure(scale),
+            Self::Discovery => discovery::measure(scale, &arguments.part),
             Self::Dns => dns::measure(scale),
             Self::Cluster => cluster::measure(scale, &arguments.part),
             Self::Change => change::measure(scale, &arguments.part),

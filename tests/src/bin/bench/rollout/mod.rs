@@ -73,17 +73,17 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
         }
     });
 
-    // These two benchmarks share a larger fleet, and run after the others have finished.
-    if is_selected("waves") || is_selected("cost") {
-        let (nodes, no_rollout_section) = (10, "");
+    // These two benchmarks run after the others have finished. Each has its own fleet, because the agents are still
+    // busy for a while after the waves, which would inflate the baseline of `cost`.
+    let (nodes, no_rollout_section) = (10, "");
+    if is_selected("waves") {
         let shop = Shop::start(nodes, no_rollout_section);
-        if is_selected("waves") {
-            let _clients = shop.clients(&shop.fleet.node_numbers());
-            results.extend(log_results(waves::measure(&shop.fleet)));
-        }
-        if is_selected("cost") {
-            results.extend(log_results(cost::measure(&shop.fleet)));
-        }
+        let _clients = shop.clients(&shop.fleet.node_numbers());
+        results.extend(log_results(waves::measure(&shop.fleet)));
+    }
+    if is_selected("cost") {
+        let shop = Shop::start(nodes, no_rollout_section);
+        results.extend(log_results(cost::measure(&shop.fleet)));
     }
     results
 }
