@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
-use crate::{plain_words, sections};
+use crate::{keyword, plain_words, sections};
 
 /// Options that restrict a socket to one interface or network namespace. Such a socket may share its address with
 /// another socket without a conflict.
@@ -69,11 +69,11 @@ pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
         let section_start = binds.len();
         let mut is_disabled = false;
         for (_, line) in section.lines {
-            match plain_words(line).first().copied() {
-                Some(".if") => if_depth += 1,
-                Some(".endif") => if_depth = if_depth.saturating_sub(1),
-                Some("disabled") => is_disabled = true,
-                Some("enabled") if if_depth == 0 => is_disabled = false,
+            match keyword(line) {
+                ".if" => if_depth += 1,
+                ".endif" => if_depth = if_depth.saturating_sub(1),
+                "disabled" => is_disabled = true,
+                "enabled" if if_depth == 0 => is_disabled = false,
                 _ => {}
             }
             let Some(bind) = Bind::parse(line) else {

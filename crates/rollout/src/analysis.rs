@@ -230,15 +230,19 @@ impl Analysis {
         let own_references = references_for(proxy);
         // A gainer may have taken over the donors' traffic, so it is also compared with the donors' combined counts.
         let mut donor_sums = vec![Counts::default(); own_references.len()];
-        if self.scope.gainers.contains(proxy) {
-            let donors = self.scope.donors.iter();
-            for donor in donors.filter(|donor| donor.is_frontend == proxy.is_frontend) {
-                for (sum, counts) in donor_sums.iter_mut().zip(references_for(donor)) {
-                    *sum += counts;
-                }
+        for donor in self.donors_of(proxy) {
+            for (sum, counts) in donor_sums.iter_mut().zip(references_for(donor)) {
+                *sum += counts;
             }
         }
         [donor_sums, own_references].concat()
+    }
+
+    /// Returns the proxies whose traffic `proxy` may have taken over.
+    fn donors_of(&self, proxy: &ProxyId) -> impl Iterator<Item = &ProxyId> {
+        let is_gainer = self.scope.gainers.contains(proxy);
+        let donors = self.scope.donors.iter();
+        donors.filter(move |donor| is_gainer && donor.is_frontend == proxy.is_frontend)
     }
 
     fn references_without_peers(&self, proxy: &ProxyId) -> Vec<Counts> {
@@ -385,10 +389,8 @@ impl Analysis {
     /// Saturation is usual if it also occurs on a peer, or occurred just before the change. Older saturation excuses
     /// only a burst of similar length, because no other metric sees clients that wait in the kernel's backlog.
     fn saturation_evidence(&self, proxy: &ProxyId, counts: &Counts, peers: &[&Interval]) -> f64 {
-        let is_gainer = self.scope.gainers.contains(proxy);
-        let donors = self.scope.donors.iter().filter(|_| is_gainer);
         let (mut is_ongoing, mut past_samples) = (false, 0);
-        for reference in donors.chain([proxy]) {
+        for reference in self.donors_of(proxy).chain([proxy]) {
             let baseline = self.baseline.get(reference);
             is_ongoing |= baseline.recent.saturated > 0
                 || peers.iter().any(|peer| peer.get(reference).saturated > 0);

@@ -88,7 +88,7 @@ pub fn host_instances(spec: &Spec) -> impl Iterator<Item = HostInstance<'_>> {
         balancers.filter(|balancer| spec.haproxy_cfg.is_none() && !balancer.listeners.is_empty());
     rendered.flat_map(move |balancer| {
         balancer.instances.iter().filter_map(move |name| {
-            let host = static_address(spec, name).filter(|address| is_host_name(address))?;
+            let host = static_address(spec, name).filter(|address| needs_resolution(address))?;
             Some(HostInstance {
                 balancer,
                 name,
@@ -221,7 +221,7 @@ fn retain_allowed_instances(
             None => true,
             // Keep a loopback IP address, because a user may have written it in the spec. Remove a host name that
             // resolves to loopback.
-            Some(InstanceAddressError::Loopback(_)) => !is_host_name(&server.address),
+            Some(InstanceAddressError::Loopback(_)) => !needs_resolution(&server.address),
             Some(_) => false,
         }
     };
@@ -234,7 +234,7 @@ fn retain_allowed_instances(
 
 /// Replaces the host name of `server`, if any, with its IP address. Returns `None` if the name is not resolved yet.
 fn with_resolved_address(server: Arc<Server>, context: &AddressContext) -> Option<Arc<Server>> {
-    if !is_host_name(&server.address) {
+    if !needs_resolution(&server.address) {
         return Some(server);
     }
     let address = context.names.get(&server.address)?.as_ref()?;
@@ -266,8 +266,8 @@ fn server_addresses(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> 
 }
 
 /// Returns whether a server's `address` is a host name, rather than an IP address or the path of a UNIX socket.
-fn is_host_name(address: &str) -> bool {
-    address.parse::<IpAddr>().is_err() && !address.contains('/')
+fn needs_resolution(address: &str) -> bool {
+    address.parse::<IpAddr>().is_err() && Server::socket_path(address).is_none()
 }
 
 /// Checks the address of `server`, both with its traffic port and with its health check port.

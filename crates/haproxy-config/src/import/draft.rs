@@ -13,7 +13,7 @@ use super::global_defaults::{self, DefaultsContext};
 use super::proxies::{self, InheritedSettings};
 use super::{ImportNote, SectionName, TlsContext};
 use crate::render::CAPTURE_RING;
-use crate::text::{Inheritance, Section, plain_words};
+use crate::text::{Inheritance, Section, keyword, plain_words};
 
 /// Returns, for each section, the index of the `defaults` section that it inherits from.
 fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
@@ -103,9 +103,7 @@ impl<'t> ImportDraft<'t> {
         let base = self.base;
         let count_directives = |section: &Section<'_>, word: &str| {
             let lines = section.lines.iter();
-            lines
-                .filter(|(_, line)| plain_words(line).first() == Some(&word))
-                .count()
+            lines.filter(|(_, line)| keyword(line) == word).count()
         };
         let is_balanced = |section: &Section<'_>| {
             count_directives(section, ".if") == count_directives(section, ".endif")
@@ -364,5 +362,5 @@ fn has_log(global: &Map<String, Value>) -> bool {
         .flatten();
     lines
         .filter_map(Value::as_str)
-        .any(|line| plain_words(line).first() == Some(&"log"))
+        .any(|line| keyword(line) == "log")
 }

@@ -11,7 +11,7 @@ use hafleet_model::Spec;
 use hafleet_model::spec::{Diagnostic, Frontend, Mode};
 
 use super::lines::Lines;
-use crate::text::{Inheritance, plain_words, sections};
+use crate::text::{Inheritance, keyword, plain_words, sections};
 use crate::version::Version;
 
 /// The file name of the map that holds the lease.
@@ -155,7 +155,7 @@ pub(super) fn leftover_rules_error(spec: &Spec, body: &str) -> Option<Diagnostic
 }
 
 fn has_rules<'t>(mut lines: impl Iterator<Item = &'t str>) -> bool {
-    lines.any(|line| is_capture_line(line) && plain_words(line).first() == Some(&"http-request"))
+    lines.any(|line| is_capture_line(line) && keyword(line) == "http-request")
 }
 
 /// Returns the HTTP frontends of the configuration `text` that lack the capture rules.

@@ -4,7 +4,7 @@ use hafleet_model::spec::{Frontend, LogFormat, Mode, RequestLog};
 
 use super::frontend::FrontendContext;
 use super::lines::Lines;
-use crate::text::{escape_log_format, plain_words};
+use crate::text::{escape_log_format, keyword};
 
 /// The fields of the JSON log for mode http. Client-controlled values are escaped.
 const JSON_HTTP_FIELDS: &str = r#""time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","method":"%HM","host":"%[var(txn.hafleet_log_host),json(utf8s)]","path":"%[var(txn.hafleet_log_path),json(utf8s)]","status":%ST,"bytes":%B,"ms":%Ta,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","tls":"%sslv","referer":"%[var(txn.hafleet_log_referer),json(utf8s)]","user_agent":"%[var(txn.hafleet_log_agent),json(utf8s)]","request_id":"%[unique-id,json(utf8s)]","request_ms":%TR,"queue_ms":%Tw,"connect_ms":%Tc,"response_ms":%Tr,"transfer_ms":%Td"#;
@@ -14,7 +14,7 @@ const JSON_TCP_FIELDS: &str = r#""time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","cli
 /// Returns whether the `raw` lines define their own request ID.
 pub(super) fn sets_request_id(raw: &[String]) -> bool {
     let mut lines = raw.iter().flat_map(|text| text.lines());
-    lines.any(|line| plain_words(line).first() == Some(&"unique-id-format"))
+    lines.any(|line| keyword(line) == "unique-id-format")
 }
 
 /// Writes the log target and format. They replace any logging that is inherited from `defaults`.

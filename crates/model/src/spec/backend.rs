@@ -324,7 +324,12 @@ impl Server {
 
     /// Returns the path if the server's address is a UNIX socket.
     pub fn socket(&self) -> Option<&str> {
-        let path = self.address.strip_prefix("unix@").unwrap_or(&self.address);
+        Self::socket_path(&self.address)
+    }
+
+    /// Like [`Self::socket`], for a server with this `address`.
+    pub fn socket_path(address: &str) -> Option<&str> {
+        let path = address.strip_prefix("unix@").unwrap_or(address);
         (path.starts_with('/') && !path.ends_with('/')).then_some(path)
     }
 }
