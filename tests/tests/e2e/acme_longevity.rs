@@ -8,7 +8,7 @@ use hafleet_api::v1;
 use hafleet_tests::acme::rate_limits::RateLimits;
 use hafleet_tests::acme::{AcmeFleet, Response};
 use hafleet_tests::backend::BackendServer;
-use hafleet_tests::wait_for;
+use hafleet_tests::{wait_for, wait_until};
 use jiff::SignedDuration;
 
 const DOMAINS: usize = 300;
@@ -65,8 +65,11 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     let certificates = (0..DOMAINS).map(|number| format!("names: [{}]", domain(number)));
     acme.apply(&certificates.collect::<Vec<_>>());
     // The fleet hits the account's order limit. It places the remaining orders once the limit has reset.
+    // Until HAProxy has started, every preflight check fails, and so all certificates are backing off.
+    wait_until("the fleet hits the order limit", ORDERS_TIMEOUT, || {
+        !limits.lock().unwrap().exceeded.is_empty()
+    });
     wait_current_or_backing_off(&acme);
-    assert!(!limits.lock().unwrap().exceeded.is_empty());
     acme.advance_clocks(HOUR * 3);
     wait_all_current(&acme, &good);
 
