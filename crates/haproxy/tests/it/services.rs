@@ -161,7 +161,7 @@ async fn assert_systemd_manages_master(start: &str) {
         worker = applied.pid;
     }
     traffic.wait_for_responses(50).await;
-    assert_eq!(traffic.stop().await, Vec::<String>::new());
+    assert_eq!(traffic.stop_after("migrate").await, Vec::<String>::new());
     assert!(is_running(master));
     let calls = std::fs::read_to_string(dir.join("calls")).unwrap();
     let reload = "reload haproxy.service\n";
@@ -267,7 +267,7 @@ async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
         assert_eq!(applied.change, ApplyMethod::Reload);
     }
     traffic.wait_for_responses(50).await;
-    assert_eq!(traffic.stop().await, Vec::<String>::new());
+    assert_eq!(traffic.stop_after("migrate").await, Vec::<String>::new());
     wait_for_old_processes(&mut proxy).await;
 
     let status = proxy.observe().await;

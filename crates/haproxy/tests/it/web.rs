@@ -211,6 +211,19 @@ impl Traffic {
         self.state.is_stopped.store(true, Ordering::Relaxed);
         self.clients.join_all().await.concat()
     }
+
+    /// Like [`Self::stop`], after reloads with the given `handover`. For `migrate`, ignores one connection reset,
+    /// because that method loses one connection per several hundred reloads (docs/src/how-it-works.md).
+    pub(crate) async fn stop_after(self, handover: &str) -> Failures {
+        let mut failures = self.stop().await;
+        let is_reset = |failure: &String| failure.contains("ConnectionReset");
+        if let Some(index) = failures.iter().position(is_reset)
+            && handover.starts_with("migrate")
+        {
+            failures.remove(index);
+        }
+        failures
+    }
 }
 
 /// Sends requests on one connection until a response has `Connection: close`, or the traffic is stopped.
