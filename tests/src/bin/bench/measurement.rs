@@ -116,6 +116,17 @@ pub(crate) fn log_results(results: Vec<Measurement>) -> Vec<Measurement> {
     results
 }
 
+/// A named part of a benchmark group, which `--part` can select.
+pub(crate) type Part<'a> = (&'a str, &'a dyn Fn() -> Vec<Measurement>);
+
+/// Runs the parts whose names contain `filter`, and logs the results of each part when it finishes.
+pub(crate) fn measure_parts(parts: &[Part<'_>], filter: &str) -> Vec<Measurement> {
+    let selected = parts.iter().filter(|(name, _)| name.contains(filter));
+    selected
+        .flat_map(|(_, measure)| log_results(measure()))
+        .collect()
+}
+
 /// Returns a nearest-rank percentile of `times` in milliseconds. With fewer than 100 samples, p99 is the maximum.
 ///
 /// # Panics

@@ -8,7 +8,7 @@ use hafleet_tests::Fleet;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::teams::Service;
 
-use crate::measurement::{Measurement, log_results, percentile_ms, progress};
+use crate::measurement::{Measurement, Part, log_results, measure_parts, percentile_ms, progress};
 use crate::reloads::{ReloadCounter, sleep_for, to_f64};
 use crate::versions::haproxy_3_4;
 
@@ -36,7 +36,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     let mut results = log_results(vec![apply_directory(&fleet, &teams)]);
 
     // The benchmark `servers` changes existing services. `routes` adds new services, numbered after the existing ones.
-    let benchmarks: [(&str, &dyn Fn() -> Vec<Measurement>); 3] = [
+    let parts: [Part<'_>; 3] = [
         ("servers", &|| {
             change_services(&fleet, "one service's servers", scale(40), |round| {
                 numbered_service(round, 0)
@@ -49,9 +49,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
         }),
         ("leader", &|| vec![lost_parts(&fleet, &teams)]),
     ];
-    for (_, measure) in benchmarks.iter().filter(|(name, _)| name.contains(filter)) {
-        results.extend(log_results(measure()));
-    }
+    results.extend(measure_parts(&parts, filter));
     results
 }
 

@@ -11,17 +11,16 @@ mod etcd;
 pub(crate) mod first_response;
 mod mock_ec2;
 
-use crate::measurement::Measurement;
+use crate::measurement::{Measurement, Part, measure_parts};
 
 /// Runs the benchmarks whose names contain `filter`. In a quick run, `scale` reduces the number of rounds or seconds.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
-    let benchmarks: [(&str, &dyn Fn() -> Vec<Measurement>); 5] = [
+    let parts: [Part<'_>; 5] = [
         ("ec2 latency", &|| ec2::measure(scale(50))),
         ("etcd", &|| etcd::measure(scale(50))),
         ("docker", &|| docker::measure(scale(20))),
         ("ec2 cost", &|| ec2_scale::measure(scale(30))),
         ("ec2 calls", &|| ec2_calls::measure(scale(60))),
     ];
-    let selected = benchmarks.iter().filter(|(name, _)| name.contains(filter));
-    selected.flat_map(|(_, measure)| measure()).collect()
+    measure_parts(&parts, filter)
 }

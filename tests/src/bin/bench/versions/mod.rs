@@ -13,7 +13,7 @@ use hafleet_haproxy::runtime::Command;
 use hafleet_tests::Fleet;
 
 use crate::change::{self, ApiClient, newest_socket, runtime};
-use crate::measurement::{Measurement, log_results};
+use crate::measurement::{Measurement, Part, measure_parts};
 use crate::reloads::sleep_for;
 
 /// The path at which `make haproxy-versions` installs HAProxy 3.4.
@@ -29,18 +29,13 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
             return vec![Measurement::missing(name, "ms", reason)];
         }
     };
-    let benchmarks: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
+    let parts: [Part<'_>; 4] = [
         ("services", &|| services::measure(&haproxy_binary, &scale)),
         ("day", &|| day::measure(&haproxy_binary)),
         ("growth", &|| vec![growth_time()]),
         ("cost", &|| cost::measure(scale(200))),
     ];
-    let selected = benchmarks
-        .into_iter()
-        .filter(|(name, _)| name.contains(filter));
-    selected
-        .flat_map(|(_, measure)| log_results(measure()))
-        .collect()
+    measure_parts(&parts, filter)
 }
 
 pub(crate) fn haproxy_3_4() -> Result<PathBuf, &'static str> {
