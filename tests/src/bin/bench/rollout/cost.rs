@@ -12,6 +12,8 @@ use crate::reloads::sleep_for;
 
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The longest time for which nodes analyse a new revision, even without a canary.
+const ANALYSIS_TIME: Duration = Duration::from_secs(30);
 /// Each case is (rows in HAProxy's statistics page, limit on the added CPU usage in percent of one core).
 const CASES: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 
@@ -23,6 +25,8 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             "measuring the cost of a canary with {rows} statistics rows for {MEASUREMENT_WINDOW:?}"
         );
         fleet.apply_and_wait(1, &spec(rows, "before"));
+        // That analysis costs as much as a canary's, so the baseline must not include it.
+        sleep_for(ANALYSIS_TIME);
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader])[0];
         // Returns each process's CPU usage as a percentage of one core, in the order of `process_names` below.

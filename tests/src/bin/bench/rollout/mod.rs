@@ -73,8 +73,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
         }
     });
 
-    // These two benchmarks run after the others have finished. Each has its own fleet, because the agents are still
-    // busy for a while after the waves, which would inflate the baseline of `cost`.
+    // These two benchmarks run after the others have finished. Each has its own fleet, so that the changes of `waves`
+    // cannot affect the baseline of `cost`.
     let (nodes, no_rollout_section) = (10, "");
     if is_selected("waves") {
         let shop = Shop::start(nodes, no_rollout_section);
