@@ -120,9 +120,9 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
             "the rules are removed after a crash at {delay_ms} ms"
         );
         traffic.wait_for_responses(20).await;
-        let failures = traffic.stop_after(strategy).await;
+        let failures = traffic.stop().await;
         // When the next agent stops the extra process, the connections in that process's accept queue are lost. Each
-        // client may therefore fail once. `pass-fds` and `migrate` preserve the queue.
+        // client may therefore fail once. `pass-fds` and `migrate` preserve the queue, and must lose no connection.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
         let max_failures = if is_lossless { 0 } else { CLIENTS };
         assert!(

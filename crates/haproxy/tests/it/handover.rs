@@ -88,8 +88,8 @@ async fn reload_under_traffic(settings: Settings, global_line: &str) -> String {
         assert!(!handover.contains("; but "), "{handover}");
     }
     ipv4.wait_for_responses(60).await;
-    assert_eq!(ipv4.stop_after(&handover).await, Vec::<String>::new());
-    assert_eq!(ipv6.stop_after(&handover).await, Vec::<String>::new());
+    assert_eq!(ipv4.stop().await, Vec::<String>::new());
+    assert_eq!(ipv6.stop().await, Vec::<String>::new());
     assert_eq!(
         hafleet_rules(),
         "",
@@ -130,7 +130,7 @@ firewall_tests! {
 
 #[test]
 #[ignore = "needs root"]
-fn migrate_enables_sysctl_and_hands_over_connections() {
+fn migrate_enables_sysctl_and_loses_no_connections() {
     sandboxed_as_root(async || {
         let sysctl = || std::fs::read_to_string("/proc/sys/net/ipv4/tcp_migrate_req");
         if sysctl().is_err() {

@@ -261,13 +261,15 @@ async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
     let first = apply(&mut proxy, &spec(port, 100, ""), 1).await;
     assert_eq!(first.change, ApplyMethod::Start);
     let traffic = Traffic::start(web(), 6);
+    let mut handover = String::new();
     for sequence in 2..5 {
         traffic.wait_for_responses(50).await;
         let applied = apply(&mut proxy, &spec(port, 100 + sequence, ""), sequence).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
+        handover = applied.handover.unwrap();
     }
     traffic.wait_for_responses(50).await;
-    assert_eq!(traffic.stop_after("migrate").await, Vec::<String>::new());
+    assert_eq!(traffic.stop_after(&handover).await, Vec::<String>::new());
     wait_for_old_processes(&mut proxy).await;
 
     let status = proxy.observe().await;
