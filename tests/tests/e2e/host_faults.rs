@@ -34,6 +34,16 @@ fn wait_for_problem(fleet: &Fleet, number: usize, problem_id: &str, should_exist
     );
 }
 
+/// Checks that node `observer` reports a leader other than `old_leader`.
+fn check_leader_replaced(fleet: &Fleet, observer: usize, old_leader: usize) -> Result<(), String> {
+    let status = fleet.status_of(observer)?;
+    let leader_id = status.leadership.unwrap_or_default().leader;
+    match leader_id.is_empty() || leader_id == fleet.node(old_leader).id() {
+        true => Err(leader_id),
+        false => Ok(()),
+    }
+}
+
 fn apply_spec_and_start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     fleet.apply(1, &fleet.spec("before"));
     fleet.wait_served("before");
@@ -150,12 +160,7 @@ fn leader_with_a_hung_disk_is_replaced() {
     fleet.apply(leader, &fleet.spec("in-progress"));
     let frozen_disk = disk::freeze(&data_dir);
     wait_for("another node leads", Duration::from_secs(30), || {
-        let status = fleet.status_of(others[0])?;
-        let leader_id = status.leadership.unwrap_or_default().leader;
-        match leader_id.is_empty() || leader_id == format!("n{leader}") {
-            true => Err(leader_id),
-            false => Ok(()),
-        }
+        check_leader_replaced(&fleet, others[0], leader)
     });
     wait_problem_reported(&fleet, others[0], "disk-fails");
     let revision = fleet.apply(others[0], &fleet.spec("hung"));
@@ -180,11 +185,6 @@ fn leader_with_a_full_disk_is_replaced_while_a_follower_keeps_restarting() {
             fleet.status_of(restarting)
         });
         fleet.restart_agent(restarting);
-        let status = fleet.status_of(observer)?;
-        let leader_id = status.leadership.unwrap_or_default().leader;
-        match leader_id.is_empty() || leader_id == fleet.node(leader).id() {
-            true => Err(leader_id),
-            false => Ok(()),
-        }
+        check_leader_replaced(&fleet, observer, leader)
     });
 }
