@@ -25,6 +25,7 @@ use std::time::Duration;
 use hafleet_statistics::{Statistics, TrafficTotals};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::time::sleep;
 
 pub use certificate::ServedCertificate;
 pub use command::{Command, CommandError};
@@ -71,7 +72,8 @@ pub enum RuntimeError {
 /// The initial capacity of the reply buffer in bytes, which is enough for most replies.
 const INITIAL_REPLY_CAPACITY: usize = 2 * 1024;
 
-const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay before a retry, if the listen backlog is full or the certificate store is locked.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 // The arguments of `show stat` are a proxy ID, a row type mask (1: frontends, 4: servers) and a server ID. The ID -1
 // selects all proxies or all servers.
@@ -102,7 +104,7 @@ pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     loop {
         match UnixStream::connect(path).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                tokio::time::sleep(CONNECT_RETRY_INTERVAL).await;
+                sleep(RETRY_INTERVAL).await;
             }
             result => return result,
         }
@@ -167,7 +169,8 @@ impl RuntimeSocket {
         &self.path
     }
 
-    /// Runs `command` and returns the reply without trailing empty lines.
+    /// Runs `command` and returns the reply without trailing empty lines. Retries until the timeout while another
+    /// client has locked HAProxy's certificate store.
     ///
     /// The client remains usable if the future is cancelled, but HAProxy may already have executed the command.
     ///
@@ -184,7 +187,15 @@ impl RuntimeSocket {
         command: &Command,
         payload: Option<&str>,
     ) -> Result<String, RuntimeError> {
-        let mut reply = tokio::time::timeout(self.timeout, self.exchange(command, payload))
+        let attempts = async {
+            loop {
+                match self.exchange(command, payload).await {
+                    Ok(reply) if is_store_locked(&reply) => sleep(RETRY_INTERVAL).await,
+                    result => return result,
+                }
+            }
+        };
+        let mut reply = tokio::time::timeout(self.timeout, attempts)
             .await
             .map_err(|_| self.timeout_error(command))??;
         if let Some(message) = rejection_message(&reply) {
@@ -394,6 +405,13 @@ fn malformed(command: &Command) -> impl Fn(String) -> RuntimeError {
         command: command.clone(),
         reason,
     }
+}
+
+/// Returns whether HAProxy skipped the command because another connection is running a certificate command. HAProxy
+/// does not queue such commands, not even those that only read.
+fn is_store_locked(reply: &str) -> bool {
+    let message = reply.trim();
+    message.starts_with("Can't ") && message.ends_with("on certificates are currently locked!")
 }
 
 /// Returns HAProxy's message if `reply` reports an unknown or forbidden command.

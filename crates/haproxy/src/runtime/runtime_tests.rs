@@ -193,6 +193,22 @@ async fn session_distinguishes_timeout_truncation_oversize_and_rejection() {
     );
 }
 
+#[tokio::test]
+async fn session_retries_while_certificate_store_is_locked() {
+    let replies: &[&[u8]] = &[
+        b"\n> ",
+        b"Can't show!\nOperations on certificates are currently locked!\n\n> ",
+        b"Can't update: operations on certificates are currently locked!\n\n> ",
+        // Data that merely ends with the same words is returned.
+        b"Subject: /CN=Operations on certificates are currently locked!\n\n> ",
+    ];
+    let (_dir, socket) = mock_session_socket(replies, AfterReply::Close).await;
+    let mut session = socket.session().await.unwrap();
+    let command = Command::from_static("show ssl cert a.pem");
+    let reply = session.query(&command).await.unwrap();
+    assert!(reply.starts_with("Subject: "), "{reply}");
+}
+
 const SHOW_MAP_REPLY: &str = "# id (file) description\n0 (/a (b)/x.map) pattern loaded from file '/a (b)/x.map' used by map at file \
                     'h.cfg' line 15. curr_ver=0 next_ver=0 entry_cnt=1\n-1 (virt) no file\n";
 

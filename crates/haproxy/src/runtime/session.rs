@@ -2,10 +2,11 @@
 //! A command takes about 15 µs in a session, and four times as long on a new connection.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::sleep;
 
 use super::{
-    Command, INITIAL_REPLY_CAPACITY, RuntimeError, RuntimeSocket, Stream, check_confirmation,
-    decode_lossy, rejection_message,
+    Command, INITIAL_REPLY_CAPACITY, RETRY_INTERVAL, RuntimeError, RuntimeSocket, Stream,
+    check_confirmation, decode_lossy, is_store_locked, rejection_message,
 };
 
 /// The terminator of a reply in interactive mode.
@@ -43,7 +44,16 @@ impl Session {
     /// # Errors
     /// See [`RuntimeSocket::query`].
     pub async fn query(&mut self, command: &Command) -> Result<String, RuntimeError> {
-        let reply = tokio::time::timeout(self.socket.timeout, self.exchange(command))
+        let timeout = self.socket.timeout;
+        let attempts = async {
+            loop {
+                match self.exchange(command).await {
+                    Ok(reply) if is_store_locked(&reply) => sleep(RETRY_INTERVAL).await,
+                    result => return result,
+                }
+            }
+        };
+        let reply = tokio::time::timeout(timeout, attempts)
             .await
             .map_err(|_| self.socket.timeout_error(command))??;
         match rejection_message(&reply) {

@@ -139,6 +139,43 @@ fn certificate_is_replaced_and_repaired_at_runtime() {
     });
 }
 
+/// HAProxy rejects a certificate command while another connection is running one.
+#[test]
+fn certificate_is_replaced_without_reload_while_others_read_it() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let spec_text = spec("www.pem", "", spawn_app("a").await);
+        let versions = ["one.test", "two.test"].map(|host| certificate(&home, "www.pem", host));
+        store(&proxy, &[&versions[1]]);
+        let first = apply(&mut proxy, &spec_text, 1).await;
+
+        let socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
+        let mut readers = tokio::task::JoinSet::new();
+        for socket in std::iter::repeat_n(socket, 4) {
+            readers.spawn(async move {
+                loop {
+                    let served = socket.served_certificates().await.unwrap();
+                    assert!(
+                        matches!(&served[..], [one] if one.not_after.is_some()),
+                        "{served:?}"
+                    );
+                }
+            });
+        }
+        for version in versions.iter().cycle().take(50) {
+            store(&proxy, &[version]);
+            let applied = apply(&mut proxy, &spec_text, 1).await;
+            assert_eq!(
+                (applied.change, applied.pid),
+                (ApplyMethod::Runtime, first.pid)
+            );
+        }
+        assert!(readers.try_join_next().is_none(), "a reader failed");
+        readers.shutdown().await;
+        assert_eq!(served_cn(8443).await, "two.test");
+    });
+}
+
 #[test]
 fn bind_certificates_change_at_runtime_where_supported() {
     sandboxed(async || {
