@@ -199,7 +199,7 @@ async fn session_retries_while_certificate_store_is_locked() {
         b"\n> ",
         b"Can't show!\nOperations on certificates are currently locked!\n\n> ",
         b"Can't update: operations on certificates are currently locked!\n\n> ",
-        // Data that merely ends with the same words is returned.
+        // This certificate's subject contains the error message, but must not cause a retry.
         b"Subject: /CN=Operations on certificates are currently locked!\n\n> ",
     ];
     let (_dir, socket) = mock_session_socket(replies, AfterReply::Close).await;

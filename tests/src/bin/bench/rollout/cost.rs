@@ -25,7 +25,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             "measuring the cost of a canary with {rows} statistics rows for {MEASUREMENT_WINDOW:?}"
         );
         fleet.apply_and_wait(1, &spec(rows, "before"));
-        // That analysis costs as much as a canary's, so the baseline must not include it.
+        // Wait until the nodes have analysed this revision, so that the baseline excludes that work.
         sleep_for(ANALYSIS_TIME);
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader])[0];
