@@ -65,6 +65,11 @@ impl Command {
         self.0.len()
     }
 
+    /// Returns whether this is an `ssl` command, such as `show ssl cert`.
+    pub(super) fn is_ssl(&self) -> bool {
+        self.0.split(' ').nth(1) == Some("ssl")
+    }
+
     /// Creates a command from trusted static text, without validating it.
     pub(crate) fn from_static(text: &'static str) -> Self {
         Self(text.to_owned())

@@ -14,6 +14,7 @@ mod patterns;
 mod rate_tables;
 mod servers;
 mod session;
+mod store_lock;
 mod tables;
 
 use std::fmt;
@@ -92,6 +93,12 @@ enum SocketKind {
 trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for T {}
+
+/// The connection over which a command is sent.
+enum Transport<'a> {
+    NewConnection { payload: Option<&'a str> },
+    Session(&'a mut dyn Stream),
+}
 
 /// Connects to a UNIX runtime socket, and waits while its listen backlog is full. The caller applies the timeout.
 ///
@@ -187,10 +194,24 @@ impl RuntimeSocket {
         command: &Command,
         payload: Option<&str>,
     ) -> Result<String, RuntimeError> {
+        self.run(command, Transport::NewConnection { payload })
+            .await
+    }
+
+    async fn run(
+        &self,
+        command: &Command,
+        mut transport: Transport<'_>,
+    ) -> Result<String, RuntimeError> {
         let attempts = async {
+            let _store_access = store_lock::acquire(command).await;
             loop {
-                match self.exchange(command, payload).await {
-                    Ok(reply) if is_store_locked(&reply) => sleep(RETRY_INTERVAL).await,
+                let reply = match &mut transport {
+                    Transport::NewConnection { payload } => self.exchange(command, *payload).await,
+                    Transport::Session(stream) => self.exchange_in_session(*stream, command).await,
+                };
+                match reply {
+                    Ok(reply) if store_lock::is_collision(&reply) => sleep(RETRY_INTERVAL).await,
                     result => return result,
                 }
             }
@@ -405,13 +426,6 @@ fn malformed(command: &Command) -> impl Fn(String) -> RuntimeError {
         command: command.clone(),
         reason,
     }
-}
-
-/// Returns whether HAProxy skipped the command because another connection is running a certificate command. HAProxy
-/// does not queue such commands, not even those that only read.
-fn is_store_locked(reply: &str) -> bool {
-    let message = reply.trim();
-    message.starts_with("Can't ") && message.ends_with("on certificates are currently locked!")
 }
 
 /// Returns HAProxy's message if `reply` reports an unknown or forbidden command.

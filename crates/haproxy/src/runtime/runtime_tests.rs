@@ -198,7 +198,8 @@ async fn session_retries_while_certificate_store_is_locked() {
     let replies: &[&[u8]] = &[
         b"\n> ",
         b"Can't show!\nOperations on certificates are currently locked!\n\n> ",
-        b"Can't update: operations on certificates are currently locked!\n\n> ",
+        b"Operations on certificates are currently locked!\n\n> ",
+        b"Can't commit the certificate!\nOperations on certificates are currently locked!\nCan't commit a.pem!\n\n> ",
         // This certificate's subject contains the error message, but must not cause a retry.
         b"Subject: /CN=Operations on certificates are currently locked!\n\n> ",
     ];
@@ -207,6 +208,32 @@ async fn session_retries_while_certificate_store_is_locked() {
     let command = Command::from_static("show ssl cert a.pem");
     let reply = session.query(&command).await.unwrap();
     assert!(reply.starts_with("Subject: "), "{reply}");
+}
+
+#[tokio::test]
+async fn certificate_commands_wait_for_each_other() {
+    let show_cert = Command::from_static("show ssl cert");
+    let dir = tempfile::tempdir().unwrap();
+    let busy = RuntimeSocket::new(dir.path().join("s")).with_timeout(Duration::from_secs(60));
+    let listener = UnixListener::bind(busy.path()).unwrap();
+    let unanswered = tokio::spawn({
+        let show_cert = show_cert.clone();
+        async move { busy.query(&show_cert).await }
+    });
+    let (connection, _) = listener.accept().await.unwrap();
+
+    let (_dir, socket) = mock_socket(b"\n", AfterReply::Close).await;
+    let short_timeout = socket.clone().with_timeout(Duration::from_millis(100));
+    let error = short_timeout.query(&show_cert).await.unwrap_err();
+    assert!(matches!(error, RuntimeError::TimedOut { .. }), "{error}");
+    // Other commands do not wait.
+    let (_other_dir, other) = mock_socket(b"\n", AfterReply::Close).await;
+    let show_map = Command::from_static("show map");
+    other.query(&show_map).await.unwrap();
+
+    drop(connection);
+    unanswered.await.unwrap().unwrap_err();
+    socket.query(&show_cert).await.unwrap();
 }
 
 const SHOW_MAP_REPLY: &str = "# id (file) description\n0 (/a (b)/x.map) pattern loaded from file '/a (b)/x.map' used by map at file \

@@ -2,11 +2,10 @@
 //! A command takes about 15 µs in a session, and four times as long on a new connection.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::sleep;
 
 use super::{
-    Command, INITIAL_REPLY_CAPACITY, RETRY_INTERVAL, RuntimeError, RuntimeSocket, Stream,
-    check_confirmation, decode_lossy, is_store_locked, rejection_message,
+    Command, INITIAL_REPLY_CAPACITY, RuntimeError, RuntimeSocket, Stream, Transport,
+    check_confirmation, decode_lossy,
 };
 
 /// The terminator of a reply in interactive mode.
@@ -36,6 +35,39 @@ impl RuntimeSocket {
         session.query(&prompt).await?;
         Ok(session)
     }
+
+    /// Sends `command` in a session and reads up to the next prompt. The caller applies the timeout.
+    pub(super) async fn exchange_in_session(
+        &self,
+        stream: &mut dyn Stream,
+        command: &Command,
+    ) -> Result<String, RuntimeError> {
+        let io_error = |source| RuntimeError::Broken {
+            socket: self.path.clone(),
+            command: command.to_string(),
+            source,
+        };
+        let line = format!("{command}\n");
+        stream.write_all(line.as_bytes()).await.map_err(io_error)?;
+        let mut reply = Vec::with_capacity(INITIAL_REPLY_CAPACITY);
+        while !reply.ends_with(PROMPT) {
+            let read = stream.read_buf(&mut reply).await.map_err(io_error)?;
+            if read == 0 {
+                return Err(RuntimeError::ClosedEarly {
+                    socket: self.path.clone(),
+                    command: command.to_string(),
+                });
+            }
+            if reply.len() > self.max_reply {
+                return Err(RuntimeError::TooLong {
+                    command: command.to_string(),
+                    limit: self.max_reply,
+                });
+            }
+        }
+        reply.truncate(reply.len() - PROMPT.len());
+        Ok(decode_lossy(reply))
+    }
 }
 
 impl Session {
@@ -44,25 +76,8 @@ impl Session {
     /// # Errors
     /// See [`RuntimeSocket::query`].
     pub async fn query(&mut self, command: &Command) -> Result<String, RuntimeError> {
-        let timeout = self.socket.timeout;
-        let attempts = async {
-            loop {
-                match self.exchange(command).await {
-                    Ok(reply) if is_store_locked(&reply) => sleep(RETRY_INTERVAL).await,
-                    result => return result,
-                }
-            }
-        };
-        let reply = tokio::time::timeout(timeout, attempts)
-            .await
-            .map_err(|_| self.socket.timeout_error(command))??;
-        match rejection_message(&reply) {
-            Some(message) => Err(RuntimeError::Rejected {
-                command: command.to_string(),
-                message,
-            }),
-            None => Ok(reply),
-        }
+        let transport = Transport::Session(&mut *self.stream);
+        self.socket.run(command, transport).await
     }
 
     /// Runs a command that modifies state in this session.
@@ -72,38 +87,5 @@ impl Session {
     pub async fn execute(&mut self, command: &Command) -> Result<(), RuntimeError> {
         let reply = self.query(command).await?;
         check_confirmation(command, &reply)
-    }
-
-    async fn exchange(&mut self, command: &Command) -> Result<String, RuntimeError> {
-        let io_error = |source| RuntimeError::Broken {
-            socket: self.socket.path.clone(),
-            command: command.to_string(),
-            source,
-        };
-        let line = format!("{command}\n");
-        self.stream
-            .write_all(line.as_bytes())
-            .await
-            .map_err(io_error)?;
-        let mut reply = Vec::with_capacity(INITIAL_REPLY_CAPACITY);
-        while !reply.ends_with(PROMPT) {
-            let read = self.stream.read_buf(&mut reply).await.map_err(io_error)?;
-            if read == 0 {
-                return Err(RuntimeError::ClosedEarly {
-                    socket: self.socket.path.clone(),
-                    command: command.to_string(),
-                });
-            }
-            if reply.len() > self.socket.max_reply {
-                return Err(RuntimeError::TooLong {
-                    command: command.to_string(),
-                    limit: self.socket.max_reply,
-                });
-            }
-        }
-        reply.truncate(reply.len() - PROMPT.len());
-        let mut reply = decode_lossy(reply);
-        reply.truncate(reply.trim_end_matches('\n').len());
-        Ok(reply)
     }
 }
