@@ -140,11 +140,13 @@ class Admin(unittest.TestCase):
 
     def test_8_reflection_describes_the_services(self):
         stub_calls = admin_pb2.DESCRIPTOR.services_by_name["Admin"].methods_by_name.keys()
-        database = ReflectionV1(self.channel)
-        self.assertIn("hafleet.v1.Admin", database.get_services())
-        self.assertIn("grpc.health.v1.Health", database.get_services())
-        service = DescriptorPool(database).FindServiceByName("hafleet.v1.Admin")
-        self.assertEqual(set(service.methods_by_name.keys()), set(stub_calls))
+        for client in (ReflectionV1, ProtoReflectionDescriptorDatabase):
+            with self.subTest(client=client.__name__):
+                database = client(self.channel)
+                self.assertIn("hafleet.v1.Admin", database.get_services())
+                self.assertIn("grpc.health.v1.Health", database.get_services())
+                service = DescriptorPool(database).FindServiceByName("hafleet.v1.Admin")
+                self.assertEqual(set(service.methods_by_name.keys()), set(stub_calls))
 
     def test_9_caller_without_certificate_is_rejected(self):
         anonymous = grpc.secure_channel(ENDPOINTS[0], grpc.ssl_channel_credentials(read_identity_file("ca.pem")))

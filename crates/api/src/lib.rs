@@ -32,6 +32,7 @@ pub mod http;
 pub mod join;
 pub mod overrides;
 pub mod query;
+mod reflection;
 pub mod relay;
 mod rollback;
 pub mod service;
@@ -39,9 +40,10 @@ pub mod traffic;
 
 pub use failure::Failure;
 pub use gate::{Gate, Gated};
+pub use reflection::reflection_routes;
 pub use relay::{Relay, Relayed};
 pub use rollback::RollbackScope;
-pub use service::{client, reflection, reflection_v1alpha, server};
+pub use service::{client, server};
 
 /// The generated messages, client and server of the administration API.
 #[allow(unreachable_pub, clippy::all, clippy::pedantic, rust_2018_idioms)]

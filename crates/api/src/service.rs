@@ -1,4 +1,4 @@
-//! Constructors for the `Admin` client and server, and for gRPC reflection.
+//! Constructors for the `Admin` client and server.
 
 use bytes::Bytes;
 use tonic::body::Body;
@@ -8,7 +8,6 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
 use crate::gate::Authorized;
-use crate::v1;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
 
@@ -50,36 +49,4 @@ pub(crate) fn ungated_server<A: Admin>(admin: A) -> AdminServer<A> {
     AdminServer::new(admin)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-/// Creates the gRPC reflection service, for clients that do not have the proto files.
-///
-/// # Errors
-/// Fails if the embedded descriptors cannot be decoded, which does not happen in practice.
-pub fn reflection() -> Result<
-    tonic_reflection::server::v1::ServerReflectionServer<
-        impl tonic_reflection::server::v1::ServerReflection,
-    >,
-    tonic_reflection::server::Error,
-> {
-    descriptors().build_v1()
-}
-
-/// Creates the older v1alpha reflection service, which grpcio and grpcurl before 1.8.8 use.
-///
-/// # Errors
-/// See [`reflection`].
-pub fn reflection_v1alpha() -> Result<
-    tonic_reflection::server::v1alpha::ServerReflectionServer<
-        impl tonic_reflection::server::v1alpha::ServerReflection,
-    >,
-    tonic_reflection::server::Error,
-> {
-    descriptors().build_v1alpha()
-}
-
-fn descriptors() -> tonic_reflection::server::Builder<'static> {
-    tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(v1::DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }

@@ -37,7 +37,7 @@ use hafleet_state::{
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tonic::service::{Routes, RoutesBuilder};
+use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tower::Layer as _;
@@ -261,7 +261,7 @@ pub(super) fn start(
     tasks.spawn_fallible("ELB listener", elb_server);
     spawn_access_log_writer(&mut tasks, config, &api, stop);
 
-    let (health_reporter, services) = build_grpc_services(api.clone(), resources.peers)?;
+    let (health_reporter, services) = build_grpc_services(api.clone(), resources.peers);
     let guard = RequestGuard::new(request_limits.clone());
     let relay = Relay::new(Arc::new(fleet.clone()));
     // The dashboard calls the gRPC services in-process, through the same limits, authorization and forwarding.
@@ -441,20 +441,13 @@ fn spawn_trust_loops(tasks: &mut Tasks, trust: &TrustApi) {
     tasks.spawn_loop(revocations, revocations::SCHEDULE);
 }
 
-fn build_grpc_services(
-    api: AdminApi,
-    peers: PeerServer,
-) -> Result<(HealthReporter, Routes), AgentError> {
-    let server_error = |error| AgentError::Server(with_causes(&error));
+fn build_grpc_services(api: AdminApi, peers: PeerServer) -> (HealthReporter, Routes) {
     let (reporter, health) = tonic_health::server::health_reporter();
-    let mut services = RoutesBuilder::default();
     let queries = Arc::new(api.queries.clone());
-    services
+    let routes = hafleet_api::reflection_routes()
         .add_service(health)
-        .add_service(hafleet_api::reflection().map_err(server_error)?)
-        .add_service(hafleet_api::reflection_v1alpha().map_err(server_error)?)
         .add_service(hafleet_api::server(api))
         .add_service(QueryService::server(queries))
         .add_service(peers);
-    Ok((reporter, services.routes()))
+    (reporter, routes)
 }
