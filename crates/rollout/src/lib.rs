@@ -31,7 +31,7 @@ pub use baseline::Baseline;
 pub use canary::{Canary, CanaryAction, CanaryProgress};
 pub use counters::{Counts, ProxyId, Ratio, Sample};
 pub use health::Incident;
-pub use monitor::{Monitor, SavedIncident, combine};
+pub use monitor::{ANALYSIS_TIMEOUT, Monitor, SavedIncident, combine};
 pub use process::{Observation, ProcessCheck};
 pub use scope::Scope;
 pub use waves::{EligibleNode, NextWave, next_wave};

@@ -26,7 +26,8 @@ use crate::metric::Metric;
 use crate::scope::Scope;
 
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
-const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest time for which a node analyses a new revision without a canary.
+pub const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Replaces [`MIN_ANALYSIS_DURATION`] on a node without traffic.
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
 /// An alarm is *attributable* to a change only if the regression starts within this time after the change. A later

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use hafleet_rollout::ANALYSIS_TIMEOUT;
 use hafleet_tests::Fleet;
 use hafleet_tests::process::Process;
 
@@ -12,8 +13,6 @@ use crate::reloads::sleep_for;
 
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// The longest time for which nodes analyse a new revision, even without a canary.
-const ANALYSIS_TIME: Duration = Duration::from_secs(30);
 /// Each case is (rows in HAProxy's statistics page, limit on the added CPU usage in percent of one core).
 const CASES: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 
@@ -26,7 +25,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
         );
         fleet.apply_and_wait(1, &spec(rows, "before"));
         // Wait until the nodes have analysed this revision, so that the baseline excludes that work.
-        sleep_for(ANALYSIS_TIME);
+        sleep_for(ANALYSIS_TIMEOUT);
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader])[0];
         // Returns each process's CPU usage as a percentage of one core, in the order of `process_names` below.
