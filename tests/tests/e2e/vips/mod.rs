@@ -50,18 +50,21 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, allowed_holders: &[usize]) ->
     })
 }
 
-/// Checks that the nodes agree on the failover order of `address`: each node has a different VRRP priority, and the
-/// node with the highest priority is the only holder.
-fn check_failover_order(fleet: &Fleet, address: IpAddr) -> Result<(), String> {
+/// Checks that the nodes `numbers` agree on the failover order of `address`: each node has a different VRRP priority,
+/// and the node with the highest priority is the only holder. Returns that node's number.
+fn check_failover_order(
+    fleet: &Fleet,
+    address: IpAddr,
+    numbers: &[usize],
+) -> Result<usize, String> {
     // The agent writes its node's priority to the file `place-<address>`, which keepalived tracks.
     let priority_of = |number: usize| {
         let data_dir = fleet.node(number).settings().data_dir();
         let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{address}")));
         text.ok()?.trim().parse::<u8>().ok().filter(|p| *p > 0)
     };
-    let numbers = fleet.node_numbers();
     let mut by_priority = BTreeMap::<u8, usize>::new();
-    for &number in &numbers {
+    for &number in numbers {
         if let Some(priority) = priority_of(number) {
             by_priority.insert(priority, number);
         }
@@ -69,7 +72,7 @@ fn check_failover_order(fleet: &Fleet, address: IpAddr) -> Result<(), String> {
     let has_distinct_priorities = by_priority.len() == numbers.len();
     let holders = fleet.holders_of(address);
     match by_priority.last_key_value() {
-        Some((_, &top_node)) if has_distinct_priorities && holders == [top_node] => Ok(()),
+        Some((_, &top_node)) if has_distinct_priorities && holders == [top_node] => Ok(top_node),
         _ => Err(format!(
             "{address} is on {holders:?}; priorities: {by_priority:?}"
         )),
@@ -172,8 +175,8 @@ fn vip_fails_over_to_a_healthy_node() {
     let all_nodes = fleet.node_numbers();
     // Nodes become eligible one by one, and the VIPs may be redistributed each time. Wait until they have settled.
     wait_for("the VIPs are on different nodes", FLEET_TIMEOUT, || {
-        check_failover_order(&fleet, ipv4_vip)?;
-        check_failover_order(&fleet, ipv6_vip)?;
+        check_failover_order(&fleet, ipv4_vip, &all_nodes)?;
+        check_failover_order(&fleet, ipv6_vip, &all_nodes)?;
         let [ipv4_holder, ipv6_holder] =
             [ipv4_vip, ipv6_vip].map(|address| wait_for_holder(&fleet, address, &all_nodes));
         (ipv4_holder != ipv6_holder)
@@ -190,21 +193,29 @@ fn vip_fails_over_to_a_healthy_node() {
     let drained = fleet.client().run(&["node", "drain", &id]);
     drained.expect_code(0);
     wait_for_holder(&fleet, ipv6_vip, &others);
-    let second_holder = wait_for_holder(&fleet, ipv4_vip, &others);
-    // Wait until every node reports the new holder. They cannot learn it later, because the partition below blocks the
-    // holder's gossip.
-    for number in fleet.node_numbers() {
-        wait_for("the status gives the cause", FLEET_TIMEOUT, || {
-            let reported = reported_holder(&fleet, number, ipv4_vip)?;
-            let expected = (
-                fleet.node(second_holder).id().to_owned(),
-                format!("{id} is drained"),
-            );
-            (reported == expected)
-                .then_some(())
-                .ok_or(format!("{reported:?}"))
-        });
-    }
+    // Either backup may take over first. If it then holds both VIPs, one is rebalanced to the other backup. Wait until
+    // every node reports the final holder. They cannot learn it later, because the partition below blocks its gossip.
+    let second_holder = wait_for("the status gives the cause", FLEET_TIMEOUT, || {
+        let holder = check_failover_order(&fleet, ipv4_vip, &others)?;
+        let ipv6_holder = check_failover_order(&fleet, ipv6_vip, &others)?;
+        if holder == ipv6_holder {
+            return Err("one node holds both".to_owned());
+        }
+        let causes = [
+            format!("{id} is drained"),
+            format!("rebalanced from {}", fleet.node(ipv6_holder).id()),
+        ];
+        for &number in &all_nodes {
+            let (reported, cause) = reported_holder(&fleet, number, ipv4_vip)?;
+            if reported != fleet.node(holder).id() || !causes.contains(&cause) {
+                return Err(format!(
+                    "n{holder} holds the VIP, but n{number} reports {reported}: {cause}"
+                ));
+            }
+        }
+        Ok(holder)
+    });
+    wait_for_holder(&fleet, ipv4_vip, &[second_holder]);
     fleet.client().run(&["node", "undrain", &id]).expect_code(0);
 
     // Block the agents' traffic to and from the holder, but not VRRP. No other node may take the VIP.
