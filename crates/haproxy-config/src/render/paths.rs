@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | `txn.hafleet_decoded`, only set if the path needs more than lower-casing | `/a//b;v=1/` | `/a/../b/` |
 //! | `txn.hafleet_normalized` | `/a/b/` | `ambiguous` |
+//! | `txn.hafleet_path_key`, only set for `by: path` | `ambiguous` | `ambiguous` |
 //! | `txn.hafleet_ambiguous`, `txn.hafleet_traversal` | not set | `/a/../b/` |
 //! | `txn.hafleet_unambiguous` | `/A//%62;v=1/` | not set |
 //!
@@ -23,8 +24,9 @@ use super::RegexEngine;
 use super::condition::{Condition, PathAcl};
 use super::lines::{Lines, escape_bytes};
 
-/// The sample for the normalised path. All ambiguous paths have the same value, so they share a rate limit counter.
-pub(super) const NORMALIZED_PATH: &str = "var(txn.hafleet_normalized)";
+/// The sample for the key of a `by: path` rate limit: the normalised path. Ambiguous paths, and those with an
+/// [`EMPTY_SEGMENT`], all have the same key.
+pub(super) const PATH_KEY: &str = "var(txn.hafleet_path_key)";
 /// The sample for the path as sent, with a trailing slash. It has no value if the path is ambiguous.
 pub(super) const UNAMBIGUOUS_PATH: &str = "var(txn.hafleet_unambiguous)";
 
@@ -43,6 +45,11 @@ const NEEDS_PCRE: &str =
 /// Matches a path with a `.` or `..` segment, even if the dots or the delimiters are percent-encoded.
 const DOT_SEGMENT: &str =
     r"{ path -m reg -i '([/\\]|%2f|%5c)(\.|%2e){1,2}([/\\;]|%2f|%5c|%3b|$)' }";
+
+/// Matches a path with an empty segment before another segment, except for the `://` of an embedded URL. If a route, a
+/// raw rule or the server strips `/api` from `/api//x/login`, the rest is ambiguous: a URL parser drops the host `x`.
+const EMPTY_SEGMENT: &str =
+    r"{ var(txn.hafleet_decoded) -m reg '[^:][/\\](;[^/\\]*)?[/\\][^/\\]' }";
 
 /// The converters for one round of percent-decoding. [`decode`] is the equivalent for prefixes.
 ///
@@ -123,8 +130,17 @@ pub(super) fn write_rules(
     }
     write_rejections(lines, spec_path, &rules, engine);
     write_variables(lines, spec_path, engine);
-    let mut limits = frontend.rate_limits.iter();
-    if limits.any(|limit| !limit.except_paths.is_empty()) {
+    let limits = &frontend.rate_limits;
+    if limits.iter().any(|limit| limit.by == RateKey::Path) {
+        let set_key = "http-request set-var(txn.hafleet_path_key)";
+        lines
+            .line(spec_path, set_key)
+            .literal("var(txn.hafleet_normalized)")
+            .end();
+        let line = lines.line(spec_path, set_key).literal("str(ambiguous) if");
+        line.literal(EMPTY_SEGMENT).end();
+    }
+    if limits.iter().any(|limit| !limit.except_paths.is_empty()) {
         let rule = "http-request set-var(txn.hafleet_unambiguous) path,concat(/) \
             if !{ var(txn.hafleet_ambiguous) -m found }";
         lines.line(spec_path, rule).end();

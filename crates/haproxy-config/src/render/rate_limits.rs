@@ -13,7 +13,7 @@ use hafleet_model::spec::{Frontend, RateKey, RateLimit, RateScope, TimeSpan};
 use super::condition::{Condition, PathAcl, except_paths};
 use super::lines::{Line, Lines};
 use super::lists::{FrontendMaps, ListMembership, NetworkList};
-use super::paths::{self, NORMALIZED_PATH, UNAMBIGUOUS_PATH};
+use super::paths::{self, PATH_KEY, UNAMBIGUOUS_PATH};
 
 /// The sample that identifies a client: its IPv4 address, or its IPv6 /64.
 const CLIENT_KEY: &str = "src,ipmask(32,64)";
@@ -151,7 +151,7 @@ pub(super) fn write_rules(
 fn key_sample(lines: &mut Lines, path: &str, limit: &RateLimit) -> String {
     match limit.by {
         RateKey::Address => CLIENT_KEY.to_owned(),
-        RateKey::Path => NORMALIZED_PATH.to_owned(),
+        RateKey::Path => PATH_KEY.to_owned(),
         RateKey::Header => {
             let name = limit.header.as_deref().unwrap_or_default();
             super::validate_name(lines, &format!("{path}.header"), name);

@@ -71,7 +71,15 @@ fn rate_limits_count_every_spelling_and_exempt_only_unambiguous_paths() {
         assert_status("prefix", "429", "/LOGIN //login /x/../login").await;
 
         assert_status("key", "200", "/a/b /a/c /1/../a/b").await;
-        assert_status("key", "429", "/A/b/ /a//%62 /a/b;1 /2/../a/b").await;
+        assert_status("key", "429", "/A/b/ /a/%62 /a/b;1 /2/../a/b").await;
+        assert_status(
+            "key",
+            "429",
+            r"/a//1/b /a///2/b /a/\\3/b /a/%2F4/b /a/;v/5/b /a//6",
+        )
+        .await;
+        let distinct = "/a%20b/ /c// /d/;v /fetch/https://x/y /fetch/https://z/y";
+        assert_status("key", "200", distinct).await;
 
         assert_status("except", "200", "/first /Assets /Assets/a%2Fb").await;
         let counted = "/Assets/../login /Assets/%2E%2E%2Flogin /Assets/..;/login /assets/x";

@@ -23,6 +23,7 @@ use generate::{SPELLINGS, header_spellings, host_spellings, path_spellings};
 use servers::{REPORTED_HEADERS, SERVERS};
 
 const HOST: &str = "public.test";
+const STRIPPED: &str = "/stripped";
 const DENIED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const ALLOWED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 const VERSIONS: [HttpVersion; 2] = [HttpVersion::Http1, HttpVersion::Http2];
@@ -56,7 +57,7 @@ const LEGITIMATE_PATHS: [&str; 16] = [
     "/a%20b+c/@d:e,f/...",
 ];
 
-/// An HAProxy in front of the three servers. The `Server` request header selects one of them.
+/// An HAProxy in front of the three servers. The `Server` request header selects one of them. Routes strip [`STRIPPED`].
 struct Site {
     home: Home,
     spec: String,
@@ -91,8 +92,10 @@ impl Site {
         servers::start(home.path(), protected).await;
         let certificate = home.write_certificate("site.pem", HOST);
         std::fs::write(home.path().join("certs/ca.pem"), certificate).unwrap();
-        let routes =
-            SERVERS.map(|(name, _)| format!("{{headers: {{Server: {name}}}, backend: {name}}}"));
+        let routes = SERVERS.map(|(name, _)| {
+            let route = format!("headers: {{Server: {name}}}, backend: {name}");
+            format!("{{{route}, path_prefix: {STRIPPED}, strip_prefix: true}}, {{{route}}}")
+        });
         let backends = SERVERS.map(|(name, port)| {
             format!("{{name: {name}, servers: [{{name: s, address: 127.0.0.1, port: {port}}}]}}")
         });
@@ -296,6 +299,32 @@ fn rate_limit_counts_every_spelling_of_a_path() {
         let spellings = path_spellings(HOST, "/login");
         site.assert_protects(&spellings).await;
         site.assert_forwards_unchanged(&LEGITIMATE_PATHS).await;
+    });
+}
+
+#[test]
+fn path_counter_is_shared_by_every_spelling_behind_a_stripped_prefix() {
+    sandboxed(async || {
+        let limit = format!(
+            "rate_limits: [{{requests: 1, per: 1h, by: path, except_networks: [{ALLOWED}]}}]"
+        );
+        let site = Site::start(&limit, r"^[^|]*\|/login/+$").await;
+        // The second path uses up the counter of all ambiguous paths.
+        for path in ["login", "./other"] {
+            site.exhaust_limit(&format!("{STRIPPED}/{path}")).await;
+        }
+        let spellings = path_spellings(HOST, &format!("{STRIPPED}/login"));
+        let allowed = site.send(ALLOWED, &spellings).await;
+        let logins = allowed.iter().filter(|exchange| exchange.is_protected());
+        let logins: BTreeSet<_> = logins.map(|exchange| exchange.request).collect();
+        assert!(logins.len() >= MIN_EFFECTIVE_SPELLINGS, "{logins:?}");
+
+        // A spelling with its own counter passes once, to whichever server comes first.
+        let denied = site.send(DENIED, logins).await;
+        let passed = denied
+            .iter()
+            .filter(|exchange| exchange.response.status == 200);
+        assert_none("spellings with their own counter", passed);
     });
 }
 
