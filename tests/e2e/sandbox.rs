@@ -420,7 +420,10 @@ frontends:
     );
     fleet.apply_and_wait(1, &spec);
 
-    let changed = scratch.file("changed.yaml", &spec.replace("8080", "8081"));
+    let changed = format!(
+        "{spec}  - {{name: new, binds: [{{port: 8081}}], default_backend: app}}\nbackends: [{{name: app}}]\n"
+    );
+    let changed = scratch.file("changed.yaml", &changed);
     viewer.run(&["plan", path_str(&changed)]).expect_code(0);
     let route_output = |client: &CliClient<'_>, options: &[&str]| {
         let command = ["route", "https://www.example.com:8443/", "--output", "json"];
@@ -450,8 +453,61 @@ frontends:
     }
 
     // The viewer's check still detects a certificate that does not exist.
-    let missing = scratch.file("missing.yaml", &spec.replace("[www.pem]", "[other.pem]"));
+    let missing = scratch.file(
+        "missing.yaml",
+        &format!(
+            "{spec}  - {{name: new, binds: [{{port: 8081, tls: {{certificates: [other.pem]}}}}]}}\n"
+        ),
+    );
     viewer
         .run(&["plan", path_str(&missing)])
-        .expect_code(EXIT_INVALID);
+        .expect_failure(EXIT_INVALID, &["other.pem"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn viewer_cannot_reveal_a_secret_that_a_frontend_adds_to_requests() {
+    let fleet = fleet_with_viewer();
+    fleet.ca().issue_user("sam", "viewer");
+    let scratch = fleet.scratch();
+    let (viewer, member) = (fleet.client_as("vic", &[1]), fleet.client_as("sam", &[1]));
+    let keys = scratch.file("keys.map", "api s3cr3t\n");
+    let spec = format!(
+        "version: 1
+teams: [{{name: shop, frontend: web, hosts: [shop.test], members: [sam]}}]
+backends: [{{name: app}}]
+frontends:
+  - name: web
+    binds: [{{port: 8080}}]
+    default_backend: app
+    raw: ['http-request set-query key=%[str(api),map({})]']
+",
+        keys.display()
+    );
+    fleet.apply_and_wait(1, &spec);
+
+    // This redirect copies the query string into its `Location`.
+    let redirects = "redirects: [{host: shop.test, path_prefix: /a, replace_prefix: /b}]";
+    let proposal = scratch.file("proposal.yaml", &format!("{spec}    {redirects}\n"));
+    let route = [
+        "route",
+        "http://shop.test:8080/a",
+        "--file",
+        path_str(&proposal),
+    ];
+    let for_admin = fleet.client().run(&route).expect_code(0);
+    assert!(for_admin.stdout.contains("s3cr3t"), "{for_admin}");
+    viewer
+        .run(&route)
+        .expect_failure(EXIT_INVALID, &["frontends[0]", "the admin role"]);
+
+    // Only the team's members may preview the same redirect in a part.
+    let part = format!("version: 1\npart: shop/a\n{redirects}\n");
+    let part_file = scratch.file("part.yaml", &part);
+    let plan = ["plan", path_str(&part_file)];
+    viewer
+        .run(&plan)
+        .expect_failure(EXIT_INVALID, &["not a member"]);
+    member.run(&plan).expect_code(0);
+    member.apply(&part, &[]).expect_code(0);
 }

@@ -4,16 +4,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hafleet_api::Failure;
+use hafleet_api::{Failure, access};
 use hafleet_cluster::View;
 use hafleet_haproxy::dry_run::{DryRunInput, FleetState, RequestTraces, TestFailure, TestReport};
 use hafleet_haproxy::elb::instances::invalid_instances;
 use hafleet_haproxy::render::RenderedSpecFile;
 use hafleet_haproxy::{CheckError, Inspector, Plan, RenderedConfig};
+use hafleet_identity::Caller;
 use hafleet_kit::block_in_place;
 use hafleet_model::spec::{
     self, Backend, Diagnostic, Diagnostics, LoadedPart, LoadedSpec, PartId, RouteTest,
-    SpecPermission,
+    SpecPermission, Team,
 };
 use hafleet_model::{Endpoints, Spec, with_causes};
 use hafleet_state::Features;
@@ -78,6 +79,22 @@ impl Renderer {
     /// Parses, validates and renders the spec in `text`, combined with the fleet's current endpoints and overrides.
     /// Discovered endpoints that conflict with the spec cause a warning instead of an error.
     pub fn read(&self, text: &str, origin: SpecOrigin) -> Result<RenderedSpec, Failure> {
+        // The leader has already authorized a part change.
+        self.read_as(text, origin, |_| matches!(origin, SpecOrigin::Part { .. }))
+    }
+
+    /// Like [`Self::read`], for a spec that `caller` submits for a preview.
+    pub fn read_preview(&self, text: &str, caller: &Caller) -> Result<RenderedSpec, Failure> {
+        let origin = SpecOrigin::Proposed(access::spec_permission(caller));
+        self.read_as(text, origin, |team| caller.is_member_of(team))
+    }
+
+    fn read_as(
+        &self,
+        text: &str,
+        origin: SpecOrigin,
+        is_member: impl Fn(&Team) -> bool,
+    ) -> Result<RenderedSpec, Failure> {
         let loaded = self
             .fleet
             .specs
@@ -97,8 +114,10 @@ impl Renderer {
             block_in_place(|| self.render_loaded(loaded, origin.permission(), &overrides))?;
         if origin.permission() == SpecPermission::Preview {
             rendered_spec.check_evaluated_files(current)?;
-            block_in_place(|| spec::check_guards(&rendered_spec.loaded, stored.as_deref()))
-                .map_err(Failure::InvalidSpec)?;
+            block_in_place(|| {
+                spec::check_guards(&rendered_spec.loaded, stored.as_deref(), is_member)
+            })
+            .map_err(Failure::InvalidSpec)?;
         }
         rendered_spec.enforces_tests =
             matches!(origin, SpecOrigin::Proposed(_) | SpecOrigin::Part { .. });

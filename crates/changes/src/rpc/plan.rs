@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use hafleet_acme::StoredCertificate;
 use hafleet_api::call::{RpcResult, caller};
 use hafleet_api::{access, v1};
-use hafleet_dataplane::{RenderedSpec, SpecOrigin};
+use hafleet_dataplane::RenderedSpec;
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::{AcmeDirectory, Challenge, SpecPermission};
@@ -27,10 +27,9 @@ pub async fn plan(
     changes: &Changes,
     request: Request<v1::PlanSpecRequest>,
 ) -> RpcResult<v1::PlanSpecResponse> {
-    let caller = caller(&request)?;
+    let caller = &caller(&request)?.clone();
     let permit = changes.permits.acquire_for_validation(caller).await?;
     let permission = access::spec_permission(caller);
-    let origin = SpecOrigin::Proposed(permission);
     let author = caller.identity.principal.to_string();
     let v1::PlanSpecRequest {
         spec,
@@ -64,7 +63,7 @@ pub async fn plan(
 
     // Rendering fails if a non-admin submits content that only an admin may submit. If `allow_unvalidated` is set, the
     // handler then returns only a comparison with the current spec, without the nodes' plans.
-    let rendered = changes.local.renderer.read(spec, origin);
+    let rendered = changes.local.renderer.read_preview(spec, caller);
     let mut rendered = match rendered.map_err(shift_lines) {
         Err(failure) if allow_unvalidated => {
             let plan = changes.unvalidated_plan(planned, failure, permit.as_ref());

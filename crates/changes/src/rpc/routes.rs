@@ -26,7 +26,7 @@ pub async fn get<A: Admin>(
     client: &InProcessClient<A>,
     request: Request<v1::GetRouteRequest>,
 ) -> RpcResult<v1::GetRouteResponse> {
-    let caller = caller(&request)?;
+    let caller = &caller(&request)?.clone();
     let permission = access::spec_permission(caller);
     audit_proposal(&request, &request.get_ref().spec);
     validate_node_id(&request.get_ref().node_id)?;
@@ -54,7 +54,7 @@ pub async fn get<A: Admin>(
             .files
             .resolve_proposal(&text, files, Some(&permit))
             .await?;
-        let spec = renderer.read(&resolved.text, SpecOrigin::Proposed(permission));
+        let spec = renderer.read_preview(&resolved.text, caller);
         (spec, resolved.line_shift)
     };
     let mut spec = spec.map_err(|failure| line_shift.remap_failure(failure))?;

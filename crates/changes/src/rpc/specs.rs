@@ -30,7 +30,7 @@ pub async fn check(
     changes: &Changes,
     request: Request<v1::CheckSpecRequest>,
 ) -> RpcResult<v1::CheckSpecResponse> {
-    let caller = caller(&request)?;
+    let caller = &caller(&request)?.clone();
     // A caller who may preview specs but not apply them needs a permit. Permits limit concurrent validations.
     let permit = changes.permits.acquire_for_validation(caller).await?;
     let origin = SpecOrigin::Proposed(access::spec_permission(caller));
@@ -54,7 +54,7 @@ pub async fn check(
     // Resolving rewrites the spec to refer to its files by digest, which can move lines. `line_shift` maps the line
     // numbers in diagnostics back to the text that the caller submitted.
     let line_shift = resolved.line_shift;
-    let rendered_spec = changes.local.renderer.read(&resolved.text, origin);
+    let rendered_spec = changes.local.renderer.read_preview(&resolved.text, caller);
     let mut rendered_spec = rendered_spec.map_err(|failure| line_shift.remap_failure(failure))?;
     rendered_spec.enforces_tests = !without_tests;
 
@@ -98,8 +98,7 @@ pub async fn render(
     changes: &Changes,
     request: Request<v1::RenderSpecRequest>,
 ) -> RpcResult<v1::RenderSpecResponse> {
-    let caller = caller(&request)?;
-    let permission = access::spec_permission(caller);
+    let caller = &caller(&request)?.clone();
     audit_proposal(&request, &request.get_ref().spec);
     validate_node_id(&request.get_ref().node_id)?;
     let permit = changes.permits.acquire_for_validation(caller).await?;
@@ -118,7 +117,7 @@ pub async fn render(
             changes
                 .local
                 .renderer
-                .read(&resolved.text, SpecOrigin::Proposed(permission))
+                .read_preview(&resolved.text, caller)
                 .map_err(|failure| resolved.line_shift.remap_failure(failure))?
         }
     };

@@ -3,20 +3,27 @@
 //!
 //! A dry run shows response headers to the caller, and a raw rule may fill those with node data. Any other rule could
 //! be the *guard* that keeps requests away from that rule, so a spec that reads node data must keep all of them.
+//!
+//! A raw rule may also copy node data into the request, where a later redirect or route could reveal it. Only a
+//! frontend has such generated rules after its raw rules, so that frontend cannot change at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_haproxy_text::{FileKind, named_files, named_variables};
 
 use super::{REMEDY, changed_files};
-use crate::spec::{Diagnostic, Diagnostics, Frontend, LoadedSpec, Mode, Spec};
+use crate::spec::{Diagnostic, Diagnostics, Frontend, LoadedSpec, Mode, Spec, Team};
 
 /// Checks that a non-admin's spec keeps the guards of the `current` spec. [`check_proposal`](super::check_proposal) has
-/// already rejected new raw configuration.
+/// already rejected new raw configuration. `is_member` returns whether the caller belongs to a team of `current`.
 ///
 /// # Errors
 /// If `loaded` reads node data, reports each change that could disable or bypass a guard.
-pub fn check_guards(loaded: &LoadedSpec, current: Option<&LoadedSpec>) -> Result<(), Diagnostics> {
+pub fn check_guards(
+    loaded: &LoadedSpec,
+    current: Option<&LoadedSpec>,
+    is_member: impl Fn(&Team) -> bool,
+) -> Result<(), Diagnostics> {
     let spec = &loaded.spec;
     let sections = raw_sections(spec);
     let reads_any = |section: &RawSection<'_>| reads_node_data(spec, section.texts);
@@ -28,11 +35,12 @@ pub fn check_guards(loaded: &LoadedSpec, current: Option<&LoadedSpec>) -> Result
     let changes = changed_sections(&sections, &current.spec)
         .into_iter()
         .chain(changed_lists(spec, &sections, &current.spec))
-        .chain(changed_frontends(loaded, current));
+        .chain(changed_frontends(loaded, current))
+        .chain(changed_teams(spec, &current.spec, is_member));
     let errors = changes.map(|(path, change)| {
         let message = format!(
             "{change}. Raw configuration reads variables or files on the nodes, so a change that \
-             could bypass its rules requires permission to apply specs: {REMEDY}"
+             could reveal them requires permission to apply specs: {REMEDY}"
         );
         loaded.locate(Diagnostic::new(path, message))
     });
@@ -94,6 +102,12 @@ fn reads_node_data(spec: &Spec, texts: &[String]) -> bool {
     })
 }
 
+/// Returns whether the raw rules of `frontend` can copy node data into a request. Any other section may have stored node
+/// data in a process-wide variable.
+fn handles_node_data(spec: &Spec, frontend: &Frontend) -> bool {
+    reads_node_data(spec, &frontend.raw) || frontend.raw.iter().any(|text| text.contains("proc."))
+}
+
 /// Returns the names of the maps and ACL lists in `text`.
 fn lists(text: &str) -> impl Iterator<Item = &str> {
     let files = named_files(text).into_iter();
@@ -137,8 +151,8 @@ fn changed_lists(spec: &Spec, sections: &RawSections<'_>, current: &Spec) -> Vec
         .collect()
 }
 
-/// Finds new or changed frontends that can select a backend that reads node data. Such a frontend is the backend's
-/// guard. Teams' parts are ignored, because they can select only their own backends.
+/// Finds new or changed frontends that handle node data, or that guard a backend that reads it. Teams' parts are left to
+/// [`changed_teams`], because they can select only their own backends.
 fn changed_frontends(loaded: &LoadedSpec, current: &LoadedSpec) -> Vec<Change> {
     let spec = &loaded.spec;
     let backends = spec.backends.iter();
@@ -158,12 +172,38 @@ fn changed_frontends(loaded: &LoadedSpec, current: &LoadedSpec) -> Vec<Change> {
         selected.any(|name| guarded.contains(name.as_str())) || (selects_any && !guarded.is_empty())
     };
     let stored = &current.own_spec().frontends;
-    let change =
-        "this frontend differs from the current spec, and can select a backend with raw lines";
+    let change = "this frontend differs from the current spec, and has raw lines or can select a \
+        backend with raw lines";
     let frontends = loaded.own_spec().frontends.iter().enumerate();
     frontends
-        .filter(|(_, frontend)| can_select_guarded(frontend) && !stored.contains(frontend))
+        .filter(|(_, frontend)| handles_node_data(spec, frontend) || can_select_guarded(frontend))
+        .filter(|(_, frontend)| !stored.contains(frontend))
         .map(|(index, _)| (format!("frontends[{index}]"), change.to_owned()))
+        .collect()
+}
+
+/// Finds changed grants and parts on the frontends that handle node data. Members may change their team's parts, because
+/// the team's servers receive the requests anyway.
+fn changed_teams(spec: &Spec, current: &Spec, is_member: impl Fn(&Team) -> bool) -> Vec<Change> {
+    let frontends = spec.frontends.iter();
+    let frontends = frontends.filter(|frontend| handles_node_data(spec, frontend));
+    let frontends: BTreeSet<_> = frontends.map(|frontend| &frontend.name).collect();
+    let part_digests = |spec: &Spec, team: &Team| -> Vec<_> {
+        let parts = spec.parts.iter().filter(|(id, _)| id.team() == team.name);
+        parts.map(|(_, record)| record.sha256).collect()
+    };
+    let is_allowed = |team: &Team| {
+        current.team(&team.name).is_some_and(|stored| {
+            (&stored.frontend, &stored.hosts) == (&team.frontend, &team.hosts)
+                && (part_digests(spec, team) == part_digests(current, team) || is_member(stored))
+        })
+    };
+    let change = "this team uses a frontend with raw lines, and its grant differs from the current \
+        spec, or its parts differ and you are not a member";
+    let teams = spec.teams.iter().enumerate();
+    teams
+        .filter(|(_, team)| frontends.contains(&team.frontend) && !is_allowed(team))
+        .map(|(index, _)| (format!("teams[{index}]"), change.to_owned()))
         .collect()
 }
 
@@ -196,11 +236,18 @@ raw: |
         assert!(stored.contains(from), "{from}");
         let [stored, proposed] =
             [stored, &stored.replace(from, to)].map(|text| load(text).unwrap());
-        let Err(errors) = check_guards(&proposed, Some(&stored)) else {
+        let Err(errors) = check_guards(&proposed, Some(&stored), |_| true) else {
             return Vec::new();
         };
         assert!(admin_only_content(&errors).is_some(), "{errors}");
         errors.0.into_iter().map(|error| error.path).collect()
+    }
+
+    fn load_with_part(text: &str) -> LoadedSpec {
+        let part = "version: 1\npart: shop/a\nbackends: [{name: shop.a}]\n\
+                    routes: [{host: shop.example.com, backend: shop.a}]\n";
+        let part = Arc::new(load_part(part).unwrap());
+        load(text).unwrap().with_parts([part]).unwrap()
     }
 
     #[test]
@@ -262,6 +309,39 @@ raw: |
     }
 
     #[test]
+    fn frontend_that_copies_node_data_into_requests_cannot_change() {
+        let redirect = "name: db, redirects: [{path_prefix: /a, replace_prefix: /b}],";
+        let route = "name: db, routes: [{headers: {key: guess}, backend: app}],";
+        for (sample, expected) in [
+            ("env(KEY)", &["frontends[2]"][..]),
+            ("var(proc.key)", &["frontends[2]"]),
+            ("src", &[]),
+        ] {
+            let rule = format!("http-request set-query key=%[{sample}]");
+            let stored = SPEC.replace("option dontlognull", &rule);
+            for change in [redirect, route] {
+                assert_eq!(error_paths(&stored, ("name: db,", change)), expected);
+            }
+            assert_eq!(error_paths(&stored, ("port: 81", "port: 8081")), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn only_members_add_rules_to_a_frontend_with_node_data() {
+        let text = SPEC.replace("option httplog", "http-request set-query %[env(KEY)]");
+        for change in [
+            ("name: shop", "name: new"),
+            ("[shop.", "['*.example.com', shop."),
+        ] {
+            assert_eq!(error_paths(&text, change), ["teams[0]"], "{change:?}");
+        }
+        let (stored, proposed) = (load(&text).unwrap(), load_with_part(&text));
+        check_guards(&proposed, Some(&stored), |_| false).unwrap_err();
+        check_guards(&proposed, Some(&stored), |team| team.name == "shop").unwrap();
+        check_guards(&proposed, Some(&proposed), |_| false).unwrap();
+    }
+
+    #[test]
     fn unrelated_changes_and_parts_are_allowed() {
         for change in [
             ("port: 81", "port: 8081"),
@@ -270,12 +350,8 @@ raw: |
         ] {
             assert_eq!(error_paths(SPEC, change), [""; 0], "{change:?}");
         }
-        let part = "version: 1\npart: shop/a\nbackends: [{name: shop.a}]\n\
-                    routes: [{host: shop.example.com, backend: shop.a}]\n";
-        let part = Arc::new(load_part(part).unwrap());
-        let stored = load(SPEC).unwrap();
-        let with_part = load(SPEC).unwrap().with_parts([part]).unwrap();
-        check_guards(&with_part, Some(&stored)).unwrap();
-        check_guards(&stored, Some(&with_part)).unwrap();
+        let (stored, with_part) = (load(SPEC).unwrap(), load_with_part(SPEC));
+        check_guards(&with_part, Some(&stored), |_| false).unwrap();
+        check_guards(&stored, Some(&with_part), |_| false).unwrap();
     }
 }
