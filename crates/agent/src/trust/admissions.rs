@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use hafleet_api::convert::{timestamp_at, timestamp_order};
 use hafleet_api::v1::Admission;
 use hafleet_cluster::{Cluster, View};
 use hafleet_identity::{CertificateDetails, Holder, Principal};
-use hafleet_kit::file;
 use hafleet_model::{Digest, NodeId};
 use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use jiff::Timestamp;
-use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use super::record_file::RecordFile;
 
 pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 
@@ -28,48 +28,24 @@ pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 const MAX_ADMISSIONS: usize = 20_000;
 pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Admissions keyed by `[holder, role, admitted_by]`. A holder is written as `person/NAME` (a user) or `node/NAME`.
-/// The role is empty if the holder is a node.
-type Entries = BTreeMap<[String; 3], Admission>;
-
 /// This node's copy of the record. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Admissions {
-    path: Arc<Path>,
-    state: Arc<Mutex<State>>,
-}
-
-#[derive(Default)]
-struct State {
-    entries: Entries,
-    /// The digest of the record's file, which this node gossips. `None` if the file is missing or unreadable.
-    file_digest: Option<Digest>,
+    file: Arc<RecordFile<Vec<Admission>>>,
 }
 
 impl Admissions {
     /// Loads the record from `data_dir`. A damaged file is logged and ignored, since the peers have copies.
     pub(crate) fn open(data_dir: &Path) -> Self {
-        let path: PathBuf = data_dir.join("admissions.json");
-        let stored = std::fs::read(&path).and_then(|bytes| {
-            let admissions: Vec<Admission> = serde_json::from_slice(&bytes)?;
-            Ok(State {
-                entries: merged(Entries::new(), admissions),
-                file_digest: Some(Digest::of(&bytes)),
-            })
-        });
-        if let Err(error) = &stored
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(%error, "{}: cannot read the record of admissions", path.display());
-        }
+        let file = RecordFile::open(data_dir.join("admissions.json"), Vec::new);
+        file.update(|stored| merged(stored, &[]));
         Self {
-            path: path.into(),
-            state: Arc::new(Mutex::new(stored.unwrap_or_default())),
+            file: Arc::new(file),
         }
     }
 
     pub(crate) fn list(&self) -> Vec<Admission> {
-        self.state.lock().entries.values().cloned().collect()
+        self.file.get().to_vec()
     }
 
     /// Saves an admission for `certificate`, which `admitted_by` authorized, and gossips the record's new digest.
@@ -84,7 +60,7 @@ impl Admissions {
             return Ok(());
         };
         let to_protobuf = |time: Timestamp| Some(timestamp_at(time));
-        self.merge(vec![Admission {
+        let added = [Admission {
             holder: Holder::from(&identity.principal).to_path(),
             role: match &identity.principal {
                 Principal::User { role, .. } => role.to_string(),
@@ -99,7 +75,8 @@ impl Admissions {
                 None
             },
             ..Admission::default()
-        }])?;
+        }];
+        self.file.commit(|stored| merged(stored, &added))?;
         self.announce(cluster);
         Ok(())
     }
@@ -111,26 +88,18 @@ impl Admissions {
     ) -> Result<(), String> {
         let response = tokio::time::timeout(FETCH_TIMEOUT, Peer::admissions(cluster, node)).await;
         let response = response.map_err(|_| format!("{node}: timed out"))??;
-        self.merge(response)
-            .map_err(|error| format!("{}: {error}", self.path.display()))
+        self.merge(&response)
+            .map_err(|error| format!("{}: {error}", self.file.path().display()))
     }
 
-    fn merge(&self, admissions: Vec<Admission>) -> io::Result<()> {
-        let mut state = self.state.lock();
-        let entries = merged(state.entries.clone(), admissions);
-        if entries != state.entries {
-            let bytes = serde_json::to_vec(&entries.values().collect::<Vec<_>>())?;
-            file::write(&self.path, &bytes, file::PRIVATE)?;
-            *state = State {
-                entries,
-                file_digest: Some(Digest::of(&bytes)),
-            };
-        }
-        Ok(())
+    fn merge(&self, admissions: &[Admission]) -> io::Result<()> {
+        self.file.update(|stored| merged(stored, admissions));
+        self.file.save()
     }
 
+    /// Returns the digest that this node gossips.
     fn digest(&self) -> Option<Digest> {
-        self.state.lock().file_digest
+        self.file.file_digest()
     }
 
     fn announce(&self, cluster: &Cluster) {
@@ -139,14 +108,19 @@ impl Admissions {
     }
 }
 
-/// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
-fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
+/// Admissions keyed by `[holder, role, admitted_by]`. A holder is written as `person/NAME` (a user) or `node/NAME`.
+/// The role is empty if the holder is a node.
+type Entries = BTreeMap<[String; 3], Admission>;
+
+/// Returns the union of two lists. The result does not depend on the order of the admissions, so all nodes converge.
+fn merged(stored: &[Admission], added: &[Admission]) -> Vec<Admission> {
+    let mut entries = Entries::new();
     // Admissions with the same key become one entry, which keeps the latest of each timestamp. Revocations are not
     // considered here. An entry may therefore overstate the holder's access, but never understates it.
     let latest = |a: Option<pbjson_types::Timestamp>, b| {
         std::cmp::max_by_key(a, b, |at| timestamp_order(*at))
     };
-    for admission in admissions {
+    for admission in stored.iter().chain(added) {
         let is_well_formed = Holder::from_path(&admission.holder).is_some()
             && Holder::from_path(&admission.admitted_by).is_some();
         if !is_well_formed {
@@ -166,7 +140,7 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
         };
     }
     evict_excess(&mut entries);
-    entries
+    entries.into_values().collect()
 }
 
 fn evict_excess(entries: &mut Entries) {
@@ -269,10 +243,9 @@ mod tests {
     fn merged_entry_has_no_expiry_if_one_certificate_is_renewable() {
         let renewable = admission("person/eve", 1_000, None);
         let temporary = admission("person/eve", 2_000, Some(3_000));
-        let forward = merged(Entries::new(), vec![renewable.clone(), temporary.clone()]);
-        assert_eq!(forward, merged(Entries::new(), vec![temporary, renewable]));
-        let entries: Vec<_> = forward.into_values().collect();
-        assert_eq!(entries, [admission("person/eve", 2_000, None)]);
+        let forward = merged(&[], &[renewable.clone(), temporary.clone()]);
+        assert_eq!(forward, merged(&[temporary], &[renewable]));
+        assert_eq!(forward, [admission("person/eve", 2_000, None)]);
     }
 
     #[test]
@@ -281,9 +254,11 @@ mod tests {
         // the oldest node, n1, is evicted instead.
         let nodes = (1..=MAX_ADMISSIONS).zip(1..);
         let nodes = nodes.map(|(number, at)| admission(&format!("node/n{number}"), at, None));
-        let all = nodes.chain([admission("person/eve", 0, None)]).collect();
-        let entries = merged(Entries::new(), all);
-        let has = |holder: &str| entries.values().any(|entry| entry.holder == holder);
+        let entries = merged(
+            &nodes.collect::<Vec<_>>(),
+            &[admission("person/eve", 0, None)],
+        );
+        let has = |holder: &str| entries.iter().any(|entry| entry.holder == holder);
         assert!(has("person/eve") && has("node/n2") && !has("node/n1"));
     }
 
@@ -292,7 +267,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let original = Admissions::open(directory.path());
         original
-            .merge(vec![admission("person/eve", 1_500, None)])
+            .merge(&[admission("person/eve", 1_500, None)])
             .unwrap();
         let reopened = Admissions::open(directory.path());
         assert_eq!(

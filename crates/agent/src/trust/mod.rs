@@ -7,6 +7,7 @@
 //! - [`sign_in`]: issues temporary certificates to users and CI jobs that present an OpenID Connect token.
 //! - [`admissions`]: records which users and nodes were issued certificates.
 //! - [`user_certificates`]: records individual user certificates, including sessions.
+//! - [`record_file`]: stores each of these two records.
 //! - [`access`]: derives from both records who has access.
 //! - [`rpc`] and [`users`]: the RPC handlers.
 //! - [`security`]: the checks that `hafleet check security` runs on this node.
@@ -17,6 +18,7 @@ pub(crate) mod intermediate_ca;
 pub(crate) mod join_listener;
 pub(crate) mod joins;
 pub(crate) mod node_certificate;
+mod record_file;
 pub(crate) mod renewal;
 pub(crate) mod revocations;
 pub(crate) mod rpc;

@@ -7,7 +7,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,14 +15,13 @@ use hafleet_api::convert::timestamp_at;
 use hafleet_api::v1::{UserCertificate, UserCertificateRecord};
 use hafleet_cluster::Cluster;
 use hafleet_identity::{Credentials, Signer};
-use hafleet_kit::file;
 use hafleet_model::NodeId;
 use hafleet_model::spec::SignInProvider;
 use hafleet_state::{Activation, Fleet, Outcome, Peer, Reconcile, Schedule, SpecCache};
 use jiff::Timestamp;
-use parking_lot::Mutex;
 
 use super::admissions::FETCH_TIMEOUT;
+use super::record_file::RecordFile;
 
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(10_000);
 
@@ -34,39 +32,25 @@ const COPIED_PEERS: usize = 2;
 /// This node's record. Clones share it.
 #[derive(Clone)]
 pub(crate) struct UserCertificates {
-    path: Arc<Path>,
+    file: Arc<RecordFile<UserCertificateRecord>>,
     credentials: Arc<Credentials>,
-    state: Arc<Mutex<State>>,
-    /// Held by the one caller that writes the file.
-    writer: Arc<Mutex<()>>,
-}
-
-struct State {
-    record: UserCertificateRecord,
-    is_saved: bool,
 }
 
 impl UserCertificates {
     /// Loads the record from `data_dir`. Call this at startup, while `specs` has the spec of the agent's last run.
     pub(crate) fn open(data_dir: &Path, credentials: Arc<Credentials>, specs: &SpecCache) -> Self {
-        let path: PathBuf = data_dir.join("user-certificates.json");
+        let path = data_dir.join("user-certificates.json");
         let providers = || specs.newest().map(|newest| newest.spec.sign_in.clone());
-        let state = State {
-            record: load(&path, providers, Timestamp::now()),
-            is_saved: false,
-        };
         Self {
-            path: path.into(),
+            file: Arc::new(load(path, providers, Timestamp::now())),
             credentials,
-            state: Arc::new(Mutex::new(state)),
-            writer: Arc::default(),
         }
     }
 
     /// Returns the record, including the certificates from recent handshakes.
     pub(crate) fn snapshot(&self) -> UserCertificateRecord {
         self.add(self.credentials.take_presented_certificates());
-        self.state.lock().record.clone()
+        UserCertificateRecord::clone(&self.file.get())
     }
 
     /// Records a certificate that this node has just signed. Ignores node certificates.
@@ -93,58 +77,28 @@ impl UserCertificates {
     }
 
     fn merge(&self, other: UserCertificateRecord) {
-        let mut state = self.state.lock();
-        let record = merged(state.record.clone(), other, Timestamp::now());
-        if record != state.record {
-            *state = State {
-                record,
-                is_saved: false,
-            };
-            drop(state);
+        let change =
+            |record: &UserCertificateRecord| merged(record.clone(), other, Timestamp::now());
+        if self.file.update(change) {
             // A full disk must not lock users out. `UserCertificatesLoop` retries the write and reports the error.
-            let _ = self.save();
+            let _ = self.file.save();
         }
-    }
-
-    /// Writes the record if it has changed. If another caller is writing, leaves the change to that caller.
-    ///
-    /// No thread waits for a lock during the write, because a hung disk would then block the agent's worker threads.
-    fn save(&self) -> io::Result<()> {
-        match self.writer.try_lock() {
-            Some(_writer) => write_changes(&self.state, &self.path),
-            None => Ok(()),
-        }
-    }
-}
-
-/// Writes the record until the file is up to date. Releases `state` during each write.
-fn write_changes(state: &Mutex<State>, path: &Path) -> io::Result<()> {
-    loop {
-        let mut current = state.lock();
-        if current.is_saved {
-            return Ok(());
-        }
-        let bytes = serde_json::to_vec(&current.record)?;
-        current.is_saved = true;
-        drop(current);
-        file::write(path, &bytes, file::PRIVATE).inspect_err(|_| state.lock().is_saved = false)?;
     }
 }
 
 /// Reads the record. Without a readable file, sessions from earlier runs are unknown, for example after an upgrade from
 /// 0.4.0. The new record is then marked as incomplete until those sessions have expired.
 fn load(
-    path: &Path,
+    path: PathBuf,
     providers: impl FnOnce() -> Option<Vec<SignInProvider>>,
     now: Timestamp,
-) -> UserCertificateRecord {
-    let stored = std::fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    stored.unwrap_or_else(|error: io::Error| {
-        if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(%error, "{}: cannot read the record of user certificates", path.display());
-        }
+) -> RecordFile<UserCertificateRecord> {
+    RecordFile::open(path, || {
         let providers = providers().unwrap_or_default();
-        let lifetime = providers.iter().map(SignInProvider::certificate_lifetime).max();
+        let lifetime = providers
+            .iter()
+            .map(SignInProvider::certificate_lifetime)
+            .max();
         let expiry = lifetime.and_then(|lifetime| now.checked_add(lifetime).ok());
         UserCertificateRecord {
             certificates: Vec::new(),
@@ -281,7 +235,7 @@ impl Reconcile for UserCertificatesLoop {
         });
         certificates.add(owners);
         certificates.add(certificates.credentials.take_presented_certificates());
-        let saved = certificates.save();
+        let saved = certificates.file.save();
 
         let mut peers = fleet.live_peers();
         peers.sort_by_key(|peer| (*peer < fleet.node, peer.clone()));
@@ -290,7 +244,9 @@ impl Reconcile for UserCertificatesLoop {
         join_all(peers.map(|peer| certificates.fetch_and_merge(&fleet.cluster, peer))).await;
         match saved {
             Ok(()) => Outcome::Done,
-            Err(error) => Outcome::Failed(format!("{}: {error}", certificates.path.display())),
+            Err(error) => {
+                Outcome::Failed(format!("{}: {error}", certificates.file.path().display()))
+            }
         }
     }
 }
@@ -298,6 +254,8 @@ impl Reconcile for UserCertificatesLoop {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use hafleet_kit::file;
 
     use super::*;
 
@@ -383,19 +341,17 @@ sign_in: [{name: ci, issuer: 'https://ci.example.com', audience: shop, rules: [{
         let providers = hafleet_model::spec::load(text).unwrap().spec.sign_in;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("record.json");
-        let load_with =
-            |providers: &[SignInProvider]| load(&path, || Some(providers.to_vec()), now());
+        let load_with = |providers: &[SignInProvider]| {
+            load(path.clone(), || Some(providers.to_vec()), now()).get()
+        };
         assert_eq!(load_with(&[]).incomplete_until, None);
         assert_eq!(seconds(load_with(&providers).incomplete_until), NOW + 3600);
         file::write(&path, b"{", file::PRIVATE).unwrap();
         assert_eq!(seconds(load_with(&providers).incomplete_until), NOW + 3600);
 
-        let state = Mutex::new(State {
-            record: record_of([session("ci", 1)]),
-            is_saved: false,
-        });
-        assert!(write_changes(&state, &directory.path().join("missing/file")).is_err());
-        write_changes(&state, &path).unwrap();
-        assert_eq!(load_with(&providers), state.lock().record);
+        let record = load(path.clone(), || None, now());
+        record.update(|_| record_of([session("ci", 1)]));
+        record.save().unwrap();
+        assert_eq!(load_with(&providers), record.get());
     }
 }
