@@ -16,7 +16,7 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{python, repository_root};
 use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::terminal::Terminal;
-use hafleet_tests::{CliClient, Fleet, wait_for};
+use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 use serde_json::Value;
 
 use crate::{ANSWER_NO, CHECK_CRITICAL, EXIT_INVALID, EXIT_REFUSED};
@@ -413,6 +413,71 @@ fn public_listener_requires_a_token_or_certificate() {
         .run_command(insecure.command())
         .expect_code(EXIT_INVALID);
     assert!(output.stderr.contains("is not loopback"), "{output}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn token_owner_is_listed_as_revoked_exactly_without_access() {
+    // Each node has its own certificate file, and only that of node 2 will exist.
+    let section = "scope = \"node\"\ntokens = [{ file = \"{pki}/token\", certificate = \"{pki}/{address}/cert.pem\" }]";
+    let fleet = start_fleet(2, section);
+    fleet.create_intermediate_ca();
+    let (ada, root_ca) = (fleet.client_for(1), fleet.ca().directory());
+    let authority = ["--authority", path_str(&root_ca)];
+    let issue = |directory: &str, options: &[&str]| {
+        let out = root_ca.with_file_name(directory);
+        let command = ["pki", "issue", "--person", "bob", "--out", path_str(&out)];
+        ada.run(&[&command[..], options].concat()).expect_code(0);
+        out.join("cert.pem")
+    };
+    let revoke = |certificate: &Path| {
+        let command = [
+            "pki",
+            "revoke",
+            "--publish",
+            "--certificate",
+            path_str(certificate),
+        ];
+        ada.run(&[&command[..], &authority].concat()).expect_code(0);
+    };
+    let assert_access = |has_access: bool| {
+        let header = format!("Authorization: Bearer {TOKEN}");
+        let url = format!("{LOCAL_URL}/getBackends");
+        wait_until("the token has the expected access", FLEET_TIMEOUT, || {
+            let status = curl(&fleet, 2, &["-H", &header, &url]).status;
+            matches!(status, 401 | 403) != has_access
+        });
+        for number in fleet.node_numbers() {
+            let list = fleet
+                .client_for(number)
+                .run(&["pki", "list", "--output", "json"]);
+            let mut entries = list.json::<v1::ListAdmissionsResponse>().admissions;
+            entries.retain(|entry| entry.holder == "person/bob");
+            let is_correct = entries.iter().all(|entry| entry.revoked != has_access);
+            assert!(is_correct && !entries.is_empty(), "n{number}: {list}");
+        }
+    };
+
+    // `bob` keeps only a token whose certificate has expired.
+    let directory = fleet.node(2).address().to_string();
+    let token_certificate = issue(&directory, &["--valid-for", "1s"]);
+    wait_until("the certificate expires", FLEET_TIMEOUT, || {
+        let mut check = Command::new("openssl");
+        check
+            .args(["x509", "-checkend", "0", "-noout", "-in"])
+            .arg(&token_certificate);
+        ada.run_command(check).stdout.contains("will expire")
+    });
+    revoke(&issue("bob", &[]));
+    assert_access(true);
+
+    let token_file = root_ca.with_file_name("token");
+    let moved_file = root_ca.with_file_name("moved");
+    fs::rename(&token_file, &moved_file).unwrap();
+    assert_access(false);
+    fs::rename(&moved_file, &token_file).unwrap();
+    revoke(&token_certificate);
+    assert_access(false);
 }
 
 #[test]

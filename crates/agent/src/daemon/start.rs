@@ -443,10 +443,7 @@ fn spawn_trust_loops(tasks: &mut Tasks, trust: &TrustApi) {
     tasks.spawn_loop(renewal, renewal::SCHEDULE);
     let admissions = AdmissionsLoop::new(trust.enrollment.admissions.clone(), cluster.clone());
     tasks.spawn_loop(admissions, admissions::SCHEDULE);
-    let lb_agent = trust.enrollment.ca_provider.config.lb_agent.iter();
-    let token_owner_files = lb_agent.flat_map(|settings| settings.certificate_files().cloned());
     let certificates = UserCertificatesLoop {
-        token_owner_files: token_owner_files.collect(),
         certificates: trust.enrollment.user_certificates.clone(),
         fleet: trust.fleet.clone(),
     };

@@ -216,8 +216,6 @@ fn interleave<K: Ord>(
 pub(crate) struct UserCertificatesLoop {
     pub(crate) certificates: UserCertificates,
     pub(crate) fleet: Fleet,
-    /// The certificates of the lb-agent API's users, which appear in no TLS handshake.
-    pub(crate) token_owner_files: Vec<PathBuf>,
 }
 
 impl Reconcile for UserCertificatesLoop {
@@ -227,13 +225,7 @@ impl Reconcile for UserCertificatesLoop {
         let Self {
             certificates,
             fleet,
-            token_owner_files,
         } = &*self;
-        let owners = token_owner_files.iter().filter_map(|file| {
-            let pem = std::fs::read_to_string(file).ok()?;
-            certificates.credentials.user_certificate(&pem)
-        });
-        certificates.add(owners);
         certificates.add(certificates.credentials.take_presented_certificates());
         let saved = certificates.file.save();
 

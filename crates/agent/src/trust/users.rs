@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use hafleet_api::call::{RpcResult, audit_context, caller, required};
 use hafleet_api::convert::timestamp_at;
 use hafleet_api::{Failure, v1};
@@ -12,11 +12,14 @@ use hafleet_identity::{
     Holder, IntermediateCa, IssueRequest, Principal, RevokeRequest, Role, UserName,
     wait_for_next_cutoff,
 };
-use hafleet_model::with_causes;
+use hafleet_kit::block_in_place;
+use hafleet_model::{NodeId, with_causes};
+use hafleet_state::Peer;
 use jiff::Timestamp;
 use tonic::{Request, Response};
 
 use super::access::AccessCheck;
+use super::admissions::FETCH_TIMEOUT;
 use super::rpc::{TrustApi, publish_and_count_sessions};
 use super::user_certificates::{seconds, to_message};
 
@@ -126,19 +129,20 @@ pub(crate) async fn list_admissions(
     let fetches = live_peers
         .iter()
         .map(|node| admission_store.fetch_and_merge(&trust.fleet.cluster, node));
-    let (results, (certificates, mut missing)) =
-        join(join_all(fetches), trust.collect_user_certificates()).await;
+    let (results, (certificates, mut missing), (mut owners, owner_errors)) = join3(
+        join_all(fetches),
+        trust.collect_user_certificates(),
+        trust.collect_token_owners(),
+    )
+    .await;
     missing.extend(results.into_iter().filter_map(Result::err));
+    missing.extend(owner_errors);
 
     let check = AccessCheck::new(trust.revocations.credentials());
     let ca = trust.enrollment.ca_provider.current();
     let ca_replaced_at = ca.and_then(|ca| check.replacement_time(ca.details()));
-    let mut with_key_owners = certificates.clone();
-    match trust.access_key_certificates() {
-        Ok(owners) => with_key_owners.extend(owners),
-        Err(error) => missing.extend([format!("access keys: {error}")]),
-    }
-    let admissions = check.annotate(admission_store.list(), &with_key_owners, ca_replaced_at);
+    owners.extend_from_slice(&certificates);
+    let admissions = check.annotate(admission_store.list(), &owners, ca_replaced_at);
     let record = || trust.enrollment.user_certificates.snapshot();
     let mut sessions = certificates;
     sessions.retain(|certificate| check.is_active_session(certificate));
@@ -149,6 +153,7 @@ pub(crate) async fn list_admissions(
         sessions,
         lists_sessions: true,
         user_certificates: request.get_ref().user_certificates.then(record),
+        token_owners: Vec::new(),
     }))
 }
 
@@ -159,28 +164,56 @@ pub(crate) async fn fetch_admissions(
 ) -> RpcResult<v1::ListAdmissionsResponse> {
     let enrollment = &trust.enrollment;
     let mut response = v1::ListAdmissionsResponse::default();
-    match request.get_ref().user_certificates {
-        true => response.user_certificates = Some(enrollment.user_certificates.snapshot()),
-        false => response.admissions = enrollment.admissions.list(),
+    let request = request.get_ref();
+    if request.user_certificates {
+        response.user_certificates = Some(enrollment.user_certificates.snapshot());
+    } else if request.token_owners {
+        response.token_owners = trust.lb_agent_token_owners();
+    } else {
+        response.admissions = enrollment.admissions.list();
     }
     Ok(Response::new(response))
 }
 
 impl TrustApi {
-    /// Returns the certificates of the stored ELB access keys. They are not recorded, because they have no private key
-    /// and stop giving access when their access key is removed.
-    fn access_key_certificates(&self) -> Result<Vec<v1::UserCertificate>, Failure> {
-        let credentials = self.revocations.credentials();
-        let secrets = self.fleet.secrets.decrypt_newest()?;
-        let certificates = secrets.access_keys().values().filter_map(|key| {
-            let mut entry = to_message(credentials.user_certificate(&key.certificate)?);
-            // An access key outlives its certificate, unless the certificate is temporary.
-            if !entry.temporary && credentials.verify_token_owner(&key.certificate).is_ok() {
-                entry.expires_at = Some(timestamp_at(Timestamp::MAX));
+    /// Returns the certificates of the ELB access keys and of the live nodes' lb-agent tokens, and the reasons why others
+    /// may exist. These certificates are not recorded, because they stop giving access when their token is removed.
+    async fn collect_token_owners(&self) -> (Vec<v1::UserCertificate>, Vec<String>) {
+        let fetch = |node: NodeId| async move {
+            let fetch = Peer::token_owners(&self.fleet.cluster, &node);
+            let response = tokio::time::timeout(FETCH_TIMEOUT, fetch).await;
+            response.map_err(|_| format!("{node}: timed out"))?
+        };
+        let mut owners = self.lb_agent_token_owners();
+        let mut errors = self.fleet.query_peers(fetch, &mut owners).await;
+        match self.fleet.secrets.decrypt_newest() {
+            Ok(secrets) => {
+                let keys = secrets.access_keys().values();
+                owners.extend(keys.filter_map(|key| self.token_owner(&key.certificate)));
             }
-            Some(entry)
-        });
-        Ok(certificates.collect())
+            Err(error) => errors.push(format!("access keys: {error}")),
+        }
+        (owners, errors)
+    }
+
+    fn lb_agent_token_owners(&self) -> Vec<v1::UserCertificate> {
+        let Some(settings) = &self.enrollment.ca_provider.config.lb_agent else {
+            return Vec::new();
+        };
+        let certificates = block_in_place(|| settings.read_owner_certificates());
+        let owners = certificates.iter().filter_map(|pem| self.token_owner(pem));
+        owners.collect()
+    }
+
+    /// Describes the certificate of a token or access key, with the end of the token's access as its expiry.
+    fn token_owner(&self, pem: &str) -> Option<v1::UserCertificate> {
+        let credentials = self.revocations.credentials();
+        let mut entry = to_message(credentials.user_certificate(pem)?);
+        // A token outlives its certificate, unless the certificate is temporary.
+        if !entry.temporary && credentials.verify_token_owner(pem).is_ok() {
+            entry.expires_at = Some(timestamp_at(Timestamp::MAX));
+        }
+        Some(entry)
     }
 
     async fn require_intermediate_ca(&self) -> Result<IntermediateCa, Failure> {

@@ -116,10 +116,16 @@ impl Settings {
         }
     }
 
-    /// Returns the certificate files of the users on whose behalf callers act.
-    pub fn certificate_files(&self) -> impl Iterator<Item = &PathBuf> {
-        let of_tokens = self.tokens.iter().map(|token| &token.certificate);
-        of_tokens.chain(&self.certificate)
+    /// Reads the PEM certificates of the users on whose behalf callers act. Omits tokens whose files are unusable.
+    pub fn read_owner_certificates(&self) -> Vec<String> {
+        let tokens = self.tokens.iter();
+        let tokens = tokens.filter(|token| read_token(&token.file).is_ok());
+        let files = tokens
+            .map(|token| &token.certificate)
+            .chain(&self.certificate);
+        files
+            .filter_map(|file| std::fs::read_to_string(file).ok())
+            .collect()
     }
 
     /// Checks the configured files and returns `(token errors, certificate errors)`. Certificate errors are separate
@@ -127,8 +133,9 @@ impl Settings {
     pub fn check_files(&self, credentials: &Credentials) -> (Vec<String>, Vec<String>) {
         let tokens = self.tokens.iter().map(|token| &token.file);
         let unreadable = tokens.filter_map(|file| read_token(file).err());
-        let invalid = self
-            .certificate_files()
+        let certificates = self.tokens.iter().map(|token| &token.certificate);
+        let invalid = certificates
+            .chain(&self.certificate)
             .filter_map(|file| credentials.verify_token_owner_file(file).err());
         (unreadable.collect(), invalid.collect())
     }

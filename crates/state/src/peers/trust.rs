@@ -39,10 +39,24 @@ impl Peer {
     ) -> Result<v1::UserCertificateRecord, String> {
         let request = v1::FetchAdmissionsRequest {
             user_certificates: true,
+            ..v1::FetchAdmissionsRequest::default()
         };
         let response = Self::fetch_admissions(cluster, node, request).await?;
         let record = response.user_certificates;
         record.ok_or_else(|| format!("{node}: agents before 0.5.0 do not record sessions"))
+    }
+
+    /// Fetches the certificates of the users who own the lb-agent tokens of `node`.
+    pub async fn token_owners(
+        cluster: &Cluster,
+        node: &NodeId,
+    ) -> Result<Vec<v1::UserCertificate>, String> {
+        let request = v1::FetchAdmissionsRequest {
+            token_owners: true,
+            ..v1::FetchAdmissionsRequest::default()
+        };
+        let response = Self::fetch_admissions(cluster, node, request).await?;
+        Ok(response.token_owners)
     }
 
     async fn fetch_admissions(
