@@ -7,6 +7,8 @@
 //! [`Violation`].
 
 mod checker;
+pub mod discovery;
+mod discovery_checker;
 pub mod disk;
 mod elastic_ip;
 pub mod flaw;

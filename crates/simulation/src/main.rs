@@ -29,6 +29,9 @@ struct Arguments {
     /// Run only the first seed and print its trace.
     #[arg(long)]
     trace: bool,
+    /// Also simulate service discovery, and check that backends keep their servers (I22).
+    #[arg(long, conflicts_with = "flaws")]
+    discovery: bool,
     /// Inject this bug, to verify that the simulation detects it.
     #[arg(long)]
     flaw: Option<Flaw>,
@@ -39,9 +42,13 @@ struct Arguments {
 
 impl Arguments {
     fn plan(&self, seed: u64) -> Plan {
-        Plan {
+        let plan = Plan {
             flaw: self.flaw,
             ..Plan::from_seed(seed)
+        };
+        match self.discovery {
+            true => plan.with_discovery(),
+            false => plan,
         }
     }
 

@@ -11,6 +11,7 @@ use std::fmt;
 
 use hafleet_model::DocumentKind;
 
+use crate::discovery::{self, DiscoveryAction};
 use crate::flaw::Flaw;
 use crate::host_faults;
 use crate::rng::Rng;
@@ -111,6 +112,7 @@ pub enum Action {
         node: usize,
         is_unreachable: bool,
     },
+    Discovery(DiscoveryAction),
 }
 
 /// The loss, duplication and delay that apply to all packets between nodes.
@@ -215,6 +217,7 @@ impl fmt::Display for Action {
                     format_node_set(*to)
                 )
             }
+            Self::Discovery(action) => action.fmt(f),
             Self::OpenPorts => f.write_str("all ports are open"),
             Self::HangDisk { node, millis } => {
                 write!(f, "the disk of n{node} hangs for {millis} ms")
@@ -357,6 +360,29 @@ impl Plan {
             faults_end_at,
             ends_at: faults_end_at + RECOVERY_PERIOD,
         }
+    }
+
+    /// Adds service discovery: the leader computes the endpoints, clients no longer write them, and I22 is checked.
+    /// [`Self::from_seed`] omits discovery, because the product does not satisfy I22 yet.
+    pub fn with_discovery(mut self) -> Self {
+        self.actions.retain(|(_, action)| {
+            !matches!(action, Action::Write { kind, .. } if *kind == DocumentKind::Endpoints)
+        });
+        self.faults_end_at += discovery::LONG_OUTAGE;
+        self.ends_at += discovery::LONG_OUTAGE;
+        let added = discovery::generate_actions(self.seed, self.nodes, self.faults_end_at);
+        self.actions.extend(added);
+        self.actions.sort_by_key(|(at, _)| *at);
+        // A node from another fleet gives up that fleet's documents, so I22 does not apply to it.
+        if self.last_node == LastNode::FromOtherFleet {
+            self.last_node = LastNode::Founder;
+        }
+        self
+    }
+
+    pub(crate) fn has_discovery(&self) -> bool {
+        let mut actions = self.actions.iter();
+        actions.any(|(_, action)| matches!(action, Action::Discovery(_)))
     }
 
     pub(crate) fn has_rollouts(&self) -> bool {

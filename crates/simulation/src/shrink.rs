@@ -81,7 +81,7 @@ impl Shrinker {
     }
 }
 
-/// Returns the node that `action` targets. Returns 0 for a network action, because node 0 is never removed.
+/// Returns the node that `action` targets. Returns 0 if there is none, because node 0 is never removed.
 fn target_node(action: &Action) -> usize {
     match action {
         Action::Write { node, .. }
@@ -99,6 +99,7 @@ fn target_node(action: &Action) -> usize {
         | Action::SetAwsOutage { node, .. } => *node,
         Action::Partition { .. }
         | Action::IsolateLeader { .. }
+        | Action::Discovery(_)
         | Action::Heal
         | Action::SetNetworkQuality(_)
         | Action::ClosePorts { .. }

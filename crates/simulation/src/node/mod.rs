@@ -6,6 +6,7 @@
 
 pub(crate) mod canary;
 mod catch_up;
+mod discovery;
 mod failover;
 mod publisher;
 mod writes;
@@ -29,13 +30,14 @@ use hafleet_cluster::{
     WriteError, WriteReceipt,
 };
 use hafleet_model::report::NodeReport;
-use hafleet_model::{DocumentKind, FleetName, NodeId, Term};
+use hafleet_model::{DocumentKind, FleetName, NodeId, RevisionId, Term};
 
 use crate::flaw::FlawInjector;
 use crate::gossip::Gossip;
 use crate::packet::{CloudRequest, Packet, Reply, Request, Response, to_call_error};
 use crate::plan::Millis;
 
+use discovery::DiscoveryTask;
 use publisher::Publisher;
 use writes::ActiveWrite;
 pub(crate) use writes::WriteMode;
@@ -165,6 +167,9 @@ pub(crate) struct NodeProcess {
     conflict_sync: Option<ConflictSync>,
     /// Updates the DNS records and moves the Elastic IP while this node is the leader.
     publisher: Publisher,
+    discovery: Option<DiscoveryTask>,
+    /// The spec from which this process computed its last write of the endpoints.
+    pub(crate) endpoints_spec: Option<RevisionId>,
     rollout_state: canary::RolloutState,
     revocation_query: RevocationQuery,
     succession: Option<Succession>,
@@ -276,6 +281,8 @@ impl NodeProcess {
             gather_state: GatherState::new(poll_interval),
             conflict_sync: None,
             publisher: Publisher::default(),
+            discovery: None,
+            endpoints_spec: None,
             rollout_state: canary::RolloutState::default(),
             revocation_query: RevocationQuery::new(revocation_check_may_time_out, started_at),
             succession: None,

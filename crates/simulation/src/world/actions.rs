@@ -166,6 +166,7 @@ impl World<'_> {
                 let now = self.now();
                 self.machines[*node].disk_hang = Some((now, now + millis));
             }
+            Action::Discovery(action) => self.discovery_inputs.lock().apply(*action),
             Action::Clone { node } => return self.clone_machine(*node),
             Action::SetAwsOutage {
                 node,
@@ -190,7 +191,10 @@ impl World<'_> {
         if !self.is_responsive(target) {
             return Ok(());
         }
-        let body = format!("body {id}");
+        let mut body = format!("body {id}");
+        if kind == DocumentKind::Spec {
+            body += &self.discovery_inputs.lock().spec_suffix();
+        }
         let mode = match is_forced {
             true => WriteMode::Forced,
             false => WriteMode::Normal,

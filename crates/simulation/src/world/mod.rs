@@ -17,8 +17,11 @@ use std::time::Instant;
 use hafleet_cluster::WriteReceipt;
 use hafleet_cluster::machines::PeerCallError;
 use hafleet_model::FleetName;
+use parking_lot::Mutex;
 
 use crate::checker::{InvariantChecker, Violation};
+use crate::discovery::DiscoveryInputs;
+use crate::discovery_checker::DiscoveryChecker;
 use crate::elastic_ip::ElasticIp;
 use crate::flaw::FlawInjector;
 use crate::machine::Machine;
@@ -176,7 +179,10 @@ struct World<'p> {
     last_contact: [[Millis; MAX_NODES]; MAX_NODES],
     /// The node index and generation of each clone.
     clones: BTreeSet<(usize, u64)>,
+    discovery_inputs: Arc<Mutex<DiscoveryInputs>>,
     checker: InvariantChecker,
+    /// `None` unless the plan has discovery.
+    discovery_checker: Option<DiscoveryChecker>,
     rng: Rng,
     /// The fleet's name. It is always `Some`, but lints forbid unwrapping it.
     fleet: Option<FleetName>,
@@ -213,7 +219,9 @@ impl<'p> World<'p> {
             elastic_ip: ElasticIp::default(),
             last_contact: [[0; MAX_NODES]; MAX_NODES],
             clones: BTreeSet::new(),
+            discovery_inputs: Arc::default(),
             checker: InvariantChecker::new(plan),
+            discovery_checker: plan.has_discovery().then(DiscoveryChecker::default),
             rng,
             fleet: FleetName::new("shop").ok(),
             last_epoch: 0,
@@ -372,15 +380,17 @@ impl<'p> World<'p> {
                 if self.is_running(node, epoch) {
                     self.update_links(node);
                     self.schedule_after(TICK, Event::Tick { node, epoch });
-                    return self.step(node, |process| process.refresh(now));
+                    self.step(node, |process| process.refresh(now))?;
+                    return self.discover(node);
                 }
             }
             Event::Refresh { node, epoch } => {
                 if self.is_running(node, epoch) {
-                    return self.step(node, |process| {
+                    self.step(node, |process| {
                         process.is_refresh_scheduled = false;
                         process.refresh(now);
-                    });
+                    })?;
+                    return self.discover(node);
                 }
             }
             Event::Gossip { node, epoch } => {
@@ -432,6 +442,14 @@ impl<'p> World<'p> {
         Ok(())
     }
 
+    fn discover(&mut self, node: usize) -> StepResult {
+        if self.discovery_checker.is_none() {
+            return Ok(());
+        }
+        let (inputs, now) = (Arc::clone(&self.discovery_inputs), self.now());
+        self.step(node, |process| process.discover(&inputs, now))
+    }
+
     fn is_running(&self, node: usize, epoch: u64) -> bool {
         let process = self.machines[node].process.as_ref();
         process.is_some_and(|process| process.epoch() == epoch)
@@ -456,8 +474,14 @@ impl<'p> World<'p> {
             .check_step(node, &mut process, now)
             .map_err(|failure| self.violation(failure))?;
         let result = self.execute_effects(node, &mut process, effects);
-        self.machines[node].process = Some(process);
-        result
+        let process = self.machines[node].process.insert(process);
+        result?;
+        // This check comes after the effects, so that the trace shows the revision that caused a violation.
+        let Some(checker) = &mut self.discovery_checker else {
+            return Ok(());
+        };
+        let result = checker.check_step(node, process, &self.discovery_inputs.lock());
+        result.map_err(|failure| self.violation(failure))
     }
 
     fn execute_effects(
