@@ -453,12 +453,9 @@ frontends:
     }
 
     // The viewer's check still detects a certificate that does not exist.
-    let missing = scratch.file(
-        "missing.yaml",
-        &format!(
-            "{spec}  - {{name: new, binds: [{{port: 8081, tls: {{certificates: [other.pem]}}}}]}}\n"
-        ),
-    );
+    let bind = "port: 8081, tls: {certificates: [other.pem]}";
+    let missing = fs::read_to_string(&changed).unwrap();
+    let missing = scratch.file("missing.yaml", &missing.replace("port: 8081", bind));
     viewer
         .run(&["plan", path_str(&missing)])
         .expect_failure(EXIT_INVALID, &["other.pem"]);

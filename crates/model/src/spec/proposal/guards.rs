@@ -95,17 +95,25 @@ fn raw_sections<'a>(spec: &'a Spec) -> RawSections<'a> {
 /// Returns whether the raw `texts` of `spec` read node data. Certificates and pages do not count, because a dry run uses
 /// throwaway certificates and shows no response bodies.
 fn reads_node_data(spec: &Spec, texts: &[String]) -> bool {
-    texts.iter().any(|text| {
-        let is_lua = text.contains("lua-load") || text.contains("lua.");
-        let is_node_local = |name: &str| !spec.files.contains_key(name);
-        is_lua || named_variables(text).next().is_some() || lists(text).any(is_node_local)
-    })
+    let is_node_local = |name: &str| !spec.files.contains_key(name);
+    let mut texts = texts.iter();
+    texts.any(|text| fetches_node_data(spec, text) || lists(text).any(is_node_local))
+}
+
+/// Returns whether `text` obtains a value from node data. An ACL list yields no value, only whether a request matches.
+fn fetches_node_data(spec: &Spec, text: &str) -> bool {
+    let is_lua = text.contains("lua-load") || text.contains("lua.");
+    let has_local_map = named_files(text)
+        .into_iter()
+        .any(|file| matches!(file.kind, FileKind::Map) && !spec.files.contains_key(file.name));
+    is_lua || has_local_map || named_variables(text).next().is_some()
 }
 
 /// Returns whether the raw rules of `frontend` can copy node data into a request. Any other section may have stored node
 /// data in a process-wide variable.
 fn handles_node_data(spec: &Spec, frontend: &Frontend) -> bool {
-    reads_node_data(spec, &frontend.raw) || frontend.raw.iter().any(|text| text.contains("proc."))
+    let mut texts = frontend.raw.iter();
+    texts.any(|text| fetches_node_data(spec, text) || text.contains("proc."))
 }
 
 /// Returns the names of the maps and ACL lists in `text`.
@@ -315,6 +323,7 @@ raw: |
         for (sample, expected) in [
             ("env(KEY)", &["frontends[2]"][..]),
             ("var(proc.key)", &["frontends[2]"]),
+            ("src,map(/etc/keys.map)", &["frontends[2]"]),
             ("src", &[]),
         ] {
             let rule = format!("http-request set-query key=%[{sample}]");
@@ -324,6 +333,12 @@ raw: |
             }
             assert_eq!(error_paths(&stored, ("port: 81", "port: 8081")), [""; 0]);
         }
+    }
+
+    #[test]
+    fn frontend_that_only_matches_a_local_list_can_change() {
+        let stored = SPEC.replace("option dontlognull", "acl listed src -f /etc/clients.lst");
+        assert_eq!(error_paths(&stored, ("port: 82", "port: 8082")), [""; 0]);
     }
 
     #[test]
