@@ -16,6 +16,9 @@
 #[path = "../../../../tests/src/aws/mod.rs"]
 mod aws;
 mod backend;
+#[allow(unreachable_pub, reason = "the module is shared with the test harness")]
+#[path = "../../../../tests/src/kubernetes/fake_api.rs"]
+mod fake_kubernetes;
 mod faults;
 mod fixture;
 mod fixtures;

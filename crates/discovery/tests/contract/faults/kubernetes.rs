@@ -51,22 +51,23 @@ async fn slices_are_merged_into_pods_with_zones_and_readiness() {
             &json!({"serving": false, "terminating": true})
         ),
     ]);
-    fake.put_slice("a", 8080, &first);
+    fake.api.put_slice("a", 8080, &first);
     // The ready pod `new` has the same address as the terminating pod `old`, so only `new` is reported.
-    fake.put_slice(
+    fake.api.put_slice(
         "b",
         8080,
         &json!([pod("new", "192.0.2.1", "n1", &json!({}))]),
     );
     // If an endpoint refers to no pod, its server is named after its address.
-    fake.put_slice("c", 9090, &json!([{"addresses": ["192.0.2.5"]}]));
+    fake.api
+        .put_slice("c", 9090, &json!([{"addresses": ["192.0.2.5"]}]));
     // The pod `new` also has an IPv6 address, but must appear only once.
-    fake.put_slice(
+    fake.api.put_slice(
         "d",
         8080,
         &json!([pod("new", "2001:db8::1", "n1", &json!({}))]),
     );
-    fake.put_slice("empty", 8080, &Value::Null);
+    fake.api.put_slice("empty", 8080, &Value::Null);
 
     let expected = [
         "blue.new 192.0.2.1:8080 a InService",
@@ -93,14 +94,14 @@ async fn nodes_are_selected_by_readiness_and_traffic_policy() {
         let status =
             json!({"conditions": [{"type": "Ready", "status": ready}], "addresses": addresses});
         let node = json!({"metadata": {"labels": {label: "b"}}, "status": status});
-        fake.put("nodes", &format!("n{number}"), node);
+        fake.api.put("nodes", &format!("n{number}"), node);
     }
 
     // While the Service has no pods, the source reports no Nodes.
     assert!(servers(&fake, Via::Nodes).await.is_empty());
 
     // With the default traffic policy, any Node forwards to the pod, so the source reports all eligible Nodes.
-    fake.put_slice(
+    fake.api.put_slice(
         "a",
         8080,
         &json!([pod("web", "192.0.2.1", "n2", &json!({}))]),
@@ -113,7 +114,7 @@ async fn nodes_are_selected_by_readiness_and_traffic_policy() {
 
     // With `externalTrafficPolicy: Local`, only the pod's own Node remains.
     let ports = json!([{"name": "http", "port": 80, "nodePort": 30080}]);
-    fake.put(
+    fake.api.put(
         "services",
         "web",
         json!({"spec": {"ports": ports, "externalTrafficPolicy": "Local"}}),
@@ -135,12 +136,12 @@ async fn mistakes_in_the_spec_are_explained() {
     assert_eq!(response.warnings, [warning.to_owned()].into());
 
     // Four mistakes are errors: no NodePort, an ExternalName Service, an unknown port and an unknown cluster.
-    fake.put(
+    fake.api.put(
         "services",
         "internal",
         json!({"spec": {"ports": [{"port": 80}]}}),
     );
-    fake.put(
+    fake.api.put(
         "services",
         "alias",
         json!({"spec": {"type": "ExternalName"}}),
@@ -188,7 +189,8 @@ async fn failed_page_or_missing_permission_is_an_error() {
         // Listing is allowed, but watching is not.
         (("watch=true", 403), "grant list and watch"),
     ] {
-        fake.state
+        fake.api
+            .state
             .send_modify(|state| state.failure = Some(failure));
         let error = first_result(&fake, Fake::query(Via::Pods))
             .await
@@ -218,7 +220,8 @@ async fn access_check_rereads_the_kubeconfig_and_leaks_no_secrets() {
     assert_eq!(check().await, Ok(()));
 
     // Make the API server reject `first-token`, the token in the initial kubeconfig.
-    fake.state
+    fake.api
+        .state
         .send_modify(|state| state.failure = Some(("first-token", 401)));
     assert!(check().await.unwrap_err().contains("invalid or expired"));
 
@@ -262,15 +265,15 @@ async fn sources_share_watches_and_detect_a_frozen_api_server() {
         watcher.next().await.result.unwrap();
     }
     // One watch each for Services, EndpointSlices and Nodes, regardless of the number of sources.
-    assert_eq!(fake.state.borrow().watches.len(), 3);
+    assert_eq!(fake.api.state.borrow().watches.len(), 3);
 
     // A frozen API server keeps the watches open but sends nothing, so only a timeout can detect the fault.
-    fake.state.send_modify(|state| state.is_frozen = true);
+    fake.api.state.send_modify(|state| state.is_frozen = true);
     let error = watchers[0].wait_for_error().await.to_string();
     assert!(
         error.contains("unreachable") && error.contains("within 20s"),
         "{error}"
     );
-    fake.state.send_modify(|state| state.is_frozen = false);
+    fake.api.state.send_modify(|state| state.is_frozen = false);
     watchers[0].wait_for(|update| update.result.is_ok()).await;
 }
