@@ -129,8 +129,8 @@ test-benchmarks: build-deps # run the unit tests of the benchmarks
 	$(CARGO) test --quiet --package hafleet-benchmarks
 
 .PHONY: simulate
-simulate: build-deps ## run deterministic fleet simulations with injected faults; options: SEEDS=10000, FROM=0 (the first seed)
-	$(CARGO) run --quiet --profile fast -p hafleet-simulation --bin simulate -- --seeds $(or $(SEEDS),10000) --from $(or $(FROM),0)
+simulate: build-deps ## run deterministic fleet simulations with injected faults; options: SEEDS=10000, FROM=0 (the first seed), DISCOVERY=1
+	$(CARGO) run --quiet --profile fast -p hafleet-simulation --bin simulate -- --seeds $(or $(SEEDS),10000) --from $(or $(FROM),0) $(if $(DISCOVERY),--discovery)
 
 .PHONY: simulate-mutations
 simulate-mutations: build-deps ## check that the simulation detects deliberately injected bugs; options: SEEDS=5000 per bug, FROM=0
@@ -172,9 +172,12 @@ test-versions: test-deps haproxy-versions ## run the HAProxy and data plane test
 	  scripts/test-versions $(TOOLS)/haproxy $(VERSIONS)
 
 .PHONY: soak
-soak: test-deps build ## inject random faults into a fleet; options: FOR=10m, NODES=5, SEED=n to repeat a run
+soak: test-deps build ## check the guarantees to clients under random events; options: FOR=10m, FLEETS=3, NODES=5, SEED=n, EPISODE=n, FROM=revision
+	@$(MAKE) --no-print-directory haproxy-versions VERSIONS=3.4
 	$(CARGO) build --profile $(PROFILE) --workspace --bin soak
-	HAFLEET_BIN=$(HAFLEET) $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/soak $(if $(FOR),--for $(FOR)) $(if $(SEED),--seed $(SEED)) $(if $(NODES),--nodes $(NODES))
+	HAFLEET_BIN=$(if $(FROM),$$(scripts/build-revision $(FROM)),$(HAFLEET)) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
+	  $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/soak --logs $(abspath $(TARGET_DIR))/soak $(if $(NODES),--nodes $(NODES)) \
+	  $(if $(FOR),--for $(FOR)) $(if $(FLEETS),--fleets $(FLEETS)) $(if $(SEED),--seed $(SEED)) $(if $(EPISODE),--episode $(EPISODE))
 
 .PHONY: upgrade-test
 upgrade-test: test-deps build ## test a rolling upgrade under load, from Git revision FROM=… to this tree

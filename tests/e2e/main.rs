@@ -81,6 +81,7 @@ mod sandbox;
 mod secrets;
 mod shared_limits;
 mod sign_in;
+mod soak;
 mod spec_directory;
 mod spec_files;
 mod standalone_join;

@@ -93,6 +93,16 @@ impl AgentSettings {
         self.home.join("data")
     }
 
+    /// Makes the agent and its HAProxy see `file` as `/etc/resolv.conf`. They then run in their own mount namespace, and
+    /// do not see later mounts.
+    pub fn use_resolv_conf(&mut self, file: &Path) {
+        let file = file.display();
+        let script = format!("mount --bind {file} /etc/resolv.conf && exec \"$0\" \"$@\"");
+        self.launcher = ["unshare", "-m", "sh", "-c", &script]
+            .map(str::to_owned)
+            .into();
+    }
+
     pub fn command(&self) -> Command {
         let mut command = match self.launcher.split_first() {
             Some((launcher, arguments)) => {

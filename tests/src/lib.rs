@@ -27,6 +27,7 @@
 //! # Fault injection
 //!
 //! - [`fault`], [`fault_runner`]: the faults, and the guarantees that must hold despite them.
+//! - [`soak`]: overlapping random events, judged by what clients receive.
 //! - [`disk`], [`clock`], [`cpu`]: failing disks, clock skew and CPU starvation.
 //! - [`flood`], [`raw_peer`], [`forged_gossip`], [`protobuf`]: connection floods and misbehaving peers.
 //! - [`packet_capture`]: a record of the packets in a namespace.
@@ -107,6 +108,7 @@ pub mod request;
 pub mod scratch;
 pub mod server_list;
 pub mod site;
+pub mod soak;
 pub mod spec;
 pub mod statsd;
 pub mod systemd;

@@ -6,7 +6,7 @@
 use std::fs::{self, File};
 use std::os::fd::AsFd as _;
 use std::panic::resume_unwind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -95,8 +95,17 @@ impl Namespace {
         stdout
     }
 
+    /// Runs `ip` in the namespace. `arguments` are separated by spaces.
+    pub fn ip(&self, arguments: &str) -> String {
+        self.output(Command::new("ip").args(arguments.split(' ')))
+    }
+
     pub fn processes(&self) -> Vec<Process> {
         Process::all_in(&self.path())
+    }
+
+    pub fn kill_processes(&self) {
+        kill_all(&self.path());
     }
 
     fn path(&self) -> PathBuf {
@@ -132,15 +141,20 @@ pub(crate) fn ip(arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Kills all processes in the namespace and removes it. Kills repeatedly, because a process may fork in the meantime.
-fn remove(name: &str) {
+/// Kills all processes in the namespace at `path`. Kills repeatedly, because a process may fork in the meantime.
+fn kill_all(path: &Path) {
     for _ in 0..10 {
-        let processes = Process::all_in(&PathBuf::from(NETNS_DIR).join(name));
+        let processes = Process::all_in(path);
         if processes.is_empty() {
             break;
         }
         processes.iter().for_each(Process::kill);
     }
+}
+
+/// Kills all processes in the namespace and removes it.
+fn remove(name: &str) {
+    kill_all(&Path::new(NETNS_DIR).join(name));
     // Ignore errors, because another test may be removing the namespace concurrently.
     let _ = Command::new("ip").args(["netns", "delete", name]).output();
 }

@@ -32,9 +32,18 @@ impl ServerListFile {
             let name = format!("s{}", address.port());
             serde_json::json!({"name": name, "address": address.ip(), "port": address.port()})
         };
-        let list: Vec<_> = servers.into_iter().map(to_json).collect();
+        self.write_json(&servers.into_iter().map(to_json).collect());
+    }
+
+    /// Like [`Self::write`], but lets the source name each server after its address.
+    pub fn write_unnamed(&self, servers: impl IntoIterator<Item = SocketAddr>) {
+        let to_json = |address: SocketAddr| serde_json::json!({"address": address.ip(), "port": address.port()});
+        self.write_json(&servers.into_iter().map(to_json).collect());
+    }
+
+    fn write_json(&self, list: &serde_json::Value) {
         let temporary_path = self.path.with_extension("next");
-        fs::write(&temporary_path, serde_json::json!(list).to_string())
+        fs::write(&temporary_path, list.to_string())
             .expect("temporary server list should be writable");
         fs::rename(temporary_path, &self.path).expect("server list should be replaced");
     }

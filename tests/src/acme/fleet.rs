@@ -40,16 +40,9 @@ impl AcmeFleet {
             .scratch()
             .file("resolv.conf", &format!("nameserver {outside}\n"));
         let secret = fleet.scratch().file("key", TSIG_SECRET);
-        // Each agent runs in a mount namespace in which Knot is the system resolver.
-        let script = format!(
-            "mount --bind {} /etc/resolv.conf && exec \"$0\" \"$@\"",
-            resolv_conf.display()
-        );
         for number in fleet.node_numbers() {
             let settings = fleet.node_mut(number).settings_mut();
-            settings.launcher = ["unshare", "-m", "sh", "-c", &script]
-                .map(str::to_owned)
-                .into();
+            settings.use_resolv_conf(&resolv_conf);
             settings
                 .extra_sections
                 .push(format!("[dns_keys.fleet]\nsecret_file = {secret:?}"));

@@ -111,6 +111,15 @@ impl MockCa {
         &self.server_pem
     }
 
+    /// Returns the certificate that signs the issued certificates.
+    pub fn root_pem(&self) -> String {
+        self.state().issuer.pem()
+    }
+
+    pub fn port(&self) -> u16 {
+        self.address.port()
+    }
+
     pub fn state(&self) -> MutexGuard<'_, CaState> {
         self.shared
             .state

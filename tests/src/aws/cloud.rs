@@ -144,6 +144,18 @@ impl MockAws {
         )
     }
 
+    /// Launches an instance with the private IP `address`, and returns the instance ID.
+    pub fn launch_instance_at(&self, address: Ipv4Addr) -> String {
+        let parameters = [
+            ("Action", "RunInstances"),
+            ("ImageId", IMAGE_ID),
+            ("MinCount", "1"),
+            ("MaxCount", "1"),
+            ("PrivateIpAddress", &address.to_string()),
+        ];
+        first_element_text(&self.moto.call(REGION, "ec2", &parameters), "instanceId")
+    }
+
     pub fn terminate_instances(&self, ids: &[&str]) {
         self.call_for_instances("TerminateInstances", ids);
     }

@@ -1,4 +1,4 @@
-//! Disk faults. `FullDisk` and `ReadOnlyDisk` require a fleet built with `FleetBuilder::breakable_machines`.
+//! Disk faults. `FullDisk` and `ReadOnlyDisk` require a fleet built with `FleetBuilder::small_disks`.
 
 use std::fmt;
 

@@ -7,9 +7,9 @@
 mod clock;
 mod corruption;
 mod disk;
+mod machine;
 mod network;
 mod process;
-mod random;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -20,14 +20,14 @@ use crate::fault_runner::FaultRunner;
 pub use clock::ClockSkew;
 pub use corruption::{CorruptStore, Corruption};
 pub use disk::{BrokenDisk, FullDisk, ReadOnlyDisk};
+pub use machine::{LostRoute, MissingFile, PowerLoss};
 pub use network::{
     Direction, FlappingLink, NetworkDelay, OneWayPartition, PacketLoss, Partition, delay_all_links,
 };
 pub use process::{
-    DuplicateNode, FdExhaustion, KilledAgents, KilledHaproxy, RestartedAgents, SuspendedAgent,
-    SuspendedHaproxy,
+    DuplicateNode, FdExhaustion, HangDuringReload, KilledAgents, KilledHaproxy, RestartedAgents,
+    SuspendedAgent, SuspendedHaproxy,
 };
-pub use random::random_fault;
 
 /// A reversible failure. Its `Display` output describes the fault and the affected nodes.
 pub trait Fault: Display {

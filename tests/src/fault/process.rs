@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
-use std::time::Duration;
+
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::{Fault, FaultDuration};
-use crate::deadline::wait_until;
+use crate::deadline::{sleep, wait_until};
 use crate::fault_runner::FaultRunner;
 use crate::fleet::FLEET_TIMEOUT;
 use crate::node::Node;
@@ -170,6 +171,19 @@ impl SuspendedHaproxy {
             suspended: Vec::new(),
         }
     }
+
+    fn select_processes(&mut self, node: &Node) {
+        self.suspended = node.haproxy_processes();
+        // `haproxy -c` validates a write. Suspending it would block all writes until the validation times out.
+        self.suspended
+            .retain(|process| !process.arguments().iter().any(|argument| argument == "-c"));
+    }
+
+    fn signal(&self, signal: Signal) {
+        self.suspended
+            .iter()
+            .for_each(|process| process.signal(signal));
+    }
 }
 
 impl fmt::Display for SuspendedHaproxy {
@@ -180,23 +194,62 @@ impl fmt::Display for SuspendedHaproxy {
 
 impl Fault for SuspendedHaproxy {
     fn inject(&mut self, runner: &FaultRunner) {
-        self.suspended = runner.fleet().node(self.node).haproxy_processes();
-        // `haproxy -c` validates a write. Suspending it would block all writes until the validation times out.
-        self.suspended
-            .retain(|process| !process.arguments().iter().any(|argument| argument == "-c"));
-        self.suspended
-            .iter()
-            .for_each(|process| process.signal(Signal::STOP));
+        self.select_processes(runner.fleet().node(self.node));
+        self.signal(Signal::STOP);
     }
 
     fn recover(&mut self, _: &FaultRunner) {
-        self.suspended
-            .drain(..)
-            .for_each(|process| process.signal(Signal::CONT));
+        self.signal(Signal::CONT);
     }
 
     fn disrupted_nodes(&self) -> BTreeSet<usize> {
         [self.node].into()
+    }
+}
+
+/// Suspends a node's HAProxy when its agent starts to write the next configuration.
+#[derive(Debug)]
+pub struct HangDuringReload(SuspendedHaproxy);
+
+impl HangDuringReload {
+    /// HAProxy is suspended after this time even without a change, because another fault may prevent writes.
+    const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+    pub fn new(node: usize) -> Self {
+        Self(SuspendedHaproxy::new(node))
+    }
+}
+
+impl fmt::Display for HangDuringReload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} during a reload", self.0)
+    }
+}
+
+impl Fault for HangDuringReload {
+    fn inject(&mut self, runner: &FaultRunner) {
+        let node = runner.fleet().node(self.0.node);
+        // Listing processes is too slow to do once the reload has started.
+        self.0.select_processes(node);
+        let directory = node.settings().data_dir().join("haproxy");
+        let modified_at = || {
+            fs::metadata(&directory)
+                .and_then(|meta| meta.modified())
+                .ok()
+        };
+        let (before, start) = (modified_at(), Instant::now());
+        while modified_at() == before && start.elapsed() < Self::CHANGE_TIMEOUT {
+            sleep(Duration::from_millis(1));
+        }
+        self.0.signal(Signal::STOP);
+    }
+
+    fn recover(&mut self, runner: &FaultRunner) {
+        self.0.recover(runner);
+    }
+
+    fn disrupted_nodes(&self) -> BTreeSet<usize> {
+        self.0.disrupted_nodes()
     }
 }
 

@@ -9,7 +9,7 @@
 mod report;
 mod writes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -31,7 +31,6 @@ const REQUEST_RATE: u32 = 30;
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A fleet and the log of the writes made to it while faults are injected.
-#[derive(Debug)]
 pub struct FaultRunner {
     fleet: Fleet,
     writes: WriteLog,
@@ -45,14 +44,19 @@ impl FaultRunner {
 
     /// Applies an initial spec and waits until `fleet` has settled.
     pub fn new(fleet: Fleet) -> Self {
-        Self::with_frontend_fields(fleet, "")
+        Self::with_spec(fleet, Fleet::spec, &[])
     }
 
-    /// Like [`Self::new`], but adds `fields` to the frontend of every spec. `fields` are lines indented by four spaces.
-    pub fn with_frontend_fields(fleet: Fleet, fields: &'static str) -> Self {
+    /// Like [`Self::new`], but each write applies the result of `spec` with the additional `arguments`. `spec` receives
+    /// the marker, and must serve it like [`Fleet::spec`].
+    pub fn with_spec(
+        fleet: Fleet,
+        spec: impl Fn(&Fleet, &str) -> String + Send + Sync + 'static,
+        arguments: &'static [&'static str],
+    ) -> Self {
         let runner = Self {
             fleet,
-            writes: WriteLog::new(fields),
+            writes: WriteLog::new(Box::new(spec), arguments),
         };
         if let Err(reason) = runner.wait_settled() {
             panic!("the fleet did not serve its initial spec: {reason}");
@@ -106,20 +110,36 @@ impl FaultRunner {
             .collect();
         let counts_before = self.writes.counts();
         self.while_writing(scenario);
-        let settled = self.wait_settled();
-        let traffic = loads
-            .into_iter()
-            .map(|(number, load)| (number, load.stop()))
-            .collect();
+        let report = self.check_recovery(name);
+        FaultReport {
+            traffic: loads
+                .into_iter()
+                .map(|(number, load)| (number, load.stop()))
+                .collect(),
+            disrupted_nodes: disrupted_nodes.into_iter().copied().collect(),
+            writes: report.writes - counts_before,
+            ..report
+        }
+    }
+
+    /// Waits until the fleet has settled, and checks for lost writes and leftovers. The report has no traffic.
+    pub fn check_recovery(&self, name: &str) -> FaultReport {
         FaultReport {
             fault: name.to_owned(),
-            settled,
-            traffic,
-            disrupted_nodes: disrupted_nodes.into_iter().copied().collect(),
-            writes: self.writes.counts() - counts_before,
+            settled: self.wait_settled(),
+            traffic: BTreeMap::new(),
+            disrupted_nodes: BTreeSet::new(),
+            writes: self.writes.counts(),
             lost_writes: self.poll_lost_writes(),
             leftovers: self.leftovers(),
         }
+    }
+
+    /// Tries once to apply a new spec through any node. Returns its revision if the fleet acknowledges it.
+    pub fn write(&self) -> Option<String> {
+        let numbers = self.fleet.node_numbers();
+        let write = self.writes.attempt(&self.fleet, &numbers, &[]);
+        write.ok().map(|write| write.revision)
     }
 
     /// Applies a new spec, retrying until the fleet accepts it, and returns its revision. `numbers` selects the nodes
@@ -161,9 +181,7 @@ impl FaultRunner {
             scope.spawn(|| {
                 while !is_stopped.load(Ordering::Relaxed) {
                     // Writes may fail during a fault.
-                    let _ = self
-                        .writes
-                        .attempt(&self.fleet, &self.fleet.node_numbers(), &[]);
+                    self.write();
                     poll_delay();
                 }
             });

@@ -38,10 +38,13 @@ impl Sub for WriteCounts {
     }
 }
 
-#[derive(Debug)]
+/// A function that returns the spec for a marker.
+type SpecRenderer = Box<dyn Fn(&Fleet, &str) -> String + Send + Sync>;
+
 pub(super) struct WriteLog {
-    /// Additional lines for the frontend of every spec.
-    frontend_fields: &'static str,
+    spec: SpecRenderer,
+    /// Additional arguments for every `hafleet apply`.
+    arguments: &'static [&'static str],
     state: Mutex<LogState>,
 }
 
@@ -53,9 +56,10 @@ struct LogState {
 }
 
 impl WriteLog {
-    pub(super) fn new(frontend_fields: &'static str) -> Self {
+    pub(super) fn new(spec: SpecRenderer, arguments: &'static [&'static str]) -> Self {
         Self {
-            frontend_fields,
+            spec,
+            arguments,
             state: Mutex::default(),
         }
     }
@@ -84,10 +88,8 @@ impl WriteLog {
         rotated.rotate_left(attempt % numbers.len());
         let marker = format!("w{attempt}");
         let client = fleet.client_as(ADMIN_USER, &rotated);
-        let arguments = [&["--timeout", "10s"], arguments].concat();
-        let fields = format!("{}    raw:\n", self.frontend_fields);
-        let spec = fleet.spec(&marker).replace("    raw:\n", &fields);
-        let output = client.apply(&spec, &arguments);
+        let arguments = [&["--timeout", "10s"], self.arguments, arguments].concat();
+        let output = client.apply(&(self.spec)(fleet, &marker), &arguments);
         let mut state = self.state();
         if output.code != Some(0) {
             state.rejected += 1;

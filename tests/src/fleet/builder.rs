@@ -2,7 +2,6 @@
 //! cluster. Each node has its own namespace; clients and backend servers share the namespace `outside`.
 
 use std::net::Ipv4Addr;
-use std::process::Command;
 
 use super::{ADMIN_USER, Fleet, OUTSIDE_ADDRESS};
 use crate::agent::{AgentSettings, PORT};
@@ -35,7 +34,8 @@ pub enum RootCa {
 pub struct FleetBuilder {
     name: String,
     node_count: u8,
-    has_breakable_machines: bool,
+    has_small_disks: bool,
+    has_fake_clocks: bool,
     has_breakable_disks: bool,
     adjust_settings: Box<dyn Fn(&mut AgentSettings)>,
 }
@@ -45,7 +45,8 @@ impl Default for FleetBuilder {
         Self {
             name: "shop".to_owned(),
             node_count: 3,
-            has_breakable_machines: false,
+            has_small_disks: false,
+            has_fake_clocks: false,
             has_breakable_disks: false,
             adjust_settings: Box::new(|_| {}),
         }
@@ -65,7 +66,13 @@ impl FleetBuilder {
 
     /// Gives each node a small data disk and a fake clock, so that tests can inject faults into both.
     pub fn breakable_machines(mut self) -> Self {
-        self.has_breakable_machines = true;
+        self.has_fake_clocks = true;
+        self.small_disks()
+    }
+
+    /// Gives each node a small data disk, which tests can fill or make read-only.
+    pub fn small_disks(mut self) -> Self {
+        self.has_small_disks = true;
         self
     }
 
@@ -121,7 +128,7 @@ impl FleetBuilder {
                 environment: [].into(),
                 id,
             };
-            if self.has_breakable_machines {
+            if self.has_fake_clocks {
                 clock::enable(&mut settings);
             }
             (self.adjust_settings)(&mut settings);
@@ -131,7 +138,7 @@ impl FleetBuilder {
         let mount_disk = |node: &Node| {
             let data_dir = node.settings().data_dir();
             // If a test sets both options, the disk of `breakable_disks` takes precedence.
-            match (self.has_breakable_disks, self.has_breakable_machines) {
+            match (self.has_breakable_disks, self.has_small_disks) {
                 (true, _) => Some(Disk::mount_breakable(&data_dir, DISK_MEBIBYTES)),
                 (false, true) => Some(Disk::mount(&data_dir, DISK_MEBIBYTES)),
                 (false, false) => None,
@@ -170,25 +177,12 @@ impl FleetBuilder {
     pub fn start_with_ec2(self) -> (Fleet, MockAws) {
         let mut fleet = self.prepare();
         let outside = fleet.outside_address();
-        let ip_command = |arguments: &str| {
-            let mut command = Command::new("ip");
-            command.args(arguments.split(' '));
-            command
-        };
         for range in MockAws::PRIVATE_RANGES {
-            let local_route = format!("route add local {range} dev lo table main");
-            fleet.outside().output(&mut ip_command(&local_route));
+            fleet.route_to_outside(range);
         }
         let cloud = fleet.outside().run(|| MockAws::start_at(outside.into()));
         let environment = cloud.environment();
         for number in fleet.node_numbers() {
-            for range in MockAws::PRIVATE_RANGES {
-                let route = format!("route add {range} via {outside}");
-                fleet
-                    .node(number)
-                    .namespace()
-                    .output(&mut ip_command(&route));
-            }
             let settings = fleet.node_mut(number).settings_mut();
             settings.environment.extend(environment.clone());
             fleet.node(number).start_agent();
@@ -203,6 +197,16 @@ impl Fleet {
     pub fn start_agents(&self) {
         self.nodes.iter().for_each(Node::start_agent);
         self.wait_formed();
+    }
+
+    /// Routes the CIDR `network` to [`Fleet::outside`], where servers can then listen on any of its addresses.
+    pub fn route_to_outside(&self, network: &str) {
+        self.outside
+            .ip(&format!("route add local {network} dev lo table main"));
+        for node in &self.nodes {
+            node.namespace()
+                .ip(&format!("route add {network} via {OUTSIDE_ADDRESS}"));
+        }
     }
 
     /// Replaces all nodes with `count` new nodes named `m1`, `m2` and so on, without starting their agents. New node N

@@ -1,0 +1,171 @@
+//! Faults of a node's machine and its environment: power, routes and files.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use super::Fault;
+use crate::deadline::sleep;
+use crate::fault_runner::FaultRunner;
+use crate::fleet::Fleet;
+use crate::vip::FREE_ADDRESSES;
+
+/// Cuts the power of machines. Their peers and clients receive no FIN or RST.
+#[derive(Debug)]
+pub struct PowerLoss {
+    /// The machines, in the order in which they boot.
+    nodes: Vec<usize>,
+    /// The time between the first machine's boot and that of the others.
+    head_start: Duration,
+    /// The machines that this fault turned off, and whether each ran `hafleet vrrp`.
+    stopped: Vec<(usize, bool)>,
+}
+
+impl PowerLoss {
+    pub fn new(node: usize) -> Self {
+        Self::of_several(vec![node], Duration::ZERO)
+    }
+
+    /// Creates a fault after which the first of `nodes` boots `head_start` before the others.
+    pub fn of_several(nodes: Vec<usize>, head_start: Duration) -> Self {
+        Self {
+            nodes,
+            head_start,
+            stopped: Vec::new(),
+        }
+    }
+}
+
+impl fmt::Display for PowerLoss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "nodes {:?} lose power", self.nodes)
+    }
+}
+
+impl Fault for PowerLoss {
+    fn inject(&mut self, runner: &FaultRunner) {
+        let fleet = runner.fleet();
+        // A machine that another fault has turned off returns when that fault ends.
+        let is_on = |number: &&usize| !fleet.node(**number).namespace().processes().is_empty();
+        let running: Vec<_> = self.nodes.iter().filter(is_on).copied().collect();
+        running.iter().for_each(|number| fleet.unplug(*number));
+        for number in running {
+            self.stopped.push((number, power_off(fleet, number)));
+        }
+    }
+
+    fn recover(&mut self, runner: &FaultRunner) {
+        let fleet = runner.fleet();
+        for (index, (number, ran_vrrp)) in self.stopped.drain(..).enumerate() {
+            if index == 1 {
+                sleep(self.head_start);
+            }
+            fleet.plug(number);
+            fleet.node(number).start_agent();
+            if ran_vrrp {
+                drop(fleet.start_vrrp(number));
+            }
+        }
+    }
+
+    fn disrupted_nodes(&self) -> BTreeSet<usize> {
+        self.nodes.iter().copied().collect()
+    }
+}
+
+/// Kills all processes of node `number`, and discards the state that a reboot loses. Returns whether the node ran
+/// `hafleet vrrp`.
+fn power_off(fleet: &Fleet, number: usize) -> bool {
+    let node = fleet.node(number);
+    let namespace = node.namespace();
+    let mut processes = namespace.processes().into_iter();
+    let ran_vrrp = processes.any(|process| process.arguments().iter().any(|word| word == "vrrp"));
+    node.kill_agent();
+    namespace.kill_processes();
+    for address in FREE_ADDRESSES {
+        namespace.ip(&format!("address flush to {address}"));
+    }
+    namespace.output(Command::new("nft").args(["flush", "ruleset"]));
+    // The runtime directory is a tmpfs on a real machine. It does not exist until the agent needs it.
+    let _ = fs::remove_dir_all(node.settings().home.join("run"));
+    ran_vrrp
+}
+
+/// Makes a network from [`Fleet::route_to_outside`] unreachable for one node.
+#[derive(Debug)]
+pub struct LostRoute {
+    node: usize,
+    network: &'static str,
+}
+
+impl LostRoute {
+    pub fn new(node: usize, network: &'static str) -> Self {
+        Self { node, network }
+    }
+}
+
+impl fmt::Display for LostRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {} loses its route to {}", self.node, self.network)
+    }
+}
+
+impl Fault for LostRoute {
+    fn inject(&mut self, runner: &FaultRunner) {
+        let namespace = runner.fleet().node(self.node).namespace();
+        namespace.ip(&format!("route replace unreachable {}", self.network));
+    }
+
+    fn recover(&mut self, runner: &FaultRunner) {
+        let gateway = runner.fleet().outside_address();
+        let namespace = runner.fleet().node(self.node).namespace();
+        namespace.ip(&format!("route replace {} via {gateway}", self.network));
+    }
+
+    fn disrupted_nodes(&self) -> BTreeSet<usize> {
+        [self.node].into()
+    }
+}
+
+/// Removes a file from a node's `certificate_dir`.
+#[derive(Debug)]
+pub struct MissingFile {
+    node: usize,
+    name: &'static str,
+}
+
+impl MissingFile {
+    pub fn new(node: usize, name: &'static str) -> Self {
+        Self { node, name }
+    }
+
+    /// Returns the file's path, and the path at which it waits for the recovery.
+    fn paths(&self, runner: &FaultRunner) -> (PathBuf, PathBuf) {
+        let home = &runner.fleet().node(self.node).settings().home;
+        (
+            home.join("certificates").join(self.name),
+            home.join(self.name),
+        )
+    }
+}
+
+impl fmt::Display for MissingFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {} lacks {}", self.node, self.name)
+    }
+}
+
+impl Fault for MissingFile {
+    fn inject(&mut self, runner: &FaultRunner) {
+        let (path, aside) = self.paths(runner);
+        fs::rename(path, aside).expect("file should be moved aside");
+    }
+
+    fn recover(&mut self, runner: &FaultRunner) {
+        let (path, aside) = self.paths(runner);
+        fs::rename(aside, path).expect("file should be moved back");
+    }
+}

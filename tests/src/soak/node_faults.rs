@@ -1,0 +1,420 @@
+//! The faults of nodes in an episode, and the failures that each may explain.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Duration;
+
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+
+use super::exceptions::Exception;
+use super::plan::choose;
+use super::record::{Scope, SpanKind};
+use super::servers::SERVER_NETWORK;
+use super::specs::LOCAL_CERTIFICATE;
+use super::world::World;
+use crate::deadline::sleep;
+use crate::fault::{self, Corruption, Direction, Fault};
+
+const DAY_SECS: i64 = 86_400;
+
+/// The node that a fault hits. Most targets are roles, so that a replay hits the node with the same role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// The holder of the VIP, or the last node in DNS.
+    Serving,
+    Leader,
+    Number(usize),
+}
+
+impl Target {
+    pub(super) fn random(rng: &mut StdRng, nodes: u8) -> Self {
+        let number = rng.random_range(1..=nodes.into());
+        choose(
+            rng,
+            &[
+                (4, Self::Serving),
+                (1, Self::Leader),
+                (1, Self::Number(number)),
+            ],
+        )
+    }
+
+    pub(super) fn resolve(self, world: &World) -> usize {
+        let fleet = world.fleet();
+        let number = match self {
+            Self::Serving => world.entry.nodes().pop_last(),
+            Self::Leader => {
+                let leadership = fleet
+                    .client()
+                    .status()
+                    .ok()
+                    .and_then(|status| status.leadership);
+                let id = leadership.unwrap_or_default().leader;
+                fleet
+                    .node_numbers()
+                    .into_iter()
+                    .find(|number| fleet.node(*number).id() == id)
+            }
+            Self::Number(number) => Some(number),
+        };
+        // An earlier event may have left the role vacant.
+        number.unwrap_or(1)
+    }
+}
+
+/// The parameters of a [`Fault`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeFault {
+    Partition {
+        forces_writes: bool,
+    },
+    OneWayPartition(Direction),
+    FlappingLink {
+        times: u32,
+    },
+    PacketLoss {
+        percent: u8,
+    },
+    NetworkDelay(Duration),
+    KilledAgent,
+    SuspendedAgent,
+    RestartedAgents {
+        keeps_seeds: bool,
+    },
+    FdExhaustion,
+    ClockSkew {
+        seconds: i64,
+        restarts: bool,
+    },
+    CorruptStore(Corruption),
+    DuplicateNode,
+    FullDisk,
+    ReadOnlyDisk,
+    BrokenDisk {
+        restarts: bool,
+    },
+    MissingFile,
+    LostRoute,
+    KilledHaproxy,
+    SuspendedHaproxy,
+    HangDuringReload,
+    PowerLoss,
+    /// A power loss that starts before all other events, so that the node misses their changes.
+    LateReturn,
+    /// All nodes lose power. The target boots first.
+    SitePowerLoss {
+        head_start: Duration,
+    },
+}
+
+/// The part of a node that a fault manipulates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Network,
+    Agent,
+    Haproxy,
+    Disk,
+    Environment,
+    Power,
+    /// The fault asserts how the rest of the fleet reacts, which another fault could change.
+    Fleet,
+}
+
+impl NodeFault {
+    pub(super) fn random(rng: &mut StdRng) -> Self {
+        let flag = rng.random();
+        let corruptions = [
+            (1, Corruption::Truncated(rng.random_range(0..100))),
+            (1, Corruption::Overwritten),
+            (
+                2,
+                Corruption::Flipped(rng.random_range(1..=2_000), rng.random()),
+            ),
+        ];
+        let skews = [
+            -2 * DAY_SECS,
+            -3_600,
+            -1,
+            1,
+            60,
+            3_600,
+            30 * DAY_SECS,
+            800 * DAY_SECS,
+        ];
+        let choices = [
+            (
+                4,
+                Self::Partition {
+                    forces_writes: rng.random_bool(0.25),
+                },
+            ),
+            (
+                2,
+                Self::OneWayPartition(if flag {
+                    Direction::Inbound
+                } else {
+                    Direction::Outbound
+                }),
+            ),
+            (
+                1,
+                Self::FlappingLink {
+                    times: rng.random_range(1..=4),
+                },
+            ),
+            (
+                1,
+                Self::PacketLoss {
+                    percent: rng.random_range(5..=30),
+                },
+            ),
+            (
+                1,
+                Self::NetworkDelay(Duration::from_millis(rng.random_range(20..=500))),
+            ),
+            (2, Self::KilledAgent),
+            (1, Self::SuspendedAgent),
+            (1, Self::RestartedAgents { keeps_seeds: flag }),
+            (1, Self::FdExhaustion),
+            (
+                2,
+                Self::ClockSkew {
+                    seconds: choose(rng, &skews.map(|skew| (1, skew))),
+                    restarts: flag,
+                },
+            ),
+            (1, Self::CorruptStore(choose(rng, &corruptions))),
+            (1, Self::DuplicateNode),
+            (4, Self::FullDisk),
+            (2, Self::ReadOnlyDisk),
+            (2, Self::BrokenDisk { restarts: flag }),
+            (3, Self::MissingFile),
+            (3, Self::LostRoute),
+            (4, Self::KilledHaproxy),
+            (1, Self::SuspendedHaproxy),
+            (3, Self::HangDuringReload),
+            (3, Self::PowerLoss),
+            (3, Self::LateReturn),
+            (
+                3,
+                Self::SitePowerLoss {
+                    head_start: Duration::from_secs(rng.random_range(0..25)),
+                },
+            ),
+        ];
+        choose(rng, &choices)
+    }
+
+    fn part(self) -> Part {
+        match self {
+            Self::Partition {
+                forces_writes: false,
+            }
+            | Self::OneWayPartition(_)
+            | Self::FlappingLink { .. }
+            | Self::PacketLoss { .. }
+            | Self::NetworkDelay(_) => Part::Network,
+            Self::KilledAgent
+            | Self::SuspendedAgent
+            | Self::RestartedAgents { .. }
+            | Self::FdExhaustion
+            | Self::ClockSkew { .. } => Part::Agent,
+            Self::KilledHaproxy | Self::SuspendedHaproxy | Self::HangDuringReload => Part::Haproxy,
+            Self::FullDisk => Part::Disk,
+            Self::MissingFile | Self::LostRoute => Part::Environment,
+            Self::PowerLoss | Self::LateReturn | Self::SitePowerLoss { .. } => Part::Power,
+            Self::Partition {
+                forces_writes: true,
+            }
+            | Self::CorruptStore(_)
+            | Self::DuplicateNode
+            | Self::ReadOnlyDisk
+            | Self::BrokenDisk { .. } => Part::Fleet,
+        }
+    }
+
+    /// Returns whether the harness can inject both faults at the same time.
+    pub(super) fn can_overlap(self, other: Self) -> bool {
+        let is_site = |fault| matches!(fault, Self::SitePowerLoss { .. });
+        match (self.part(), other.part()) {
+            (Part::Fleet, _) | (_, Part::Fleet) => false,
+            (Part::Power, Part::Power) => is_site(self) != is_site(other),
+            (Part::Power, _) | (_, Part::Power) => {
+                !(self.controls_processes() && other.controls_processes())
+            }
+            (part, other_part) => part != other_part,
+        }
+    }
+
+    /// Returns whether the fault expects that nothing else starts or stops a node's processes.
+    pub(super) fn controls_processes(self) -> bool {
+        matches!(
+            self.part(),
+            Part::Agent | Part::Haproxy | Part::Power | Part::Fleet
+        )
+    }
+
+    pub(super) fn remounts_disk(self) -> bool {
+        matches!(self, Self::ReadOnlyDisk | Self::BrokenDisk { .. })
+    }
+
+    /// Returns whether the fault shows only when the spec changes.
+    pub(super) fn needs_writes(self) -> bool {
+        self.remounts_disk() || matches!(self, Self::MissingFile | Self::HangDuringReload)
+    }
+
+    pub(super) fn needs_small_disk(self) -> bool {
+        self.remounts_disk() || self == Self::FullDisk
+    }
+
+    /// Returns the exception that covers the nodes in [`Fault::disrupted_nodes`].
+    pub(super) fn exception(self) -> Option<Exception> {
+        match self {
+            Self::LostRoute | Self::SuspendedHaproxy | Self::HangDuringReload => {
+                Some(Exception::NodeStalls)
+            }
+            _ if self == Self::KilledHaproxy || self.part() == Part::Power => {
+                Some(Exception::NodeStops)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether a node that serves clients may be left without a working agent.
+    fn stops_agent(self) -> bool {
+        match self {
+            Self::ClockSkew { seconds, restarts } => restarts || seconds.abs() > DAY_SECS,
+            Self::CorruptStore(_) | Self::ReadOnlyDisk | Self::SitePowerLoss { .. } => true,
+            _ => self.part() == Part::Agent,
+        }
+    }
+
+    fn is_obstacle(self) -> bool {
+        match self {
+            Self::PacketLoss { percent } => percent > 10,
+            Self::NetworkDelay(delay) => delay > Duration::from_millis(200),
+            Self::Partition { .. } | Self::OneWayPartition(_) | Self::FlappingLink { .. } => true,
+            _ => self.stops_agent(),
+        }
+    }
+
+    /// Returns whether the fault is over when [`Fault::inject`] returns.
+    fn is_momentary(self) -> bool {
+        matches!(
+            self,
+            Self::RestartedAgents { .. }
+                | Self::FlappingLink { .. }
+                | Self::CorruptStore(_)
+                | Self::KilledHaproxy
+        )
+    }
+
+    /// Returns the spans that describe this fault of `node`, which disrupts the nodes in `disrupted`.
+    fn spans(self, world: &World, node: usize, disrupted: &BTreeSet<usize>) -> Vec<SpanKind> {
+        let mut kinds = vec![SpanKind::Fault, SpanKind::NodeFault(node)];
+        let is_blackout = matches!(self, Self::SitePowerLoss { .. });
+        for exception in self
+            .exception()
+            .into_iter()
+            .chain(is_blackout.then_some(Exception::Blackout))
+        {
+            kinds.extend(
+                disrupted
+                    .iter()
+                    .map(|node| SpanKind::Excuse(exception, Scope::Node(*node))),
+            );
+        }
+        kinds.extend(self.is_obstacle().then_some(SpanKind::Obstacle));
+        if self.stops_agent() {
+            kinds.extend(
+                world
+                    .services
+                    .iter()
+                    .map(|service| SpanKind::Blind(service.name)),
+            );
+        }
+        kinds
+    }
+
+    pub(super) fn run(self, world: &World, node: usize, length: Duration) {
+        let log = &world.log;
+        let mut fault = self.create(world, node);
+        // This fault waits for its moment, and starts only when `inject` returns.
+        let waits = self == Self::HangDuringReload;
+        if waits {
+            fault.inject(&world.runner);
+        }
+        let kinds = self.spans(world, node, &fault.disrupted_nodes());
+        let _spans: Vec<_> = kinds.into_iter().map(|kind| log.open(kind)).collect();
+        let start = log.now();
+        log.note(format!("fault: {fault}"));
+        // If an assertion fails, still repair the fault, so that it causes no further violations.
+        let injected = catch_unwind(AssertUnwindSafe(|| {
+            if !waits {
+                fault.inject(&world.runner);
+            }
+        }));
+        if !self.is_momentary() {
+            sleep((start + length).saturating_sub(log.now()));
+            log.note(format!("repair: {fault}"));
+        }
+        fault.recover(&world.runner);
+        injected.unwrap_or_else(|panic| resume_unwind(panic));
+    }
+
+    fn create(self, world: &World, node: usize) -> Box<dyn Fault> {
+        match self {
+            Self::Partition {
+                forces_writes: false,
+            } => Box::new(fault::Partition::new(&[node])),
+            Self::Partition {
+                forces_writes: true,
+            } => Box::new(fault::Partition::new(&[node]).with_forced_writes()),
+            Self::OneWayPartition(direction) => {
+                Box::new(fault::OneWayPartition::new(node, direction))
+            }
+            Self::FlappingLink { times } => Box::new(fault::FlappingLink::new(node, times)),
+            Self::PacketLoss { percent } => Box::new(fault::PacketLoss::new(percent)),
+            Self::NetworkDelay(delay) => Box::new(fault::NetworkDelay::new(delay)),
+            Self::KilledAgent => Box::new(fault::KilledAgents::new(&[node])),
+            Self::SuspendedAgent => Box::new(fault::SuspendedAgent::new(node)),
+            Self::RestartedAgents { keeps_seeds: true } => {
+                Box::new(fault::RestartedAgents::with_seeds())
+            }
+            Self::RestartedAgents { keeps_seeds: false } => {
+                Box::new(fault::RestartedAgents::without_seeds())
+            }
+            Self::FdExhaustion => Box::new(fault::FdExhaustion::new(node)),
+            Self::ClockSkew {
+                seconds,
+                restarts: false,
+            } => Box::new(fault::ClockSkew::new(node, seconds)),
+            Self::ClockSkew {
+                seconds,
+                restarts: true,
+            } => Box::new(fault::ClockSkew::new(node, seconds).with_restart()),
+            Self::CorruptStore(corruption) => Box::new(fault::CorruptStore::new(node, corruption)),
+            Self::DuplicateNode => Box::new(fault::DuplicateNode::new(node)),
+            Self::BrokenDisk { .. } if !world.has_breakable_disks => {
+                Box::new(fault::FullDisk::new(node))
+            }
+            Self::BrokenDisk { restarts: false } => Box::new(fault::BrokenDisk::new(node)),
+            Self::BrokenDisk { restarts: true } => {
+                Box::new(fault::BrokenDisk::new(node).with_restart())
+            }
+            Self::FullDisk => Box::new(fault::FullDisk::new(node)),
+            Self::ReadOnlyDisk => Box::new(fault::ReadOnlyDisk::new(node)),
+            Self::MissingFile => Box::new(fault::MissingFile::new(node, LOCAL_CERTIFICATE)),
+            Self::LostRoute => Box::new(fault::LostRoute::new(node, SERVER_NETWORK)),
+            Self::KilledHaproxy => Box::new(fault::KilledHaproxy::new(node)),
+            Self::SuspendedHaproxy => Box::new(fault::SuspendedHaproxy::new(node)),
+            Self::HangDuringReload => Box::new(fault::HangDuringReload::new(node)),
+            Self::PowerLoss | Self::LateReturn => Box::new(fault::PowerLoss::new(node)),
+            Self::SitePowerLoss { head_start } => {
+                let nodes = [vec![node], world.fleet().all_except(&[node])].concat();
+                Box::new(fault::PowerLoss::of_several(nodes, head_start))
+            }
+        }
+    }
+}

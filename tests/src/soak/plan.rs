@@ -1,0 +1,273 @@
+//! Draws the features and events of an episode from a seed.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::commands::Command;
+use super::dependency_faults::DependencyFault;
+use super::node_faults::{NodeFault, Target};
+use super::sources::Source;
+
+/// An optional part of a fleet or of its routine operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Feature {
+    /// Clients connect to a VIP. Otherwise they resolve a name that the fleet publishes.
+    Vip,
+    /// The nodes run HAProxy 3.4 instead of the system's version.
+    NewestHaproxy,
+    /// The certificate comes from an ACME CA instead of a node-local file.
+    Acme,
+    /// A team's part adds a service.
+    Teams,
+    /// A scheduled job updates a deny list.
+    Feeds,
+    Rollouts,
+    Blocks,
+    RateLimits,
+    AccessRules,
+    /// Discovered servers are continuously replaced.
+    Autoscaling,
+    /// A pipeline keeps applying harmless specs, each of which reloads HAProxy.
+    Pipeline,
+}
+
+/// The probability with which a seed enables each feature. An event also enables the features that it needs.
+const FEATURES: [(Feature, f64); 11] = [
+    (Feature::Vip, 0.5),
+    (Feature::NewestHaproxy, 0.5),
+    (Feature::Acme, 0.3),
+    (Feature::Teams, 0.3),
+    (Feature::Feeds, 0.3),
+    (Feature::Rollouts, 0.3),
+    (Feature::Blocks, 0.4),
+    (Feature::RateLimits, 0.4),
+    (Feature::AccessRules, 0.3),
+    (Feature::Autoscaling, 0.7),
+    (Feature::Pipeline, 0.4),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    Command(Command),
+    Node(NodeFault),
+    Dependency(DependencyFault),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Event {
+    pub action: Action,
+    /// The delay after the start of the episode.
+    pub start: Duration,
+    /// The time until the fault is repaired or the command is undone, if either is necessary.
+    pub length: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    pub nodes: u8,
+    pub features: BTreeSet<Feature>,
+    /// The source of each service of the admin's spec. Events concentrate on the first, so that they interact.
+    pub sources: Vec<Source>,
+    /// The node that all node faults hit, so that they interact and leave a quorum.
+    pub target: Target,
+    pub events: Vec<Event>,
+}
+
+impl Plan {
+    pub fn from_seed(seed: u64, nodes: u8) -> Self {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        loop {
+            let plan = Self::draw(rng, nodes);
+            if plan.is_feasible()
+                && plan
+                    .events
+                    .iter()
+                    .all(|event| plan.is_affected_by(event.action))
+            {
+                return plan;
+            }
+        }
+    }
+
+    fn draw(rng: &mut StdRng, nodes: u8) -> Self {
+        let enabled = FEATURES
+            .iter()
+            .filter(|(_, probability)| rng.random_bool(*probability));
+        let mut features: BTreeSet<_> = enabled.map(|(feature, _)| *feature).collect();
+        let count = rng.random_range(2..=3);
+        let mut sources = Vec::new();
+        while sources.len() < count {
+            let source = Source::random(rng);
+            if !sources.contains(&source) {
+                sources.push(source);
+            }
+        }
+
+        // One action of each kind, and sometimes a second node fault. Any two or three of them make an episode.
+        let mut actions = vec![
+            Action::Command(Command::random(rng)),
+            Action::Node(NodeFault::random(rng)),
+            Action::Dependency(DependencyFault::random(rng)),
+        ];
+        if rng.random() {
+            actions.push(Action::Node(NodeFault::random(rng)));
+        }
+        actions.shuffle(rng);
+        actions.truncate(if rng.random_bool(0.8) { 3 } else { 2 });
+        features.extend(actions.iter().filter_map(|action| action.needed_feature()));
+
+        let schedule = |action: Action| {
+            // Commands tend to start later, so that they meet the faults. All events are running 15 s into the episode.
+            let start = match action {
+                Action::Node(NodeFault::LateReturn) => 0..1,
+                Action::Command(_) => 2_000..15_000,
+                _ => 0..10_000,
+            };
+            Event {
+                action,
+                start: Duration::from_millis(rng.random_range(start)),
+                length: Duration::from_secs(rng.random_range(25..=45)),
+            }
+        };
+        let mut events: Vec<_> = actions.into_iter().map(schedule).collect();
+        events.sort_by_key(|event| event.start);
+        Self {
+            nodes,
+            features,
+            sources,
+            target: Target::random(rng, nodes),
+            events,
+        }
+    }
+
+    /// Returns whether the harness can run all events together.
+    fn is_feasible(&self) -> bool {
+        let faults: Vec<_> = self.node_faults().collect();
+        let overlap = match faults[..] {
+            [first, second] => !first.can_overlap(second),
+            _ => false,
+        };
+        let reboots = self.commands().any(|command| command == Command::Reboot);
+        let reboot_overlaps = reboots && faults.iter().any(|fault| fault.controls_processes());
+        // Agents with their own resolver do not see new mounts.
+        let remounts = faults.iter().any(|fault| fault.remounts_disk());
+        let misses_mount = remounts && self.needs_system_resolver();
+        // This HAProxy build hangs at startup under libfaketime.
+        let cannot_skew = self.skews_clock() && self.has(Feature::NewestHaproxy);
+        !(overlap || reboot_overlaps || misses_mount || cannot_skew)
+    }
+
+    /// Returns `false` if `action` breaks something that this episode never uses.
+    fn is_affected_by(&self, action: Action) -> bool {
+        let Action::Dependency(fault) = action else {
+            return true;
+        };
+        match fault {
+            DependencyFault::Source { malfunction, .. } => match self.sources[0] {
+                Source::Static => false,
+                Source::HostNames => malfunction.is_unreachable(),
+                _ => true,
+            },
+            DependencyFault::Ca(_) => self.commands().any(Command::may_order_certificate),
+            DependencyFault::DnsProviderDown => !self.has(Feature::Vip),
+            DependencyFault::Server(_) => true,
+        }
+    }
+
+    pub(super) fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    pub(super) fn commands(&self) -> impl Iterator<Item = Command> {
+        self.events.iter().filter_map(|event| match event.action {
+            Action::Command(command) => Some(command),
+            _ => None,
+        })
+    }
+
+    pub(super) fn node_faults(&self) -> impl Iterator<Item = NodeFault> {
+        self.events.iter().filter_map(|event| match event.action {
+            Action::Node(fault) => Some(fault),
+            _ => None,
+        })
+    }
+
+    pub(super) fn skews_clock(&self) -> bool {
+        self.node_faults()
+            .any(|fault| matches!(fault, NodeFault::ClockSkew { .. }))
+    }
+
+    pub(super) fn needs_system_resolver(&self) -> bool {
+        self.has(Feature::Acme)
+            || self.has(Feature::Teams)
+            || self.sources.contains(&Source::HostNames)
+    }
+
+    /// Returns whether hafleet will analyse the traffic of a change.
+    pub(super) fn needs_baseline(&self) -> bool {
+        let mut commands = self.commands();
+        commands.any(|command| command.is_watched() || self.has(Feature::Rollouts))
+    }
+}
+
+impl Action {
+    fn needed_feature(self) -> Option<Feature> {
+        match self {
+            Self::Command(command) => command.needed_feature(),
+            Self::Node(fault) => fault.needs_writes().then_some(Feature::Pipeline),
+            Self::Dependency(DependencyFault::Ca(_)) => Some(Feature::Acme),
+            Self::Dependency(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} nodes with {:?}; sources {:?}; target {:?}",
+            self.nodes, self.features, self.sources, self.target
+        )?;
+        for Event {
+            action,
+            start,
+            length,
+        } in &self.events
+        {
+            write!(f, "\n  after {start:.0?}, for {length:?}: {action:?}")?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns one of `choices`, each of which has a relative weight.
+pub(super) fn choose<T: Copy>(rng: &mut StdRng, choices: &[(u32, T)]) -> T {
+    let choice = choices.choose_weighted(rng, |(weight, _)| *weight);
+    choice.expect("some weight should be positive").1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_determines_two_or_three_overlapping_events() {
+        for seed in 0..500 {
+            let plan = Plan::from_seed(seed, 3);
+            assert_eq!(plan, Plan::from_seed(seed, 3));
+            assert!((2..=3).contains(&plan.events.len()), "{plan}");
+            let last_start = plan.events.iter().map(|event| event.start).max();
+            let first_end = plan
+                .events
+                .iter()
+                .map(|event| event.start + event.length)
+                .min();
+            assert!(last_start < first_end, "{plan}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The application servers behind the fleet. Each response names the service and the server.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response, StatusCode, header};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::connection::websocket;
+
+pub(super) const SERVER_NETWORK: &str = "10.88.0.0/16";
+pub(super) const SERVER_PORT: u16 = 9000;
+pub(super) const HEALTH_PATH: &str = "/healthz";
+/// A request for this path restarts the server, which closes its connections.
+pub(super) const RESTART_PATH: &str = "/restart";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServerState {
+    Healthy,
+    /// Shutting down gracefully: fails its check, closes WebSockets, and serves other requests.
+    Terminating,
+    /// Refuses connections.
+    Crashed,
+    /// Accepts connections, but never responds.
+    Frozen,
+    /// Passes its check, but responds to other requests with status 500.
+    Failing,
+    /// Passes its check, but never responds to other requests.
+    Hanging,
+}
+
+/// A running server, which crashes on drop.
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) address: Ipv4Addr,
+    pub(super) state: watch::Sender<ServerState>,
+    task: AbortHandle,
+}
+
+#[derive(Clone)]
+struct Application {
+    /// `SERVICE ADDRESS`
+    name: Bytes,
+    state: watch::Sender<ServerState>,
+}
+
+impl Server {
+    pub(super) fn start(runtime: &Handle, service: &str, address: Ipv4Addr) -> Self {
+        let state = watch::Sender::new(ServerState::Healthy);
+        let application = Application {
+            name: format!("{service} {address}").into(),
+            state: state.clone(),
+        };
+        let task = runtime.spawn(application.listen(address)).abort_handle();
+        Self {
+            address,
+            state,
+            task,
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.state.send_replace(ServerState::Crashed);
+        self.task.abort();
+    }
+}
+
+impl Application {
+    async fn listen(self, address: Ipv4Addr) {
+        loop {
+            self.wait_for(|state| state != ServerState::Crashed).await;
+            let listener = TcpListener::bind((address, SERVER_PORT)).await;
+            let listener = listener.expect("server address should be free");
+            tokio::select! {
+                () = self.accept(listener) => {}
+                () = self.wait_for(|state| state == ServerState::Crashed) => {}
+            }
+        }
+    }
+
+    /// Serves connections. Dropping the future closes them.
+    async fn accept(&self, listener: TcpListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                continue;
+            };
+            while connections.try_join_next().is_some() {}
+            let application = self.clone();
+            let service = service_fn(move |request| application.clone().respond(request));
+            let connection = hyper::server::conn::http1::Builder::new()
+                .serve_connection(TokioIo::new(stream), service);
+            connections.spawn(connection.with_upgrades());
+        }
+    }
+
+    async fn respond(
+        self,
+        mut request: Request<Incoming>,
+    ) -> Result<Response<Full<Bytes>>, Infallible> {
+        let state = *self.state.borrow();
+        let response = Response::builder();
+        let response = match (request.uri().path(), state) {
+            (_, ServerState::Frozen) => pending().await,
+            (HEALTH_PATH, ServerState::Terminating) => {
+                response.status(StatusCode::SERVICE_UNAVAILABLE)
+            }
+            (HEALTH_PATH, _) => response,
+            (RESTART_PATH, _) => {
+                tokio::spawn(self.clone().restart());
+                response
+            }
+            (_, ServerState::Hanging) => pending().await,
+            (_, ServerState::Failing) => response.status(StatusCode::INTERNAL_SERVER_ERROR),
+            _ if request.headers().contains_key(header::UPGRADE) => {
+                tokio::spawn(
+                    self.clone()
+                        .serve_websocket(hyper::upgrade::on(&mut request)),
+                );
+                response
+                    .status(StatusCode::SWITCHING_PROTOCOLS)
+                    .header(header::CONNECTION, "upgrade")
+                    .header(header::UPGRADE, "websocket")
+                    .header(header::SEC_WEBSOCKET_ACCEPT, websocket::ACCEPT)
+            }
+            _ => response,
+        };
+        Ok(response
+            .body(Full::new(self.name))
+            .expect("response should be valid"))
+    }
+
+    /// Replies to each message with the server's name.
+    async fn serve_websocket(self, upgrade: OnUpgrade) -> Option<()> {
+        let mut stream = TokioIo::new(upgrade.await.ok()?);
+        let mut message = websocket::EMPTY_MESSAGE;
+        loop {
+            tokio::select! {
+                read = stream.read_exact(&mut message) => read.ok()?,
+                () = self.wait_for(|state| state == ServerState::Crashed) => return None,
+            };
+            let opcode = match *self.state.borrow() {
+                ServerState::Frozen => continue,
+                ServerState::Terminating => websocket::CLOSE,
+                _ => websocket::TEXT,
+            };
+            stream
+                .write_all(&websocket::frame(opcode, &self.name))
+                .await
+                .ok()?;
+        }
+    }
+
+    async fn restart(self) {
+        // Let the response to the request leave first.
+        sleep(Duration::from_millis(100)).await;
+        let previous = self.state.send_replace(ServerState::Crashed);
+        sleep(Duration::from_secs(1)).await;
+        // Another event may have changed the state meanwhile.
+        if *self.state.borrow() == ServerState::Crashed {
+            self.state.send_replace(previous);
+        }
+    }
+
+    async fn wait_for(&self, condition: impl Fn(ServerState) -> bool) {
+        // The channel cannot close, because `self` is a sender.
+        let _ = self
+            .state
+            .subscribe()
+            .wait_for(|state| condition(*state))
+            .await;
+    }
+}
