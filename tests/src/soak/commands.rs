@@ -33,6 +33,8 @@ pub enum Command {
     /// Applies a spec that only changes a response header.
     Apply,
     RenameBackend,
+    /// Moves a route to a new backend with a new source.
+    SwitchBackend,
     RenameTeamBackend,
     RenameCertificate,
     RenewCertificate,
@@ -63,7 +65,8 @@ impl Command {
         let mistake = choose(rng, &[(1, Mistake::HealthCheck), (1, Mistake::RawRule)]);
         let choices = [
             (1, Self::Apply),
-            (4, Self::RenameBackend),
+            (3, Self::RenameBackend),
+            (2, Self::SwitchBackend),
             (1, Self::RenameTeamBackend),
             (2, Self::RenameCertificate),
             (1, Self::RenewCertificate),
@@ -116,8 +119,9 @@ impl Command {
         let past = || world.past.as_ref().expect("setup should keep a past");
         match self {
             Self::Apply => apply(world, variant),
-            Self::RenameBackend => {
+            Self::RenameBackend | Self::SwitchBackend => {
                 variant.backend_generation += 1;
+                variant.uses_twin_source ^= self == Self::SwitchBackend;
                 apply(world, variant);
             }
             Self::RenameCertificate => {
@@ -185,6 +189,7 @@ pub(super) fn leave_past(world: &World) {
     let _event = world.log.open(SpanKind::Event);
     *world.specs.desired() = Variant {
         backend_generation: 1,
+        uses_twin_source: true,
         reverses_names: true,
         mistake: None,
     };

@@ -145,7 +145,7 @@ impl Plan {
         }
     }
 
-    /// Returns whether the harness can run all events together.
+    /// Returns whether the harness can run and judge all events together.
     fn is_feasible(&self) -> bool {
         let faults: Vec<_> = self.node_faults().collect();
         let overlap = match faults[..] {
@@ -159,7 +159,15 @@ impl Plan {
         let misses_mount = remounts && self.needs_system_resolver();
         // This HAProxy build hangs at startup under libfaketime.
         let cannot_skew = self.skews_clock() && self.has(Feature::NewestHaproxy);
-        !(overlap || reboot_overlaps || misses_mount || cannot_skew)
+        // Switching to a source that has never worked is a harmful change.
+        let switches = self
+            .commands()
+            .any(|command| command == Command::SwitchBackend);
+        let mut actions = self.events.iter().map(|event| event.action);
+        let switch_fails = switches
+            && actions
+                .any(|action| matches!(action, Action::Dependency(DependencyFault::Source { .. })));
+        !(overlap || reboot_overlaps || misses_mount || cannot_skew || switch_fails)
     }
 
     /// Returns `false` if `action` breaks something that this episode never uses.

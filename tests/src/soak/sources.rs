@@ -140,7 +140,7 @@ impl Service {
 pub(super) struct Sources {
     /// The site's internal name server. The lock serialises its transactions.
     pub(super) knot: Mutex<Knot>,
-    pub(super) file: ServerListFile,
+    files: [ServerListFile; 2],
     pub(super) kubernetes: FakeApi,
     pub(super) ec2: Option<MockAws>,
     /// The ID of each EC2 instance, and whether it has the tag that the source selects.
@@ -157,7 +157,7 @@ impl Sources {
         let start_ec2 = || fleet.outside().run(|| MockAws::start_at(address.into()));
         Self {
             knot: Mutex::new(fleet.outside().run(|| Knot::start_on_port_53(address))),
-            file: ServerListFile::new(fleet.scratch()),
+            files: std::array::from_fn(|_| ServerListFile::new(fleet.scratch())),
             kubernetes: runtime.block_on(kubernetes).expect("fake API should start"),
             ec2: plan.sources.contains(&Source::Ec2).then(start_ec2),
             instances: Mutex::default(),
@@ -181,9 +181,9 @@ impl Sources {
         }
     }
 
-    /// Returns the fields of a backend that select the servers of `service`.
-    pub(super) fn backend_fields(&self, service: &Service) -> String {
-        let Service { name, source, .. } = service;
+    /// Returns the fields of a backend that select the servers of `service`. With `is_twin`, they name another source
+    /// that lists the same servers.
+    pub(super) fn backend_fields(&self, service: &Service, is_twin: bool) -> String {
         let servers = |address: &dyn Fn(u8) -> String| {
             let server = |number| {
                 format!(
@@ -191,29 +191,34 @@ impl Sources {
                     address(number)
                 )
             };
-            format!(
-                "servers: [{}]",
-                (1..=SERVERS).map(server).collect::<Vec<_>>().join(", ")
-            )
+            let servers: Vec<_> = (1..=SERVERS).map(server).collect();
+            format!("servers: [{}]", servers.join(", "))
         };
-        let source = match source {
+        let if_twin = |text| if is_twin { text } else { "" };
+        let source = match service.source {
             Source::Static => return servers(&|number| service.address(number).to_string()),
             Source::HostNames => return servers(&|number| format!("s{number}.example.com")),
-            // A team's source always uses the system resolver.
-            Source::Dns if *name == TEAM => {
-                format!("dns: {{name: {name}-servers.example.com, port: {SERVER_PORT}}}")
-            }
             Source::Dns => {
-                let resolver = lock(&self.knot).address();
-                format!(
-                    "dns: {{name: {name}-servers.example.com, port: {SERVER_PORT}, resolvers: ['{resolver}']}}"
-                )
+                // A team's source always uses the system resolver.
+                let resolvers = match service.name {
+                    TEAM => String::new(),
+                    _ => format!(", resolvers: ['{}']", lock(&self.knot).address()),
+                };
+                let name = format!("{}-servers{}", service.name, if_twin("-twin"));
+                format!("dns: {{name: {name}.example.com, port: {SERVER_PORT}{resolvers}}}")
             }
-            Source::File => format!("file: {{path: {:?}}}", self.file.path()),
-            Source::Ec2 => format!("ec2: {{tags: {{listed: 'true'}}, port: {SERVER_PORT}}}"),
-            Source::Kubernetes => {
-                "kubernetes: {cluster: blue, namespace: shop, service: web, via: pods}".to_owned()
-            }
+            Source::File => format!(
+                "file: {{path: {:?}}}",
+                self.files[usize::from(is_twin)].path()
+            ),
+            Source::Ec2 => format!(
+                "ec2: {{tags: {{listed: 'true{}'}}, port: {SERVER_PORT}}}",
+                if_twin("*")
+            ),
+            Source::Kubernetes => format!(
+                "kubernetes: {{cluster: blue, namespace: shop, service: web, via: pods{}}}",
+                if_twin(", port: http")
+            ),
         };
         format!("sources: [{{{source}}}]")
     }
@@ -224,8 +229,10 @@ impl Sources {
         let addresses = match &state.listing {
             Listing::True => state.servers.iter().map(|server| server.address).collect(),
             Listing::False(addresses) => addresses.clone(),
-            Listing::Missing if self.file.path().exists() => return self.file.remove(),
-            Listing::Missing => return,
+            Listing::Missing => {
+                let files = self.files.iter().filter(|file| file.path().exists());
+                return files.for_each(ServerListFile::remove);
+            }
         };
         match service.source {
             Source::Static => {}
@@ -234,11 +241,16 @@ impl Sources {
                     self.set_addresses(&format!("s{number}"), &[address]);
                 }
             }
-            Source::Dns => self.set_addresses(&format!("{}-servers", service.name), &addresses),
+            Source::Dns => {
+                for suffix in ["", "-twin"] {
+                    self.set_addresses(&format!("{}-servers{suffix}", service.name), &addresses);
+                }
+            }
             Source::File => {
                 let with_port = |address| SocketAddr::from((address, SERVER_PORT));
-                self.file
-                    .write_unnamed(addresses.into_iter().map(with_port));
+                for file in &self.files {
+                    file.write_unnamed(addresses.iter().copied().map(with_port));
+                }
             }
             Source::Ec2 => fleet.outside().run(|| self.tag_instances(&addresses)),
             Source::Kubernetes => {

@@ -38,6 +38,8 @@ pub enum Mistake {
 pub(super) struct Variant {
     /// The suffix of the first service's backend name.
     pub(super) backend_generation: u32,
+    /// Whether that backend finds the same servers through another source.
+    pub(super) uses_twin_source: bool,
     /// Whether the ACME certificate lists its names in reverse order, which also renames it.
     pub(super) reverses_names: bool,
     pub(super) mistake: Option<Mistake>,
@@ -54,8 +56,8 @@ impl Variant {
 
 pub(super) struct Specs {
     plan: Plan,
-    /// The name of each service, and the fields that select its servers.
-    services: Vec<(&'static str, String)>,
+    /// The name of each service, and the fields that select its servers through its source and through the twin.
+    services: Vec<(&'static str, [String; 2])>,
     /// The URL and the server certificate of the ACME CA.
     ca: (String, String),
     /// The `provider` of the fleet's DNS record, if it has one.
@@ -76,7 +78,7 @@ pub(super) fn deny_list(version: u8) -> String {
 impl Specs {
     pub(super) fn new(
         plan: &Plan,
-        services: Vec<(&'static str, String)>,
+        services: Vec<(&'static str, [String; 2])>,
         ca: &MockCa,
         name_server: Option<&Knot>,
     ) -> Self {
@@ -116,12 +118,16 @@ impl Specs {
             .enumerate()
             .filter(|(_, (name, _))| *name != TEAM)
         {
-            let (name, mistake) = match index {
-                0 => (self.focus_backend(variant), variant.mistake),
-                _ => ((*service).to_owned(), None),
+            let (name, variant) = match index {
+                0 => (self.focus_backend(variant), variant),
+                _ => ((*service).to_owned(), Variant::default()),
             };
             routes += &format!("      - {{host: {}, backend: {name}}}\n", host_of(service));
-            backends += &backend(&name, fields, mistake);
+            backends += &backend(
+                &name,
+                &fields[usize::from(variant.uses_twin_source)],
+                variant.mistake,
+            );
         }
         let (directory, ca_pem) = &self.ca;
         let names = variant.certificate_names();
@@ -182,7 +188,7 @@ backends:
         format!(
             "version: 1\npart: {TEAM}/app\nroutes: [{{host: {}, backend: {name}}}]\nbackends:\n{}",
             host_of(TEAM),
-            backend(&name, fields, None)
+            backend(&name, &fields[0], None)
         )
     }
 }

@@ -101,9 +101,12 @@ impl World {
         });
         start_nodes(plan, &mut fleet, &sources, &local);
 
-        let fields = services
-            .iter()
-            .map(|service| (service.name, sources.backend_fields(service)));
+        let fields = services.iter().map(|service| {
+            (
+                service.name,
+                [false, true].map(|is_twin| sources.backend_fields(service, is_twin)),
+            )
+        });
         let specs = Arc::new(Specs::new(
             plan,
             fields.collect(),
