@@ -167,9 +167,16 @@ impl Session {
 
     async fn request(&self, open: &mut Option<OpenConnection>, peer: &mut Peer) {
         let sent = self.log.now();
-        let result = timeout(TIMEOUT, Box::pin(self.exchange(open, peer)))
-            .await
-            .ok();
+        let exchange = async {
+            match self.exchange(open, peer).await {
+                // During a reload, even a new connection can receive GOAWAY before its first request.
+                Err(Failure::Unsent) if self.client == Client::Http2 => {
+                    self.exchange(open, peer).await
+                }
+                result => result,
+            }
+        };
+        let result = timeout(TIMEOUT, Box::pin(exchange)).await.ok();
         peer.nodes.extend(
             peer.address
                 .iter()
