@@ -5,8 +5,11 @@
 //! broken update is *held back*, which means that the previous copy stays in effect:
 //!
 //! - A deny list is held back if it is missing, empty or has lost most of its networks, because a failed download must
-//!   not admit every client. An operator approves a shrunken list with `hafleet node reload`.
-//! - An allow list may shrink, but is held back if a line is invalid.
+//!   not admit every client.
+//! - An allow list is held back if it is missing, blank or has an invalid line, because a failed download must not
+//!   reject every client. An allow list may otherwise shrink, even to nothing but comments.
+//!
+//! An operator approves an empty or shrunken list with `hafleet node reload`.
 //!
 //! A *lockout entry* is a deny list entry that would lock out all clients, a node or a trusted proxy. If an update adds
 //! such an entry, the entry is skipped unless an operator runs `hafleet node reload --force-lists`.
@@ -195,7 +198,7 @@ impl ListsCache {
         }
     }
 
-    /// Approves the deny lists that are held back because they shrank. `force` also approves lockout entries.
+    /// Approves the lists that are held back because they shrank. `force` also approves lockout entries.
     pub(crate) fn approve(&self, force: bool) {
         let mut state = self.state.lock();
         for tracked in state
@@ -316,6 +319,12 @@ impl TrackedList {
         let content = read(&list.path)?;
         if list.is_deny_list {
             return self.convert_deny_list(&content, &make_guard());
+        }
+        let previous = self.text.as_deref().unwrap_or_default();
+        if !self.is_approved
+            && let Some(warning) = NetworkList::allow_list_warning(&content, previous)
+        {
+            return Err(warning);
         }
         // `convert` returns `None` if HAProxy can read the allow list as it is.
         Ok(NetworkList::convert(&content)?.unwrap_or(content))

@@ -196,9 +196,25 @@ fn allow_list_may_shrink_but_is_held_back_on_invalid_line() {
     node.write("192.0.2.300\n");
     assert_eq!(node.apply(), "192.0.2.8/29\n");
     assert!(node.problems().contains("line 1 "));
+    node.write("# closed\n");
+    assert_eq!(node.apply(), "# closed\n");
+    assert_eq!(node.problems(), "");
+}
+
+#[test]
+fn blank_allow_list_is_held_back_until_approved() {
+    let mut node = Node::new("allow_file");
+    node.write("192.0.2.1\n");
+    node.apply();
     node.write("");
-    assert_eq!(
-        (node.apply(), node.problems()),
-        (String::new(), String::new())
-    );
+    assert_eq!(node.apply(), "192.0.2.1\n");
+    node.restart();
+    assert_eq!(node.apply(), "192.0.2.1\n");
+    assert!(node.problems().contains("networks to none"));
+
+    node.lists.approve(NO_FORCE);
+    assert_eq!(node.apply(), "");
+    node.restart();
+    assert_eq!(node.apply(), "");
+    assert_eq!(node.problems(), "");
 }

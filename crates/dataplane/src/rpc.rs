@@ -17,9 +17,9 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
 /// Forces a reload of HAProxy.
 ///
-/// The request also approves pending updates of this node's deny list files. An update needs approval if it removes
-/// most of a list's networks. Entries that would lock out all clients, a node or a trusted proxy are approved only if
-/// the request sets `force_lists`.
+/// The request also approves pending updates of this node's address list files. An update needs approval if it empties
+/// an allow list, or removes most of a deny list's networks. Entries that would lock out all clients, a node or a
+/// trusted proxy are approved only if the request sets `force_lists`.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,

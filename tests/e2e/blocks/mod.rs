@@ -259,13 +259,15 @@ fn unenforced_blocks_are_reported_until_the_rule_is_added() {
 
 #[test]
 #[ignore = "needs root"]
-fn broken_feed_keeps_the_previous_deny_list() {
+fn broken_feed_keeps_the_previous_list() {
     let fleet = Fleet::builder().nodes(1).start();
     let attacker = fleet.add_external_host(1);
-    let spec = fleet.spec("first");
-    let deny_rule = "access: [{deny_file: feed.txt}]\n    default_backend:";
-    let spec = spec.replacen("default_backend:", deny_rule, 1);
-    fleet.apply_and_wait(1, &format!("{spec}files: {{feed.txt: \"192.0.2.0\\n\"}}\n"));
+    let apply = |field: &str, network: &str| {
+        let rule = format!("access: [{{{field}: feed.txt}}]\n    default_backend:");
+        let spec = fleet.spec("first").replacen("default_backend:", &rule, 1);
+        fleet.apply_and_wait(1, &format!("{spec}files: {{feed.txt: \"{network}\\n\"}}\n"));
+    };
+    apply("deny_file", "192.0.2.0");
     assert_served(&fleet, &attacker, &[1]);
     let put = |content: &str, options: &[&str]| {
         let file = fleet.scratch().file("feed.txt", content);
@@ -300,6 +302,20 @@ fn broken_feed_keeps_the_previous_deny_list() {
     wait_for("the problem clears", FLEET_TIMEOUT, || {
         (!is_reported()).then_some(()).ok_or("")
     });
+
+    // An empty allow list is rejected too, unless the user confirms it or the file has a comment.
+    apply("allow_file", ATTACKER);
+    put("", &["--feed"]).expect_failure(EXIT_INVALID, &["an allow list", "--allow-shorter"]);
+    wait_for("the problem is reported", FLEET_TIMEOUT, || {
+        is_reported().then_some(()).ok_or("")
+    });
+    assert_served(&fleet, &attacker, &[1]);
+    put("", &["--allow-shorter", "--wait", "30s"]).expect_code(0);
+    assert_blocked(&fleet, &attacker, &[1]);
+    put(ATTACKER, &["--wait", "30s"]).expect_code(0);
+    assert_served(&fleet, &attacker, &[1]);
+    put("; closed\n", &["--wait", "30s"]).expect_code(0);
+    assert_blocked(&fleet, &attacker, &[1]);
 }
 
 #[test]

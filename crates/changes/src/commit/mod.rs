@@ -7,8 +7,8 @@
 //! A *feed* is a file in the spec's `files` section that a job replaces regularly, such as a deny list. Each
 //! replacement is a *feed update*.
 
+mod address_lists;
 mod candidate;
-mod deny_lists;
 pub(crate) mod edits;
 pub(crate) mod endpoints;
 pub(crate) mod parts;

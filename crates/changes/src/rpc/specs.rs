@@ -177,7 +177,7 @@ pub async fn edit(
 ) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, author, mut request) = split_write_request(request)?;
     changes.fleet.require_leader()?;
-    let skipped_line_warnings = changes.writer.convert_deny_lists(&mut request.edits)?;
+    let skipped_line_warnings = changes.writer.check_address_lists(&mut request.edits)?;
     let edits: Arc<[v1::SpecEdit]> = request.edits.into();
     audit.set_subject(describe_edits(&edits));
     let expected = optional("expected_revision", &request.expected_revision)?;

@@ -21,7 +21,7 @@ pub(crate) enum FileCommand {
         name: String,
         /// Local file to upload, or - for standard input
         file: PathBuf,
-        /// Accept a deny list even if it is empty or less than half its previous length
+        /// Accept an empty allow or deny list, or a deny list of less than half its previous length
         #[arg(long)]
         allow_shorter: bool,
         /// Keep new deny list entries that lock out all clients, a node or a trusted proxy (skipped by default)

@@ -176,6 +176,17 @@ impl NetworkList {
             .then(|| format!("the list shrank from {previous_count} networks to {count}"))
     }
 
+    /// Returns a warning if the allow list `text` is blank, as after a failed download, although its `previous` version
+    /// had entries. An allow list may otherwise shrink freely, and a list of only comments is deliberately empty.
+    pub fn allow_list_warning(text: &str, previous: &str) -> Option<String> {
+        if numbered_lines(text).any(|(_, line)| !line.trim().is_empty()) {
+            return None;
+        }
+        // Count lines instead of networks, because an allow list may consist of host names.
+        let entries = numbered_lines(previous).filter(|(_, line)| parse_line(line) != Line::Empty);
+        Self::default().shrink_warning(entries.count())
+    }
+
     /// Describes the lines that were skipped or only partly used.
     pub fn problems(&self) -> Option<String> {
         let reported = self.problems.join("; ");

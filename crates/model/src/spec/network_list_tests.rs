@@ -106,6 +106,19 @@ fn list_that_loses_most_networks_causes_warning() {
     assert!(!has_no_warning(1, 0) && !has_no_warning(11, 5));
 }
 
+#[test]
+fn allow_list_causes_warning_only_if_it_becomes_blank() {
+    let has_warning = |text, previous| NetworkList::allow_list_warning(text, previous).is_some();
+    for blank in ["", " \r\n\t\n", "\u{feff}"] {
+        assert!(has_warning(blank, "192.0.2.1\n") && has_warning(blank, "localhost\n"));
+        assert!(!has_warning(blank, "") && !has_warning(blank, "# closed\n"));
+    }
+    let long_list = "192.0.2.1\n".repeat(20);
+    for text in ["# closed\n", "\n; closed", "192.0.2.1\n"] {
+        assert!(!has_warning(text, &long_list), "{text}");
+    }
+}
+
 proptest! {
     #[test]
     fn range_covers_exactly_its_addresses(start: u32, length: u32, probe: u32) {
