@@ -94,8 +94,7 @@ struct TrackedList {
     legacy_source_digest: Option<Digest>,
     /// The file's fingerprint at the last read, or the error from that attempt.
     last_read: Option<Result<FileFingerprint, String>>,
-    /// Whether `text` has been saved to disk. Also set after a failed save, so that the failure is logged only once.
-    is_persisted: bool,
+    save_state: SaveState,
     /// Whether an operator has approved the file even though it has shrunk.
     is_approved: bool,
     /// Whether an operator has run `node reload --force-lists`, which also approves lockout entries.
@@ -104,6 +103,16 @@ struct TrackedList {
     hold_reason: Option<String>,
     /// A description of the lines that are invalid, were skipped, or are lockout entries.
     line_errors: Option<String>,
+}
+
+/// The progress of saving a list's accepted version to disk.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum SaveState {
+    #[default]
+    Pending,
+    /// The last attempt failed. The failure has been logged, so retries are silent.
+    Failed,
+    Saved,
 }
 
 /// The metadata that is compared to detect changes to a file.
@@ -165,13 +174,14 @@ impl ListsCache {
         }
     }
 
-    /// Persists the lists of `spec` for the next start and deletes all other copies. Called once HAProxy runs `spec`.
+    /// Persists the lists of `spec` for the next start and deletes all other copies. Called in every round in which
+    /// HAProxy runs `spec`, so a failed write is retried.
     pub fn persist(&self, spec: &Spec) {
         let referenced = referenced_lists(spec);
         let mut state = self.state.lock();
         state.tracked.retain(|list, _| referenced.contains(list));
         for (list, tracked) in &mut state.tracked {
-            if tracked.is_persisted {
+            if tracked.save_state == SaveState::Saved {
                 continue;
             }
             let Some(text) = &tracked.text else {
@@ -179,11 +189,13 @@ impl ListsCache {
             };
             let result = file::create_dir_all(&self.dir)
                 .and_then(|()| file::write(&self.copy_path(list), text.as_bytes(), file::PRIVATE));
-            if let Err(error) = result {
-                tracing::warn!(path = list.path, %error, "cannot save a copy of the address list; after a restart, the file will be used \
-                     without comparison to this version");
+            if let Err(error) = &result
+                && tracked.save_state == SaveState::Pending
+            {
+                tracing::warn!(path = list.path, %error, "cannot save a copy of the address list; until a retry succeeds, a restart \
+                     loses this version");
             }
-            tracked.is_persisted = true;
+            tracked.save_state = result.map_or(SaveState::Failed, |()| SaveState::Saved);
         }
         self.remove_copies_except(&referenced);
     }
@@ -273,7 +285,7 @@ impl TrackedList {
         };
         Self {
             text: Some(text.into()),
-            is_persisted: true,
+            save_state: SaveState::Saved,
             ..Self::default()
         }
     }
@@ -304,7 +316,7 @@ impl TrackedList {
             Ok(text) => {
                 self.hold_reason = None;
                 if self.text.as_deref() != Some(&text) {
-                    self.is_persisted = false;
+                    self.save_state = SaveState::Pending;
                 }
                 self.text = Some(text.into());
             }

@@ -218,3 +218,19 @@ fn blank_allow_list_is_held_back_until_approved() {
     assert_eq!(node.apply(), "");
     assert_eq!(node.problems(), "");
 }
+
+#[test]
+fn failed_save_is_retried() {
+    let mut node = Node::new("deny_file");
+    // A file in place of the directory makes the save fail.
+    let dir = node.home.path().join("lists");
+    fs::write(&dir, "").unwrap();
+    node.write("192.0.2.1\n");
+    node.apply();
+    fs::remove_file(&dir).unwrap();
+    node.apply();
+
+    node.write("");
+    node.restart();
+    assert_eq!(node.apply(), "192.0.2.1\n");
+}
