@@ -1,5 +1,6 @@
 //! Tests of how `hafleet compat update` selects instances and regions, and finds AWS credentials.
 
+use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::process::Command;
@@ -117,15 +118,32 @@ fn denied_region_is_not_skipped_if_it_has_configured_servers() {
             .env_remove("AWS_REGION");
         fixture.run(command)
     };
+    let assert_rejected = |subject: &str| {
+        update(&[]).expect_failure(EXIT_REFUSED, &[subject, "nothing was changed", "--region"]);
+        fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
+    };
+    fixture.write_template(&[
+        "backend app",
+        "{% for instance in instances %}",
+        "server {{ instance.id }} {{ instance.private_ip }}:80",
+        "{% endfor %}",
+    ]);
     update(&[]).expect_code(0);
     // Either fault would make the command skip `ap-south-1`, whose instance is now a server in the configuration.
-    for fault in [AwsFault::RegionsDenied, AwsFault::AsiaDenied] {
+    let faults = [AwsFault::RegionsDenied, AwsFault::AsiaDenied];
+    for fault in faults {
         fixture.cloud.proxy().set_fault(fault);
-        update(&[]).expect_failure(
-            EXIT_REFUSED,
-            &["ap-south-1", "nothing was changed", "--region"],
-        );
-        fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
+        assert_rejected("ap-south-1");
+    }
+    // A recorded region must not disappear from EC2's list of regions.
+    let record = fixture.path("haproxy.cfg.regions");
+    fs::write(&record, "xx-unlisted-1\n").unwrap();
+    assert_rejected("xx-unlisted-1");
+    // Without the record, as after an upgrade, the server's region is unknown.
+    fs::remove_file(&record).unwrap();
+    for fault in faults {
+        fixture.cloud.proxy().set_fault(fault);
+        assert_rejected(&remote_instance);
     }
     // An update with `--region` removes the servers of `ap-south-1`, so later updates may skip that region.
     update(&["--region", REGION]).expect_code(0);

@@ -26,7 +26,7 @@ pub(super) struct Inventory {
     pub(super) groups: BTreeMap<String, Vec<Instance>>,
     /// Whether all regions were requested, because neither `--region` nor the environment specifies a region.
     pub(super) is_all_regions: bool,
-    /// A warning about regions that were not queried.
+    /// A warning about regions that were not queried, because access was denied.
     pub(super) warning: Option<String>,
 }
 
@@ -104,7 +104,7 @@ async fn query_instances(
 ///
 /// A region that denies the request is skipped, because organizations often block unused regions (AWS Organizations
 /// User Guide, "Service control policies"). A denial is an error only if the region is in `previous_regions`, or if all
-/// regions deny the request.
+/// regions deny the request. It is also an error if EC2 does not list one of `previous_regions`.
 async fn query_all_regions(
     ec2: &dyn Ec2Api,
     query: &mut InstanceQuery,
@@ -137,6 +137,9 @@ async fn query_all_regions(
             return Err(UpdateError::new(UpdateErrorKind::Unreachable, message));
         }
     };
+    if let Some(region) = previous_regions.difference(&regions).next() {
+        return Err(region_lost_error(region, &"EC2 no longer lists the region"));
+    }
     let requests = regions.iter().map(|region| {
         let query = query_for(region);
         async move { (region.clone(), ec2.instances(&query).await) }

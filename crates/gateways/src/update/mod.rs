@@ -7,6 +7,7 @@
 mod inventory;
 mod mako;
 mod reload;
+mod removals;
 mod running;
 mod service;
 mod target;
@@ -129,7 +130,11 @@ impl Updater {
         }
 
         let text = template.render(&inventory, &Sandbox::current_exe(), settings.warn)?;
-        let changed = target.read_text()?.as_deref() != Some(text.as_str());
+        let current_text = target.read_text()?;
+        if let (None, Some(current_text)) = (&recorded_regions, &current_text) {
+            check_unrecorded_regions(&inventory, current_text, &text)?;
+        }
+        let changed = current_text.as_ref() != Some(&text);
         // Warn only when the configuration changes. Otherwise, cron would mail the same warning after every run.
         if changed && let Some(warning) = &inventory.warning {
             (settings.warn)(warning);
@@ -192,6 +197,31 @@ fn update_regions_file(
         target.record_regions(&regions)?;
     }
     Ok(())
+}
+
+/// Fails if regions were skipped and `new_text` lacks a server of `current_text`. Without a `.regions` file, as after an
+/// upgrade, any server may be in a skipped region.
+fn check_unrecorded_regions(
+    inventory: &Inventory,
+    current_text: &str,
+    new_text: &str,
+) -> Result<(), UpdateError> {
+    let Some(skipped) = &inventory.warning else {
+        return Ok(());
+    };
+    let ids: Vec<_> = inventory
+        .instances
+        .iter()
+        .map(|instance| instance.id.as_str())
+        .collect();
+    let Some(server) = removals::first_removed_server(current_text, new_text, &ids) else {
+        return Ok(());
+    };
+    let message = format!(
+        "server {server:?} would be removed, but may be in a region that cannot be queried ({skipped}); nothing was \
+         changed. Restore access, or run one update that names the regions to use with --region"
+    );
+    Err(UpdateError::new(UpdateErrorKind::Rejected, message))
 }
 
 fn check_has_servers(inventory: &Inventory, template: &Template) -> Result<(), UpdateError> {
