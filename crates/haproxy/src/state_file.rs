@@ -137,8 +137,8 @@ fn updated_line(
     row.join(" ")
 }
 
-/// Returns whether the raw server `name` is unchanged. `backend` must be a verbatim section, and both that section and
-/// the server's line must be the same as in `applied`.
+/// Returns whether the raw server `name` is unchanged. Both the section of `backend` and the server's line must be the
+/// same as in `applied`.
 fn is_unchanged_raw_server(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
@@ -149,7 +149,9 @@ fn is_unchanged_raw_server(
         .backends()
         .iter()
         .all(|rendered| rendered.name != backend);
-    is_raw_backend
+    // In a backend that the spec's fields define, `name` may instead be a removed spec server.
+    let mut raw_servers = desired.raw_servers().iter();
+    (is_raw_backend || raw_servers.any(|server| server.backend == backend && server.name == name))
         && desired
             .reload_signature()
             .has_same_sections(&applied.reload_signature, backend)

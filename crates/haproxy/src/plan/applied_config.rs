@@ -130,13 +130,6 @@ impl AppliedConfig {
         Self { files, ..self }
     }
 
-    /// Returns whether `backend` may have a server `name`. If the spec's fields define the backend, only its spec
-    /// servers count. For any other backend the result is `true`, because this summary does not list all raw servers.
-    pub(crate) fn may_have_server(&self, backend: &str, name: &str) -> bool {
-        let forms = self.servers.0.get(backend);
-        forms.is_none_or(|forms| forms.values().flatten().any(|server| **server == *name))
-    }
-
     /// Returns whether backends can be added and removed at runtime.
     pub(crate) fn has_dynamic_backends(&self) -> bool {
         !self.backend_templates.is_empty()
@@ -359,7 +352,7 @@ impl ServerForms {
             .collect()
     }
 
-    fn form_of(&self, target: &ServerRef) -> Option<&Arc<str>> {
+    pub(crate) fn form_of(&self, target: &ServerRef) -> Option<&Arc<str>> {
         let mut forms = self.0.get(target.backend())?.iter();
         let has_server = |names: &[Arc<str>]| names.iter().any(|name| **name == *target.name());
         forms.find_map(|(form, names)| has_server(names).then_some(form))

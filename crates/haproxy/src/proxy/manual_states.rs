@@ -7,7 +7,8 @@
 //! The *takeover* is the startup phase in which the agent imports states. It ends at the latest with the first apply.
 //! An HAProxy is *unmanaged* if hafleet has not configured it yet.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -150,11 +151,20 @@ impl Proxy {
         let Some(applied) = &current.applied else {
             return out_of_service(states.iter());
         };
+        // `applied` lists only the spec servers, so look up raw servers in the configuration file. A server that is in
+        // neither has been removed, and the agent keeps it in maintenance until its connections close.
+        let servers_in_file = LazyCell::new(|| {
+            let config = self.inspector.files().read_config().ok().flatten();
+            let servers = servers_in_text(&config.unwrap_or_default()).into_iter();
+            let targets = servers.map(|server| ServerRef::new(&server.backend, &server.name));
+            targets.collect::<BTreeSet<_>>()
+        });
         let changed_externally = states.iter().filter(|state| {
-            let target = ServerRef::new(&state.backend, &state.name).to_string();
-            applied.may_have_server(&state.backend, &state.name)
-                && applied.admin.get(&target) != Some(&state.admin())
+            let target = ServerRef::new(&state.backend, &state.name);
+            !is_in_service(state)
                 && !state.is_disabled_in_config()
+                && applied.admin.get(&target.to_string()) != Some(&state.admin())
+                && (applied.servers.form_of(&target).is_some() || servers_in_file.contains(&target))
         });
         out_of_service(changed_externally)
     }

@@ -7,9 +7,11 @@ use hafleet_haproxy::runtime::{AdminState, Command as RuntimeCommand};
 use hafleet_haproxy::{ProcessMode, Proxy, RuntimeSocket, Settings};
 use hafleet_model::report::ApplyMethod;
 use rustix::process::Signal;
+use tokio::net::{TcpListener, TcpStream};
 
+use crate::equivalence::settled_socket;
 use crate::harness::{
-    Home, is_running, kill, render_spec, revision, sandboxed, sandboxed_as_root, wait_until,
+    Home, apply, is_running, kill, render_spec, revision, sandboxed, sandboxed_as_root, wait_until,
 };
 
 async fn run_command(socket: &RuntimeSocket, command: &str) {
@@ -83,6 +85,78 @@ fn server_state_set_while_agent_is_down_persists_until_cleared() {
         reconcile(&mut proxy, 102, 3).await;
         assert_eq!(admin_state(&socket(3), "two").await, AdminState::Ready);
         proxy.stop(Duration::from_secs(1)).await;
+    });
+}
+
+/// Returns [`spec`] with two raw servers in its backend, `raw` and `slot1`.
+fn spec_with_raw_servers(client_timeout_secs: u16) -> String {
+    let raw = "  raw: ['server raw 127.0.0.1:84', 'server-template slot 1 127.0.0.1:85']\n";
+    spec(client_timeout_secs) + raw
+}
+
+#[test]
+fn raw_server_in_structured_backend_keeps_its_manual_state() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        apply(&mut proxy, &spec_with_raw_servers(100), 1).await;
+        let assert_states = async |raw, slot| {
+            let socket = settled_socket(&home).await;
+            assert_eq!(admin_state(&socket, "raw").await, raw);
+            assert_eq!(admin_state(&socket, "slot1").await, slot);
+        };
+
+        // A state that is set while no agent runs survives even a change to the server's backend.
+        drop(proxy);
+        let socket = settled_socket(&home).await;
+        run_command(&socket, "set server app/raw state maint").await;
+        let mut proxy = home.open().await;
+        proxy.sync_manual_states().await;
+        let with_timeout = |secs| spec_with_raw_servers(secs) + "  timeouts: {server: 7s}\n";
+        let applied = apply(&mut proxy, &with_timeout(100), 2).await;
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        assert_states(AdminState::Maint, AdminState::Ready).await;
+
+        // A running agent does not revert changes to raw servers, and neither does an unrelated reload.
+        let socket = settled_socket(&home).await;
+        run_command(&socket, "set server app/slot1 state maint").await;
+        let applied = apply(&mut proxy, &with_timeout(101), 3).await;
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        assert_states(AdminState::Maint, AdminState::Maint).await;
+
+        proxy.inspector().manual_states().release("app", "raw");
+        apply(&mut proxy, &with_timeout(101), 3).await;
+        assert_states(AdminState::Ready, AdminState::Maint).await;
+    });
+}
+
+#[test]
+fn removed_raw_server_is_not_mistaken_for_manual_maintenance() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let listener = TcpListener::bind("127.0.0.1:9001").await.unwrap();
+        let spec = |server_line: &str| {
+            let config = format!(
+                "defaults\n  mode tcp\n  timeout client 1m\n  timeout server 1m\n  timeout connect 1m\n\
+                 frontend web\n  bind :8080\n  default_backend app\n\
+                 backend app\n  balance roundrobin\n  server idle 127.0.0.1:9 weight 0\n{server_line}"
+            );
+            serde_json::json!({"version": 1, "haproxy_cfg": config}).to_string()
+        };
+        let with_server = spec("  server raw 127.0.0.1:9001\n");
+        apply(&mut proxy, &with_server, 1).await;
+        // The open connection prevents the server's deletion, so the server stays in maintenance.
+        let _client = TcpStream::connect("127.0.0.1:8080").await.unwrap();
+        let _server = listener.accept().await.unwrap();
+        apply(&mut proxy, &spec(""), 2).await;
+        let socket = settled_socket(&home).await;
+        assert_eq!(admin_state(&socket, "raw").await, AdminState::Maint);
+
+        drop(proxy);
+        let mut proxy = home.open().await;
+        proxy.sync_manual_states().await;
+        apply(&mut proxy, &with_server, 3).await;
+        let socket = settled_socket(&home).await;
+        assert_eq!(admin_state(&socket, "raw").await, AdminState::Ready);
     });
 }
 
