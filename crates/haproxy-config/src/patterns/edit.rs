@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hafleet_model::spec::Network;
 
-use super::{Entry, PatternType, PatternUsage, entries};
+use super::{Entry, EntryOrder, PatternUsage, entries};
 
 /// The update that turns one version of a pattern file into the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +66,11 @@ impl PatternEdit {
             return None;
         }
         let is_at_end = parse(regions.suffix).next().is_none();
-        let Some(diff) = EntryDiff::compute(&old_entries, &new_entries, usage, is_at_end) else {
+        let unchanged = [regions.prefix, regions.suffix];
+        let diff = EntryDiff::compute(&old_entries, &new_entries, usage, is_at_end).filter(|_| {
+            usage.order != EntryOrder::SameNetwork || are_distinct_networks(&new_entries, unchanged)
+        });
+        let Some(diff) = diff else {
             return Some(Self::Replace(Arc::clone(new)));
         };
         // An empty diff means that entries were only reordered, and that order does not matter in this file.
@@ -78,12 +82,27 @@ impl PatternEdit {
         // Edit incrementally only if that is cheap and gives the same result as replacing the file.
         let can_edit = diff.len() <= MAX_INCREMENTAL_ENTRIES
             && !sets_empty_value
-            && !diff.conflicts_with([regions.prefix, regions.suffix], usage);
+            && !diff.conflicts_with(unchanged, usage);
         Some(match can_edit {
             true => diff.into_edit(),
             false => Self::Replace(Arc::clone(new)),
         })
     }
+}
+
+/// Returns whether no key of `edited` can denote the same network as another key of `edited`, or as a key in the
+/// `unchanged` parts of the map. Only then is the position of the edited entries irrelevant.
+fn are_distinct_networks(edited: &[Entry<'_>], unchanged: [&str; 2]) -> bool {
+    let mut networks = HashSet::<Network>::new();
+    let mut unchanged = unchanged.into_iter().flat_map(|text| entries(text, true));
+    let are_distinct = edited
+        .iter()
+        .all(|(key, _)| key.parse().is_ok_and(|network| networks.insert(network)));
+    let is_other_network = |(key, _): Entry<'_>| {
+        key.parse()
+            .is_ok_and(|network: Network| !networks.contains(&network))
+    };
+    edited.is_empty() || (are_distinct && unchanged.all(is_other_network))
 }
 
 /// Two texts, split at line boundaries into a common prefix, the differing middles and a common suffix.
@@ -177,12 +196,13 @@ impl<'t> EntryDiff<'t> {
         if old_values.len() < old_entries.len() || new_keys.len() < new_entries.len() {
             return None;
         }
+        let is_ordered = usage.order == EntryOrder::All;
         let mut diff = Self::default();
         let mut kept_in_new_order = Vec::new();
         for (key, value) in new_entries {
             match old_values.remove(key) {
                 // An existing entry follows a new one, but new entries can only be appended.
-                Some(_) if usage.is_ordered && !diff.added.is_empty() => return None,
+                Some(_) if is_ordered && !diff.added.is_empty() => return None,
                 Some(old_value) => {
                     kept_in_new_order.push(*key);
                     if old_value != *value {
@@ -196,7 +216,7 @@ impl<'t> EntryDiff<'t> {
         diff.removed = old_values.into_keys().collect();
         diff.removed.sort_unstable();
 
-        if !usage.is_ordered {
+        if !is_ordered {
             return Some(diff);
         }
         let kept_in_old_order = old_entries.iter().map(|(key, _)| *key);
@@ -216,31 +236,12 @@ impl<'t> EntryDiff<'t> {
     fn conflicts_with(&self, unchanged: [&str; 2], usage: PatternUsage) -> bool {
         let keys = self.added.iter().chain(&self.changed).map(|(key, _)| *key);
         let keys: HashSet<_> = keys.chain(self.removed.iter().copied()).collect();
-        // Compare networks by value, because `192.0.2.1` and `192.0.2.1/32` are the same key to HAProxy.
-        let has_network_keys = usage.has_values && usage.keys == PatternType::Networks;
-        let added_networks: HashSet<Network> = if has_network_keys {
-            let added = self.added.iter();
-            added.filter_map(|(key, _)| key.parse().ok()).collect()
-        } else {
-            HashSet::new()
-        };
-        let is_added_network = |key: &str| {
-            if added_networks.is_empty() {
-                return false;
-            }
-            key.parse::<Network>()
-                .is_ok_and(|network| added_networks.contains(&network))
-        };
-        let is_conflict = |key: &str| keys.contains(key) || is_added_network(key);
-
         // Avoid parsing a text that contains none of the keys as a substring.
         let may_contain = |text: &&str| {
-            let can_search =
-                added_networks.is_empty() && keys.len() <= MAX_KEYS_FOR_SUBSTRING_SEARCH;
-            !can_search || keys.iter().any(|key| text.contains(key))
+            keys.len() > MAX_KEYS_FOR_SUBSTRING_SEARCH || keys.iter().any(|key| text.contains(key))
         };
         let mut unchanged = unchanged.into_iter().filter(may_contain);
-        unchanged.any(|text| entries(text, usage.has_values).any(|(key, _)| is_conflict(key)))
+        unchanged.any(|text| entries(text, usage.has_values).any(|(key, _)| keys.contains(key)))
     }
 
     fn into_edit(self) -> PatternEdit {

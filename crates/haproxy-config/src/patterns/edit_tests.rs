@@ -69,6 +69,21 @@ fn two_spellings_of_one_cidr_force_a_replacement() {
         describe_edit(old, "192.0.2.2 c\n10.0.0.0/8 a\n192.0.2.1 b\n", "map_ip("),
         "1 entry added"
     );
+    // The other spelling may be among the changed lines, or be a netmask. Swapping two spellings is a change too.
+    for (old, new) in [
+        ("192.0.2.1/32 a\n", "192.0.2.1 b\n192.0.2.1/32 a\n"),
+        (
+            "10.0.0.0/255.0.0.0 a\n",
+            "10.0.0.0/8 b\n10.0.0.0/255.0.0.0 a\n",
+        ),
+        ("fd00::a a\nFD00::A b\n", "FD00::A b\nfd00::a a\n"),
+    ] {
+        assert_eq!(
+            describe_edit(old, new, "map_ip("),
+            "replaced entirely",
+            "{new}"
+        );
+    }
 }
 
 /// Simulates HAProxy: returns the entries of `old` after applying `edit`, with added entries at the end.
@@ -112,7 +127,7 @@ proptest! {
         let edit = PatternEdit::between(&old, &new, usage);
         let edit = edit.unwrap_or(PatternEdit::Incremental { added: vec![], changed: vec![], removed: vec![] });
         let actual = apply_edit(&old, edit, usage.has_values);
-        if usage.is_ordered {
+        if usage.order == EntryOrder::All {
             prop_assert_eq!(actual, expected);
         } else {
             // Order is irrelevant. For each key, compare the entry count and the first value, which lookups return.

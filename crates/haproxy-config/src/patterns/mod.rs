@@ -9,7 +9,7 @@ mod edit;
 mod usage;
 
 pub use edit::PatternEdit;
-pub use usage::{PatternType, PatternUsage};
+pub use usage::{EntryOrder, PatternType, PatternUsage};
 
 /// A key and its value. In an ACL list, the key is the pattern and the value is empty.
 pub type Entry<'t> = (&'t str, &'t str);

@@ -17,13 +17,26 @@ pub enum PatternType {
     Other,
 }
 
+/// How the order of a file's entries affects lookups. Each variant is stricter than the previous one, and
+/// [`PatternUsage::merge`] keeps the stricter one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EntryOrder {
+    /// The best match wins. Order matters only among entries with identical keys.
+    #[default]
+    SameKey,
+    /// The best match wins, but different keys can denote one network, such as `192.0.2.1` and `192.0.2.1/32`. Order
+    /// matters among these keys. A key that is not a CIDR, such as a netmask or a host name, may compete with any key.
+    SameNetwork,
+    /// The first match wins, so order matters among all entries.
+    All,
+}
+
 /// The combined requirements of all lines that reference a pattern file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PatternUsage {
     /// Whether the file is a map, with a key and a value per line.
     pub has_values: bool,
-    /// Whether the first matching key wins, rather than the best match.
-    pub is_ordered: bool,
+    pub order: EntryOrder,
     /// Whether a rule such as `set-map`, or a Lua script, may change entries. If so, HAProxy's entries may legitimately
     /// differ from the file.
     pub is_written_by_traffic: bool,
@@ -51,7 +64,7 @@ impl PatternUsage {
     pub fn merge(self, other: Self) -> Self {
         Self {
             has_values: self.has_values || other.has_values,
-            is_ordered: self.is_ordered || other.is_ordered,
+            order: self.order.max(other.order),
             is_written_by_traffic: self.is_written_by_traffic || other.is_written_by_traffic,
             keys: self.keys.max(other.keys),
             values: self.values.max(other.values),
@@ -72,11 +85,11 @@ impl PatternUsage {
 
         // The name is `map_MATCH_OUTPUT`: the match method for keys, then the type of values. Both are optional.
         let mut type_names = type_names.split('_').skip(1);
-        let (keys, is_ordered) = match type_names.next().unwrap_or("str") {
-            "str" | "beg" => (PatternType::Text, false),
-            "ip" => (PatternType::Networks, false),
-            "sub" | "dir" | "dom" | "end" => (PatternType::Text, true),
-            _ => (PatternType::Other, true),
+        let (keys, order) = match type_names.next().unwrap_or("str") {
+            "str" | "beg" => (PatternType::Text, EntryOrder::SameKey),
+            "ip" => (PatternType::Networks, EntryOrder::SameNetwork),
+            "sub" | "dir" | "dom" | "end" => (PatternType::Text, EntryOrder::All),
+            _ => (PatternType::Other, EntryOrder::All),
         };
         let values = match type_names.next() {
             None | Some("str" | "key") => PatternType::Text,
@@ -84,7 +97,7 @@ impl PatternUsage {
         };
         Self {
             has_values: true,
-            is_ordered,
+            order,
             is_written_by_traffic: false,
             keys,
             values,
@@ -136,31 +149,32 @@ mod tests {
 
     #[test]
     fn usage_is_inferred_from_the_line_prefix() {
+        use EntryOrder::{All, SameKey, SameNetwork};
         use PatternType::{Networks, Other, Text};
-        // Each row is a line prefix and the expected `(has_values, is_ordered, keys, values)`.
+        // Each row is a line prefix and the expected `(has_values, order, keys, values)`.
         let cases = [
-            ("use_backend %[path,map(", (true, false, Text, Text)),
-            ("\"hdr(host),lower,map_dom('", (true, true, Text, Text)),
-            ("src,map_ip_int(\"", (true, false, Networks, Other)),
-            ("path,map_reg(opt@", (true, true, Other, Text)),
-            ("http-request set-map(", (true, false, Text, Text)),
-            ("http-request del-acl(", (false, false, Text, Text)),
+            ("use_backend %[path,map(", (true, SameKey, Text, Text)),
+            ("\"hdr(host),lower,map_dom('", (true, All, Text, Text)),
+            ("src,map_ip_int(\"", (true, SameNetwork, Networks, Other)),
+            ("path,map_reg(opt@", (true, All, Other, Text)),
+            ("http-request set-map(", (true, SameKey, Text, Text)),
+            ("http-request del-acl(", (false, SameKey, Text, Text)),
             (
                 "http-request deny if !{ src -f ",
-                (false, false, Networks, Text),
+                (false, SameKey, Networks, Text),
             ),
-            ("acl a path -i -m sub -f \"", (false, false, Text, Text)),
+            ("acl a path -i -m sub -f \"", (false, SameKey, Text, Text)),
             (
                 "acl a path -m reg -f a.lst -f ",
-                (false, false, Other, Text),
+                (false, SameKey, Other, Text),
             ),
-            ("acl a src -M -f ", (true, false, Networks, Text)),
-            ("acl a method -f ", (false, false, Other, Text)),
+            ("acl a src -M -f ", (true, SameKey, Networks, Text)),
+            ("acl a method -f ", (false, SameKey, Other, Text)),
         ];
-        for (prefix, (has_values, is_ordered, keys, values)) in cases {
+        for (prefix, (has_values, order, keys, values)) in cases {
             let expected = PatternUsage {
                 has_values,
-                is_ordered,
+                order,
                 is_written_by_traffic: prefix.ends_with("-map(") || prefix.ends_with("-acl("),
                 keys,
                 values,

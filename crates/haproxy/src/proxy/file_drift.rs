@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 
 use hafleet_kit::block_in_place;
 use hafleet_model::report::ApplyMethod;
+use hafleet_model::spec::Network;
 use hafleet_model::with_causes;
 
 use super::Proxy;
-use crate::patterns::{Entry, PatternEdit, PatternUsage, entries};
+use crate::patterns::{Entry, EntryOrder, PatternEdit, PatternUsage, entries};
 use crate::plan::{Plan, Step};
 use crate::process::ProcessId;
 use crate::render::{RenderedConfig, RenderedSpecFile, SPEC_FILES_DIR};
@@ -220,15 +221,30 @@ fn has_same_entries(dump: &str, text: &str, usage: PatternUsage) -> bool {
         })
     };
     let desired = || entries(text, usage.has_values);
+    if loaded().eq(desired()) {
+        return true;
+    }
     // Runtime edits append entries, which changes their order. Ignore the order unless it affects lookups.
-    loaded().eq(desired()) || (!usage.is_ordered && by_key(loaded()) == by_key(desired()))
+    let loaded = in_lookup_order(loaded(), usage.order);
+    loaded.is_some() && loaded == in_lookup_order(desired(), usage.order)
 }
 
-/// Sorts `entries` by key. Duplicates keep their order, because the first one wins.
-fn by_key<'t>(entries: impl Iterator<Item = Entry<'t>>) -> Vec<Entry<'t>> {
+/// Sorts `entries` without changing any lookup result: entries that compete for a lookup keep their order, because the
+/// first one wins. Returns `None` if any two entries may compete.
+fn in_lookup_order<'t>(
+    entries: impl Iterator<Item = Entry<'t>>,
+    order: EntryOrder,
+) -> Option<Vec<Entry<'t>>> {
     let mut entries: Vec<_> = entries.collect();
-    entries.sort_by_key(|(key, _)| *key);
-    entries
+    let network = |(key, _): &Entry<'_>| key.parse::<Network>().ok();
+    match order {
+        EntryOrder::SameKey => entries.sort_by_key(|(key, _)| *key),
+        EntryOrder::SameNetwork if entries.iter().all(|entry| network(entry).is_some()) => {
+            entries.sort_by_cached_key(network);
+        }
+        EntryOrder::SameNetwork | EntryOrder::All => return None,
+    }
+    Some(entries)
 }
 
 /// Returns whether HAProxy and [`entries`] parse `text` in the same way. If not, a comparison is meaningless.
@@ -265,6 +281,18 @@ mod tests {
             "0x1 a  one two\n0x2 b\n0x3 #c 3\n0x4 a 4",
             "acl a path -f "
         ));
+    }
+
+    #[test]
+    fn swapped_spellings_of_one_network_are_drift() {
+        let usage = PatternUsage::from_line_prefix("map_ip(");
+        let is_same_when_swapped = |first: &str, second: &str| {
+            let dump = format!("0x1 {second} b\n0x2 {first} a");
+            has_same_entries(&dump, &format!("{first} a\n{second} b\n"), usage)
+        };
+        assert!(is_same_when_swapped("10.0.0.1", "10.0.0.0/8"));
+        assert!(!is_same_when_swapped("10.0.0.1", "10.0.0.1/32"));
+        assert!(!is_same_when_swapped("10.0.0.0/255.0.0.0", "10.0.0.0/8"));
     }
 
     #[test]

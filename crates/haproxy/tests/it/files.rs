@@ -6,9 +6,6 @@ use std::time::{Duration, Instant};
 
 use hafleet_haproxy::{CheckError, Proxy};
 use hafleet_model::report::ApplyMethod;
-use proptest::prelude::*;
-use proptest::strategy::ValueTree as _;
-use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -452,99 +449,6 @@ fn one_entry_in_large_map_changes_at_runtime() {
                 served_by(frontend_addr(), "new.example.com", "/map").await,
                 expected
             );
-        }
-    });
-}
-
-/// Generates map entries, including duplicate keys, comments, and different spellings of the same network.
-fn any_map_content() -> impl Strategy<Value = String> {
-    let key = prop::sample::select(vec![
-        "a",
-        "b",
-        "a.b",
-        "b.a",
-        "10.0.0.1",
-        "10.0.0.0/8",
-        "10.1.0.0/8",
-        "10.0.0.1/32",
-        "#c",
-    ]);
-    let line = (key, 0..3_u8).prop_map(|(key, value)| format!("{key} {value}\n"));
-    prop::collection::vec(line, 0..7).prop_map(|lines| lines.concat())
-}
-
-/// HAProxy converters that look up a key in a map, each with a different match method.
-const CONVERTERS: [&str; 5] = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
-
-/// Builds a spec with one map for each of the [`CONVERTERS`], and one ACL list. `file_contents` holds the contents of
-/// the maps, followed by the content of the list.
-fn lookup_spec(file_contents: &[String]) -> String {
-    let return_rule = "http-request return status 200 content-type text/plain lf-string";
-    let mut files = json!({});
-    let mut lines = Vec::new();
-    for (index, name) in CONVERTERS.iter().enumerate() {
-        // `map_ip` accepts only addresses as keys.
-        let keys = file_contents[index]
-            .lines()
-            .filter(|line| *name != "map_ip" || line.starts_with("10"));
-        let text: String = keys.map(|line| format!("{line}\n")).collect();
-        files[format!("{name}.map")] = text.into();
-        lines.push(format!(
-            "{return_rule} %[req.hdr(host),{name}({name}.map,-)] if {{ path /{name} }}"
-        ));
-    }
-    let keys = file_contents[CONVERTERS.len()]
-        .lines()
-        // The generated lines are map entries, but a list has only keys. Strip the space and the one-digit value.
-        .map(|line| &line[..line.len() - 2]);
-    let list: String = keys.map(|key| format!("{key}\n")).collect();
-    files["list.lst"] = list.into();
-    lines.push(format!(
-        "{return_rule} found if {{ path /list }} {{ req.hdr(host) -m sub -f list.lst }}"
-    ));
-    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
-    minimal_spec(&files, &lines)
-}
-
-async fn lookup_results() -> Vec<String> {
-    let mut responses = Vec::new();
-    for path in CONVERTERS.iter().chain(&["list"]) {
-        for host in ["a", "b", "a.b", "x.b.a", "10.0.0.1", "10.9.9.9", "z"] {
-            responses.push(format!(
-                "{path} {host} {}",
-                served_by(frontend_addr(), host, &format!("/{path}")).await
-            ));
-        }
-    }
-    responses
-}
-
-#[test]
-fn map_lookups_after_a_runtime_update_match_a_fresh_start() {
-    sandboxed(async || {
-        let mut runner = TestRunner::deterministic();
-        let mut generate = || {
-            let strategy = prop::collection::vec(any_map_content(), CONVERTERS.len() + 1);
-            strategy.new_tree(&mut runner).unwrap().current()
-        };
-        let (home, mut proxy) = Home::with_proxy().await;
-        let mut previous_apply = apply(&mut proxy, &lookup_spec(&generate()), 1).await;
-        for case in 0..16 {
-            let desired = lookup_spec(&generate());
-            let applied = apply(&mut proxy, &desired, case + 2).await;
-            assert_eq!(applied.pid, previous_apply.pid, "{applied:?}");
-            let after_runtime_update = lookup_results().await;
-            // Start a fresh HAProxy for comparison. Stop the updated HAProxy first, because both use the same port.
-            let fresh_home = Home::new();
-            proxy.stop(Duration::ZERO).await;
-            drop(proxy);
-            let mut fresh = fresh_home.open().await;
-            apply(&mut fresh, &desired, 1).await;
-            assert_eq!(after_runtime_update, lookup_results().await, "{desired}");
-            fresh.stop(Duration::ZERO).await;
-            // Start the original HAProxy again, so that the next case has a process to update.
-            proxy = home.open().await;
-            previous_apply = apply(&mut proxy, &desired, case + 2).await;
         }
     });
 }

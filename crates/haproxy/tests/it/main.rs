@@ -32,6 +32,7 @@ mod health;
 mod http3;
 mod import;
 mod logging;
+mod lookup_equivalence;
 mod new_servers;
 mod real_world;
 mod reloading;
