@@ -147,12 +147,12 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // `is_observed` is true only for the endpoints, which discovery writes. That document never has conflicts.
-        let can_have_conflicts = !kind.is_observed();
+        // `is_observed` is true only for the endpoints, which discovery writes. Agents merge its conflicts.
+        let reports_conflicts = !kind.is_observed();
         // A dismissal is stored in the overrides, with its document kind. Older agents know only the `LEGACY` kinds,
         // and could not parse overrides that contain any other kind.
         let is_known_to_all_agents = DocumentKind::LEGACY.contains(&kind);
-        if !can_have_conflicts || !is_known_to_all_agents {
+        if !reports_conflicts || !is_known_to_all_agents {
             return Err(Failure::invalid(
                 "document",
                 format!(

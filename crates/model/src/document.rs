@@ -51,7 +51,7 @@ impl DocumentKind {
     }
 
     /// Returns whether the document records what agents observe, rather than what users write. Agents can rediscover
-    /// such content if it is lost. Writes therefore need no quorum, and a fork is not reported as a conflict.
+    /// such content if it is lost. Writes therefore need no quorum, and agents merge a fork instead of reporting it.
     pub fn is_observed(self) -> bool {
         matches!(self, Self::Endpoints)
     }

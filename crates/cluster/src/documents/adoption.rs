@@ -3,7 +3,7 @@
 //! - A revision's *body* is its text, and its *ancestry* is the list of its ancestors' IDs, newest first.
 //! - The *head* is the newest local revision.
 //! - A *foreign* revision belongs to another fleet.
-//! - An *observed* document (the endpoints) is written by discovery, not by users, so its conflicts are not kept.
+//! - An *observed* document (the endpoints) is written by discovery, so its conflicts are never reported to users.
 
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
@@ -58,13 +58,13 @@ impl Documents {
             document.missing_attachments().is_empty(),
             "{revision_id} is missing attached files"
         );
-        if kind.is_observed()
+        let is_foreign = fleet_ids_differ(self.fleet_id(), document.header().fleet_id);
+        if (kind.is_observed() && is_foreign)
             || history.contains(revision_id)
             || self.is_conflict(kind, revision_id)
         {
             return Ok(AdoptConflictOutcome::Known);
         }
-        let is_foreign = fleet_ids_differ(self.fleet_id(), document.header().fleet_id);
         if !is_foreign && history.head().is_none_or(|head| head < revision_id) {
             return Ok(AdoptConflictOutcome::Ahead);
         }
@@ -155,9 +155,10 @@ impl Documents {
             .collect();
         let trimmed = new_history.trim(self.history_limit_for(kind));
 
-        let conflict_count = match kind.is_observed() {
-            true => 0,
-            false => lost.len(),
+        let (conflict_count, evicted_conflicts) = match kind.is_observed() {
+            // The last lost revision includes all that the earlier ones have observed.
+            true => (0, lost.iter().rev().skip(1).map(|(id, _)| *id).collect()),
+            false => (lost.len(), Vec::new()),
         };
         for (revision_id, _) in lost
             .iter()
@@ -172,6 +173,7 @@ impl Documents {
             between: adoption.between,
             lost,
             trimmed,
+            evicted_conflicts,
             ..self.empty_change(kind)
         };
         self.commit(kind, &change)?;
@@ -200,11 +202,10 @@ impl Documents {
 
     fn store_conflict(&self, document: Document, reason: ConflictReason) -> Result<(), StoreError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
-        if kind.is_observed() {
-            tracing::info!(%kind, stamp = %revision_id, "dropping a revision that lost to a later revision");
-        } else if !self.is_conflict(kind, revision_id) {
+        if !self.is_conflict(kind, revision_id) {
             match reason {
                 ConflictReason::Divergent => log_divergence(kind, revision_id),
+                ConflictReason::Fork if kind.is_observed() => {}
                 ConflictReason::Fork => {
                     tracing::warn!(%kind, stamp = %revision_id, "revision lost to a later revision; keeping it as a conflict");
                 }

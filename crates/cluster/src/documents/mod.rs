@@ -10,7 +10,8 @@
 //! - A revision consists of a *header* (its ID, parent and author) and a *body* (its text). The history can list a
 //!   revision without its body, if the body was evicted or has not been fetched yet.
 //! - The *attachments* of a spec revision are the files that the spec refers to. They are stored by digest.
-//! - The endpoints are an *observed* document: discovery can recreate their content, so they keep no conflicts.
+//! - The endpoints are an *observed* document: discovery can recreate their content. Of a losing branch, only the
+//!   head is kept as a conflict, for agents to merge.
 
 mod adoption;
 mod cache;
@@ -45,6 +46,8 @@ use cache::{ConflictSet, DocumentCache, read_document};
 /// The maximum number of revisions in the history of an observed document. Such a document may be large and change
 /// often, so its history is kept short.
 const OBSERVED_HISTORY_LIMIT: usize = 50;
+/// The maximum number of conflicts of an observed document.
+const OBSERVED_CONFLICT_LIMIT: usize = 8;
 
 /// The result of adopting a revision from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,7 +117,7 @@ pub struct Documents {
 pub enum AdoptConflictOutcome {
     /// The revision is now a conflict on this node too.
     Stored,
-    /// Nothing was stored. Either this node already has the revision, or the document keeps no conflicts.
+    /// Nothing was stored. Either this node already has the revision, or it is another fleet's observed document.
     Known,
     /// The revision is newer than the local head, so it may still enter the history. Nothing was stored.
     Ahead,
@@ -357,7 +360,7 @@ impl Documents {
 
     fn empty_change(&self, kind: DocumentKind) -> StoreChange {
         let conflict_limit = match kind.is_observed() {
-            true => 0,
+            true => OBSERVED_CONFLICT_LIMIT,
             false => self.history_limit,
         };
         StoreChange {

@@ -69,7 +69,7 @@ impl Documents {
         history.head().is_some() && is_ancestry_complete && !has_common_ancestor
     }
 
-    /// Stores a foreign revision as a conflict. Foreign endpoints are dropped, because endpoints keep no conflicts.
+    /// Stores a foreign revision as a conflict. Foreign endpoints are dropped, so that they are never merged.
     pub(crate) fn store_foreign(&self, document: Document) -> Result<AdoptOutcome, AdoptError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let fleet_id = document.header().fleet_id.unwrap_or(FleetId::NONE);
@@ -91,13 +91,16 @@ impl Documents {
         for kind in DocumentKind::ALL {
             let mut history = self.lock_for_update(kind)?;
             let lost = history.revision_ids().iter();
-            let change = StoreChange {
+            let mut change = StoreChange {
                 lost: lost
                     .map(|revision_id| (*revision_id, ConflictReason::Fork))
                     .collect(),
                 lost_fleet_id: Some(old_fleet_id),
                 ..self.empty_change(kind)
             };
+            if kind.is_observed() {
+                change.conflict_limit = Some(0);
+            }
             self.commit(kind, &change)?;
             *history = History::default();
             self.cache(kind).newest.send_replace(None);

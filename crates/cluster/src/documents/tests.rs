@@ -143,7 +143,7 @@ fn losing_fork_is_kept_with_its_bodies() {
 }
 
 #[test]
-fn losing_fork_of_endpoints_is_dropped() {
+fn only_the_head_of_a_losing_fork_of_endpoints_is_kept() {
     let kind = DocumentKind::Endpoints;
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, HISTORY_LIMIT);
@@ -153,25 +153,18 @@ fn losing_fork_of_endpoints_is_dropped() {
         });
         appended.unwrap().revision_id()
     };
-    let (common, local) = (append("common"), append("mine"));
+    let (common, earlier, local) = (append("common"), append("earlier"), append("mine"));
     let remote = child_of_kind(kind, Some(common), 2, "theirs");
     let outcome = documents
         .adopt(remote, &[common], EXTENDABLE_ANCESTRY)
         .unwrap();
     assert_eq!(outcome, AdoptOutcome::Adopted { lost: 0 });
     assert_eq!(documents.newest(kind).unwrap().body(), "theirs");
-    assert!(documents.conflicts(kind).is_empty() && documents.conflict_digests().is_empty());
-    assert!(documents.revision_by_id(kind, local).unwrap().is_none());
+    assert_eq!(documents.conflicts(kind).len(), 1);
+    assert!(documents.revision_by_id(kind, local).unwrap().is_some());
+    assert!(documents.revision_by_id(kind, earlier).unwrap().is_none());
 
-    // A peer may send the losing revision back, as a conflict or as a normal revision. It is dropped in both cases.
-    let late = child_of_kind(kind, Some(common), 1, "mine");
-    assert_eq!(
-        documents.adopt_conflict(late.clone()).unwrap(),
-        AdoptConflictOutcome::Known
-    );
-    documents
-        .adopt(late, &[common], EXTENDABLE_ANCESTRY)
-        .unwrap();
+    documents.switch_fleet(None).unwrap();
     assert!(documents.conflicts(kind).is_empty());
 }
 

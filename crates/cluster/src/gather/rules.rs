@@ -73,10 +73,10 @@ impl ConflictSync {
         };
         let (kind, revision_id) = (self.kind, document.revision_id());
         match documents.adopt_conflict(document)? {
-            AdoptConflictOutcome::Stored => {
+            AdoptConflictOutcome::Stored if !kind.is_observed() => {
                 tracing::warn!(%kind, stamp = %revision_id, found_by = %self.peer, "revision lost to a later revision; keeping it as a conflict");
             }
-            AdoptConflictOutcome::Known => {}
+            AdoptConflictOutcome::Stored | AdoptConflictOutcome::Known => {}
             // The revision is newer than every local revision, so this node must catch up first.
             AdoptConflictOutcome::Ahead => return Err(GatherError::Behind),
         }

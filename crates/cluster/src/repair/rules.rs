@@ -168,7 +168,7 @@ impl RepairState {
             None => true,
             // The peer's revision has the head's term and sequence number, but a lesser digest, so the head wins. Fetch
             // the losing revision once, to record it as a conflict. Skip this for the endpoints document
-            // (`is_observed`), which keeps no conflicts.
+            // (`is_observed`), which the peer keeps as a conflict once it has caught up.
             Some(local_head)
                 if local_head.revision == revision_id.revision && local_head > *revision_id =>
             {

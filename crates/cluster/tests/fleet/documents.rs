@@ -218,7 +218,7 @@ async fn fork_history(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
+async fn endpoints_need_no_quorum_and_a_losing_fork_reaches_every_node() {
     let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let endpoints = |body: &str| WriteRequest {
@@ -238,7 +238,10 @@ async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
             newest.is_some_and(|newest| newest.body() == "right")
         })
         .await;
-        assert!(node.cluster.conflicts(DocumentKind::Endpoints).is_empty());
+        node.wait_until("the earlier write is a conflict", |node| {
+            node.cluster.conflicts(DocumentKind::Endpoints).len() == 1
+        })
+        .await;
     }
 }
 
