@@ -207,6 +207,15 @@ impl Failure {
         Self::InvalidArgument { field, problem }
     }
 
+    /// Returns the error for a `backend` that has no discovery sources. The `known` backends have some.
+    pub fn without_sources(backend: &str, known: &[String]) -> Self {
+        let others = match known {
+            [] => ", nor does any other backend".to_owned(),
+            known => format!("; backends with sources: {}", known.join(", ")),
+        };
+        Self::invalid("backend", format!("{backend:?} has no sources{others}"))
+    }
+
     /// Returns whether a concurrent write came first, on this node or on the node that handled the call.
     pub fn is_conflict(&self) -> bool {
         match self {

@@ -39,10 +39,20 @@ pub(crate) async fn run(
             let confirmed_servers = if consent.yes {
                 Vec::new()
             } else {
-                let removal = pending_removal(&mut client, &backend).await?;
-                let (servers, impact) = removal.unzip();
-                consent.confirm(impact, printer)?;
-                servers.unwrap_or_default()
+                let request = client.request(v1::ListSourcesRequest {});
+                let list = into_message(client.admin.list_sources(request).await)?;
+                let unchanged = v1::ConfirmEndpointsResponse {
+                    gone: Vec::new(),
+                    endpoints: list.endpoints.clone(),
+                };
+                let removal = pending_removal(list, &backend)?;
+                let Some((servers, impact)) = removal else {
+                    // A request would approve a removal that has become pending since, without showing it.
+                    return printer
+                        .print(&unchanged, |response| format_approval(&backend, response));
+                };
+                consent.confirm(Some(impact), printer)?;
+                servers
             };
             let request = client.request(v1::ConfirmEndpointsRequest {
                 backend: backend.clone(),
@@ -55,17 +65,21 @@ pub(crate) async fn run(
 }
 
 /// Returns the servers of `backend` whose removal is pending, and a warning for the confirmation prompt.
-async fn pending_removal(
-    client: &mut Client,
+fn pending_removal(
+    list: v1::ListSourcesResponse,
     backend: &str,
 ) -> Result<Option<(Vec<String>, String)>, Failure> {
-    let request = client.request(v1::ListSourcesRequest {});
-    let list = into_message(client.admin.list_sources(request).await)?;
-    let status = list
+    let known: Vec<_> = list
         .backends
-        .into_iter()
-        .find(|entry| entry.backend == backend);
-    let status = status.unwrap_or_default();
+        .iter()
+        .map(|entry| entry.backend.clone())
+        .collect();
+    let mut backends = list.backends.into_iter();
+    let Some(status) = backends.find(|entry| entry.backend == backend) else {
+        return Err(
+            tonic::Status::from(hafleet_api::Failure::without_sources(backend, &known)).into(),
+        );
+    };
     let pending = status.held.unwrap_or_default().going;
     let total = status.servers;
     Ok((!pending.is_empty()).then(|| {
@@ -163,6 +177,10 @@ fn format_change(change: &v1::SourceChange, now: Timestamp) -> String {
 
 fn backend_state(backend: &v1::BackendStatus) -> (String, Tone) {
     match (&backend.held, backend.waiting.as_str()) {
+        (Some(removal), _) if removal.needed == 0 => (
+            format!("keeping {} removed", removal.going.len()),
+            Tone::Warning,
+        ),
         (Some(removal), _) => {
             let (seen, needed) = (removal.seen, removal.needed);
             let label = format!(

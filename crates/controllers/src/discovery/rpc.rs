@@ -50,7 +50,7 @@ pub async fn confirm(
     };
     let confirmed = confirmed.map_err(timed_out)?.map_err(|error| match error {
         ApprovalError::NotLeader => leader_not_ready(),
-        ApprovalError::UnknownBackend { known } => unknown_backend(&backend, &known),
+        ApprovalError::UnknownBackend { known } => Failure::without_sources(&backend, &known),
         ApprovalError::Changed { removals } => Failure::invalid("expected", format!(
                 "the held removals have changed: {removals} servers of {backend} would now be removed; \
                  check `hafleet source list` again"
@@ -80,15 +80,4 @@ pub async fn publish(
         .map_err(|error| Failure::invalid("found", error.to_string()))?;
     discovery.send(QueuedRequest::Publish { node, result });
     Ok(Response::new(v1::PublishFoundResponse {}))
-}
-
-fn unknown_backend(backend: &str, known: &[String]) -> Failure {
-    let problem = match known {
-        [] => format!("{backend:?} has no sources, nor does any other backend"),
-        known => format!(
-            "{backend:?} has no sources; backends with sources: {}",
-            known.join(", ")
-        ),
-    };
-    Failure::invalid("backend", problem)
 }
