@@ -15,7 +15,7 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::{ANSWER_NO, EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
-fn addresses(servers: &[BackendServer]) -> impl Iterator<Item = std::net::SocketAddr> {
+pub(crate) fn addresses(servers: &[BackendServer]) -> impl Iterator<Item = std::net::SocketAddr> {
     servers.iter().map(BackendServer::address)
 }
 
@@ -54,7 +54,7 @@ fn wait_for_endpoints_revision(fleet: &Fleet, expected_revision: impl Fn() -> St
     });
 }
 
-fn start_load(fleet: &Fleet) -> Load {
+pub(crate) fn start_load(fleet: &Fleet) -> Load {
     let numbers = fleet.node_numbers().into_iter();
     let targets = numbers
         .map(|number| fleet.node(number).traffic_address())
@@ -69,7 +69,7 @@ fn has_failing_source(sources: &v1::ListSourcesResponse) -> bool {
         .any(|source| !source.error.is_empty())
 }
 
-fn app_backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
+pub(crate) fn app_backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
     let app = sources.backends.iter().find(|item| item.backend == "app");
     app.cloned().unwrap_or_default()
 }
@@ -240,7 +240,6 @@ fn mass_removal_is_held_until_approved() {
     // hold.
     let (fleet, list, servers) = start_fleet(&["shrink_confirm: 100000"]);
     let follower = fleet.wait_follower();
-    let revision_before = fleet.endpoints_revision(follower);
     list.write(addresses(&servers[..1]));
     let sources = fleet.wait_sources(follower, "the removal is held", |sources| {
         app_backend(sources).held.is_some()
@@ -252,7 +251,6 @@ fn mass_removal_is_held_until_approved() {
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers);
     }
-    assert_eq!(fleet.endpoints_revision(follower), revision_before);
     let table = fleet.client().run(&["sources"]).expect_code(0);
     for expected in ["removal of 3 pending", "hafleet source approve app"] {
         assert!(
@@ -308,6 +306,9 @@ fn mass_removal_is_held_until_approved() {
         again.stdout.contains("app has no pending removals"),
         "{again}"
     );
+    // With nothing to show, the command sends no approval, which could cover a removal that has just become pending.
+    // That is also why it succeeds for a viewer now.
+    viewer.run(&confirm_args).expect_code(0);
 }
 
 #[test]

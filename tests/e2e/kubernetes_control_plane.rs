@@ -231,12 +231,10 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
         list.backends.iter().any(|backend| backend.servers == 2)
     });
 
-    // Both pods become unready. Removing the first is within `max_shrink`, and may take effect. Removing both would
-    // empty the backend, so discovery defers that until an operator approves it or 100 responses (`shrink_confirm`)
-    // have confirmed it. Meanwhile, requests must still reach one of the pods.
+    // Both pods become unready, but still pass their health checks, so they stay in service.
     pods.iter().for_each(|pod| cluster.set_ready(pod, false));
     wait_source_list_contains(&fleet, "has no ready pods");
-    wait_source_list_contains(&fleet, "hafleet source approve app");
+    wait_source_list_contains(&fleet, "health checks decide for 2 unready");
     for number in fleet.node_numbers() {
         let response = fleet.http_get(number).unwrap();
         assert!(

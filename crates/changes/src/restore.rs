@@ -102,6 +102,16 @@ impl Changes {
             let current = &*newest.readable.endpoints;
             let mut merged = restored.clone();
             merged.backends.extend(current.backends.clone());
+            merged
+                .backend_sources
+                .retain(|backend, _| !current.backends.contains_key(backend));
+            merged
+                .backend_sources
+                .extend(current.backend_sources.clone());
+            merged.sources.extend(current.sources.clone());
+            if !current.seen.is_empty() {
+                merged.seen = current.seen.clone();
+            }
             if !current.services.is_empty() {
                 merged.services.clone_from(&current.services);
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hafleet_haproxy::{ManualStates, RenderedConfig};
+use hafleet_model::endpoints::SUCCESSOR_SUFFIX;
 use hafleet_model::overrides::{AdminState, ServerOverride, ServerPath};
 use hafleet_model::{Overrides, Revision, Spec};
 use hafleet_state::Timed;
@@ -51,8 +52,19 @@ impl From<&Overrides> for ServerOverrides {
             };
             (path.clone(), values)
         };
+        // While discovery moves a server to a new address, both addresses share its override.
+        let successors = overrides
+            .servers
+            .iter()
+            .map(to_entry)
+            .map(|(mut path, values)| {
+                path.server.push_str(SUCCESSOR_SUFFIX);
+                (path, values)
+            });
         Self {
-            by_server: overrides.servers.iter().map(to_entry).collect(),
+            by_server: successors
+                .chain(overrides.servers.iter().map(to_entry))
+                .collect(),
         }
     }
 }

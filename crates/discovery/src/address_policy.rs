@@ -1,13 +1,12 @@
 //! Restrictions on the addresses of discovered servers. Some addresses, such as agent ports, are always forbidden.
 //! Loopback addresses are allowed only if the source sets `loopback: true`. A team's servers must be within its grant.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::spec::ServerPolicy;
-use hafleet_model::{AddressVerdict, AgentPorts, Endpoints};
+use hafleet_model::{AddressVerdict, AgentPorts};
 
 use crate::mapping::MappedServers;
 use crate::response::SkippedItem;
@@ -58,11 +57,15 @@ impl<'a> AddressPolicy<'a> {
         rejected
     }
 
-    /// Returns the `stored` servers that the team's grant still covers. The other servers must be removed immediately.
-    /// They are dropped here, before [`crate::guard`] sees them, because the guard delays suspicious removals.
-    pub(crate) fn granted(&self, stored: &[Endpoint]) -> Vec<Endpoint> {
-        let is_granted = |server: &&Endpoint| self.grant_violation(server.socket_addr()).is_none();
-        stored.iter().filter(is_granted).cloned().collect()
+    /// Returns the `stored` servers that are not forbidden, and that the team's grant still covers. The other servers
+    /// must be removed immediately. They are dropped here, before [`crate::guard`] can defer their removal.
+    pub(crate) fn usable(&self, stored: &[Endpoint]) -> Vec<Endpoint> {
+        let allow_loopback = true;
+        let is_usable = |server: &&Endpoint| {
+            self.rejection_reason(server.socket_addr(), allow_loopback)
+                .is_none()
+        };
+        stored.iter().filter(is_usable).cloned().collect()
     }
 
     fn grant_violation(&self, socket_addr: SocketAddr) -> Option<String> {
@@ -89,20 +92,4 @@ pub(crate) fn loopback_message(socket_addr: SocketAddr) -> String {
     format!(
         "{socket_addr} is a loopback address: use another address, or set `loopback: true` in the source"
     )
-}
-
-/// Removes the servers whose addresses are always forbidden. An earlier leader may have accepted such servers.
-pub(crate) fn without_forbidden<'e>(
-    endpoints: &'e Endpoints,
-    agents: &AgentPorts,
-) -> Cow<'e, Endpoints> {
-    let is_forbidden = |endpoint: &Endpoint| agents.check(endpoint.socket_addr()).is_forbidden();
-    if !endpoints.backends.values().flatten().any(is_forbidden) {
-        return Cow::Borrowed(endpoints);
-    }
-    let mut filtered = endpoints.clone();
-    for servers in filtered.backends.values_mut() {
-        servers.retain(|endpoint| !is_forbidden(endpoint));
-    }
-    Cow::Owned(filtered)
 }

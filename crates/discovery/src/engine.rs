@@ -10,17 +10,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hafleet_model::endpoints::VersionVector;
 use hafleet_model::{AgentPorts, Endpoints, NodeId, Spec};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::bindings;
-use crate::evaluator::{Evaluation, Evaluator};
+use crate::bindings::Specs;
+use crate::checks::Checks;
+use crate::evaluation::{BackendState, Evaluation, Inputs};
+use crate::evaluator::Evaluator;
 use crate::query::Query;
 use crate::response::{SourceError, SourceResponse};
 use crate::source::{ResponseSender, Source, SourceSettings, SourceUpdate};
-use crate::states::SourceStates;
+use crate::states::{SourceState, SourceStates};
 use crate::status::{Status, status};
 
 /// Creates the [`Source`] that runs a query. The agent implements this trait, because it holds the credentials.
@@ -38,9 +41,10 @@ pub trait SourceFactory: Send + Sync + 'static {
 
 /// The owner of a spec's running sources and their latest results. Dropping the engine stops all sources.
 pub struct Engine {
-    fleet: String,
     factory: Arc<dyn SourceFactory>,
-    spec: Spec,
+    specs: Specs,
+    agents: AgentPorts,
+    checks: Checks,
     evaluator: Evaluator,
     states: SourceStates,
     running: BTreeMap<Query, RunningSource>,
@@ -48,6 +52,8 @@ pub struct Engine {
     wakeup: Arc<Notify>,
     /// The result of the last [`Self::evaluate`] call.
     evaluation: Evaluation,
+    /// The changes that `evaluation` includes, or `None` before the first evaluation.
+    seen: Option<VersionVector>,
 }
 
 struct RunningSource {
@@ -60,13 +66,15 @@ struct RunningSource {
 }
 
 impl Engine {
-    pub fn new(fleet: impl Into<String>, factory: Arc<dyn SourceFactory>) -> Self {
-        let fleet = fleet.into();
+    /// Creates an engine for the leader `node` of `fleet`.
+    pub fn new(fleet: impl Into<String>, node: NodeId, factory: Arc<dyn SourceFactory>) -> Self {
         Self {
-            evaluator: Evaluator::new(fleet.clone()),
-            fleet,
+            evaluator: Evaluator::new(fleet, node),
             factory,
-            spec: Spec::default(),
+            specs: Specs::default(),
+            agents: AgentPorts::default(),
+            checks: Checks::new(),
+            seen: None,
             states: SourceStates::default(),
             running: BTreeMap::new(),
             wakeup: Arc::new(Notify::new()),
@@ -76,13 +84,24 @@ impl Engine {
 
     /// Replaces the spec. Sources that the new spec still needs keep running.
     pub fn set_spec(&mut self, spec: &Spec) {
-        self.spec = spec.clone();
+        self.specs.committed = spec.clone();
         self.wakeup.notify_one();
+    }
+
+    /// Sets the specs that some nodes run instead of the fleet's spec, or are about to run. Their sources are read too.
+    pub fn set_other_specs(&mut self, specs: Vec<Spec>) {
+        self.specs.others = specs;
+        self.wakeup.notify_one();
+    }
+
+    /// Sets the current results of health checks. They are needed only for [`Evaluation::awaited_checks`].
+    pub fn set_checks(&mut self, checks: Checks) {
+        self.checks = checks;
     }
 
     /// Sets the agents' listening addresses. A discovered server that points at one of these addresses is rejected.
     pub fn set_agents(&mut self, agents: AgentPorts) {
-        self.evaluator.agents = agents;
+        self.agents = agents;
     }
 
     /// Records the result that `node` got from its local Docker daemon.
@@ -98,16 +117,27 @@ impl Engine {
 
     /// Clears the containers of a removed node, as if it had published an empty response.
     pub fn forget(&mut self, node: &NodeId) {
-        self.publish(node.clone(), Ok(SourceResponse::default()));
+        let empty = SourceResponse::default();
+        if self
+            .states
+            .containers
+            .get(node)
+            .and_then(SourceState::response)
+            != Some(&empty)
+        {
+            tracing::info!(%node, "node is no longer a member; removing its containers");
+            self.publish(node.clone(), Ok(empty));
+        }
     }
 
     /// Approves a deferred mass removal of servers. Returns `false` if `name` has no deferred removal.
     ///
     /// When many servers disappear at once, the source may be faulty, so the [guard](crate::guard) defers the removal.
-    /// `name` is a backend's name, or [`crate::evaluator::SERVICES`] for the services that are defined in etcd.
+    /// `name` is a backend's name, or [`crate::SERVICES`] for the services that are defined in etcd.
     pub fn approve(&mut self, name: &str) -> bool {
-        let state = self.evaluation.backends.get(name);
-        let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));
+        let status = self.evaluation.backends.get(name);
+        let is_deferred =
+            status.is_some_and(|status| matches!(status.state, BackendState::Deferred(_)));
         if is_deferred {
             self.evaluator.approve(name);
             self.wakeup.notify_one();
@@ -120,24 +150,41 @@ impl Engine {
         self.wakeup.notified().await;
     }
 
-    /// Computes the endpoints that should replace `current`.
+    /// Computes the endpoints that should replace `current`. `now_ms` is the Unix time.
     ///
     /// This method starts and stops sources, so it must be called within a tokio runtime.
-    pub fn evaluate(&mut self, current: &Endpoints) -> &Evaluation {
+    pub fn evaluate(&mut self, current: &Endpoints, now_ms: i64) -> &Evaluation {
+        if self
+            .seen
+            .as_ref()
+            .is_some_and(|seen| !seen.includes(&current.seen))
+        {
+            // Another leader has read the sources, perhaps more recently. Only a new response may overrule that.
+            self.running.clear();
+            self.states = SourceStates::default();
+        }
         self.record_updates();
-        self.reconcile_sources(current);
-        let now = Instant::now();
-        self.evaluation = self
-            .evaluator
-            .evaluate(&self.spec, &self.states, current, now);
-        let endpoints = self.evaluation.endpoints.clone();
-        // Services that were just discovered in etcd may refer to host names, which need DNS sources of their own.
-        self.reconcile_sources(&endpoints);
+        self.evaluation = self.evaluator.evaluate(Inputs {
+            specs: &self.specs,
+            states: &self.states,
+            previous: current,
+            agents: &self.agents,
+            checks: &self.checks,
+            now: Instant::now(),
+            now_ms,
+        });
+        self.seen = Some(self.evaluation.endpoints.seen.clone());
+        self.reconcile_sources();
         &self.evaluation
     }
 
     pub fn status(&self) -> Status {
-        status(&self.spec, &self.fleet, &self.states, &self.evaluation)
+        status(&self.states, &self.evaluation)
+    }
+
+    /// Returns the result of the last [`Self::evaluate`] call.
+    pub fn evaluation(&self) -> &Evaluation {
+        &self.evaluation
     }
 
     fn record_updates(&mut self) {
@@ -156,20 +203,20 @@ impl Engine {
     }
 
     /// Starts missing sources and stops unneeded sources. A change of the poll interval restarts every source.
-    fn reconcile_sources(&mut self, endpoints: &Endpoints) {
-        let queries = bindings::queries(&self.spec, &endpoints.services, &self.fleet);
-        let interval = self.spec.discovery.poll_interval.duration();
-        let is_needed = |query: &Query, running: &RunningSource| {
-            queries.contains(query) && running.interval == interval
-        };
+    fn reconcile_sources(&mut self) {
+        let queries = &self.evaluation.queries;
+        let interval = self.specs.committed.discovery.poll_interval.duration();
         self.running
-            .retain(|query, running| is_needed(query, running));
-        self.states.retain(&queries);
-        for query in queries {
-            // The nodes publish their containers, so the leader runs no Docker source.
-            if query != Query::Docker && !self.running.contains_key(&query) {
-                self.start(query, interval);
-            }
+            .retain(|query, running| queries.contains_key(query) && running.interval == interval);
+        self.states
+            .by_query
+            .retain(|query, _| queries.contains_key(query));
+        // The nodes publish their containers, so the leader runs no Docker source.
+        let is_missing =
+            |query: &&Query| **query != Query::Docker && !self.running.contains_key(query);
+        let missing: Vec<_> = queries.keys().filter(is_missing).cloned().collect();
+        for query in missing {
+            self.start(query, interval);
         }
     }
 

@@ -91,7 +91,11 @@ fn running_names(registry: &Registry) -> Vec<String> {
 #[tokio::test]
 async fn shared_query_runs_once_and_stops_with_its_last_backend() {
     let registry = Arc::new(Registry::default());
-    let mut engine = Engine::new("shop", Arc::new(FakeFactory(Arc::clone(&registry))));
+    let mut engine = Engine::new(
+        "shop",
+        "lb1".parse().unwrap(),
+        Arc::new(FakeFactory(Arc::clone(&registry))),
+    );
     let (file_one, file_two) = (
         "file: {path: /one, port: 80}",
         "file: {path: /two, port: 80}",
@@ -99,12 +103,12 @@ async fn shared_query_runs_once_and_stops_with_its_last_backend() {
 
     // Two backends share the query for `/one`.
     engine.set_spec(&spec(&[file_one, file_one, file_two]));
-    engine.evaluate(&Endpoints::default());
+    engine.evaluate(&Endpoints::default(), 0);
     wait_until(|| running_names(&registry) == ["file /one", "file /two"]).await;
 
     // The source for `/two` stops. The source for `/one` keeps running, and is not started a second time.
     engine.set_spec(&spec(&[file_one]));
-    engine.evaluate(&Endpoints::default());
+    engine.evaluate(&Endpoints::default(), 0);
     wait_until(|| running_names(&registry) == ["file /one"]).await;
     assert_eq!(registry.starts.lock().unwrap().len(), 2);
 
@@ -115,17 +119,21 @@ async fn shared_query_runs_once_and_stops_with_its_last_backend() {
 #[tokio::test]
 async fn response_wakes_the_engine_and_appears_in_status() {
     let registry = Arc::new(Registry::default());
-    let mut engine = Engine::new("shop", Arc::new(FakeFactory(Arc::clone(&registry))));
+    let mut engine = Engine::new(
+        "shop",
+        "lb1".parse().unwrap(),
+        Arc::new(FakeFactory(Arc::clone(&registry))),
+    );
     engine.set_spec(&spec(&["file: {path: /one, port: 80}"]));
     // Consume the wakeup from `set_spec`, so that only the response can complete the next `changed`.
     engine.changed().await;
-    engine.evaluate(&Endpoints::default());
+    engine.evaluate(&Endpoints::default(), 0);
     wait_until(|| !running_names(&registry).is_empty()).await;
 
     let sender = registry.running.lock().unwrap()["file /one"].clone();
     sender.send(Ok(SourceResponse::default()));
     engine.changed().await;
-    engine.evaluate(&Endpoints::default());
+    engine.evaluate(&Endpoints::default(), 0);
     let status = engine.status();
     assert!(status.sources[0].responded_at.is_some());
     assert_eq!(status.sources[0].backends, ["b0".to_owned()].into());
@@ -134,12 +142,16 @@ async fn response_wakes_the_engine_and_appears_in_status() {
 #[tokio::test]
 async fn factory_error_appears_in_status() {
     let registry = Arc::new(Registry::default());
-    let mut engine = Engine::new("shop", Arc::new(FakeFactory(registry)));
+    let mut engine = Engine::new(
+        "shop",
+        "lb1".parse().unwrap(),
+        Arc::new(FakeFactory(registry)),
+    );
     engine.set_spec(&spec(&["etcd: {port: 80}"]));
     // The first evaluation tries to start the source. The second evaluation records the resulting error.
-    engine.evaluate(&Endpoints::default());
+    engine.evaluate(&Endpoints::default(), 0);
     engine.changed().await;
-    engine.evaluate(&Endpoints::default());
+    engine.evaluate(&Endpoints::default(), 0);
     let (_since, error) = engine.status().sources[0].error.clone().unwrap();
     assert!(error.to_string().contains("set discovery.etcd"), "{error}");
 }

@@ -10,15 +10,22 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use hafleet_model::NodeId;
 use hafleet_model::endpoints::ServiceKind;
-use hafleet_model::spec;
+use hafleet_model::{AgentPorts, Spec, spec};
+use tokio::time::Instant;
 
 use super::*;
+use crate::bindings::Specs;
+use crate::checks::Checks;
+use crate::mapping;
 use crate::response::{
     Address, AddressKind, DiscoveredServer, Readiness, SourceError, SourceResponse,
 };
 use crate::source::SourceUpdate;
+use crate::states::SourceStates;
+
+#[path = "evaluator_handover_tests.rs"]
+mod handover;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -65,6 +72,9 @@ fn failure() -> Result<SourceResponse, SourceError> {
 
 struct Leader {
     spec: Spec,
+    other_specs: Vec<Spec>,
+    agents: AgentPorts,
+    checks: Checks,
     evaluator: Evaluator,
     states: SourceStates,
     document: Endpoints,
@@ -75,7 +85,10 @@ impl Leader {
     fn new(text: &str) -> Self {
         Self {
             spec: spec::load(text).unwrap().spec,
-            evaluator: Evaluator::new("shop"),
+            other_specs: Vec::new(),
+            agents: AgentPorts::default(),
+            checks: Checks::new(),
+            evaluator: Evaluator::new("shop", "lb1".parse().unwrap()),
             states: SourceStates::default(),
             document: Endpoints::default(),
             now: Instant::now(),
@@ -85,7 +98,7 @@ impl Leader {
     /// Returns a new leader that inherits the endpoints document but no source state.
     fn successor(self) -> Self {
         Self {
-            evaluator: Evaluator::new("shop"),
+            evaluator: Evaluator::new("shop", "lb2".parse().unwrap()),
             states: SourceStates::default(),
             ..self
         }
@@ -110,8 +123,41 @@ impl Leader {
 
     /// Evaluates the sources without storing the endpoints.
     fn preview(&mut self) -> Evaluation {
-        self.evaluator
-            .evaluate(&self.spec, &self.states, &self.document, self.now)
+        let evaluation = self.evaluator.evaluate(Inputs {
+            specs: &self.specs(),
+            states: &self.states,
+            previous: &self.document,
+            agents: &self.agents,
+            checks: &self.checks,
+            now: self.now,
+            now_ms: 0,
+        });
+        // Like the engine, forget the sources that are no longer used.
+        self.states
+            .by_query
+            .retain(|query, _| evaluation.queries.contains_key(query));
+        assert_eq!(
+            Endpoints::parse(&evaluation.endpoints.body()).unwrap(),
+            evaluation.endpoints
+        );
+        evaluation
+    }
+
+    fn specs(&self) -> Specs {
+        Specs {
+            committed: self.spec.clone(),
+            others: self.other_specs.clone(),
+        }
+    }
+
+    /// Returns the queries of the spec's backends, in order.
+    fn queries(&self) -> Vec<Query> {
+        let specs = self.specs();
+        let backends = discovered_backends(&specs, &[], "shop").into_iter();
+        backends
+            .flat_map(|backend| backend.bindings)
+            .map(|binding| binding.query)
+            .collect()
     }
 
     /// Evaluates the sources and stores the endpoints. Returns the server names and state of the backend `app`.
@@ -124,7 +170,7 @@ impl Leader {
             .iter()
             .map(|endpoint| endpoint.name.clone());
         let servers: Vec<_> = servers.collect();
-        (servers.join(" "), evaluation.backends["app"].clone())
+        (servers.join(" "), evaluation.backends["app"].state.clone())
     }
 
     fn evaluate_servers(&mut self) -> String {
@@ -146,13 +192,13 @@ fn is_deferred(state: &BackendState) -> bool {
 }
 
 #[test]
-fn backend_waits_until_all_sources_have_responded() {
+fn backend_without_servers_does_not_wait_for_all_sources() {
     let mut leader = Leader::new(SPEC);
     leader.receive_file("/one", ok_response(&[1]));
     let waiting = BackendState::Waiting(vec!["file /two".into()]);
-    assert_eq!(leader.evaluate(), (String::new(), waiting.clone()));
+    assert_eq!(leader.evaluate(), ("s1".into(), waiting.clone()));
     leader.receive_file("/two", failure());
-    assert_eq!(leader.evaluate(), (String::new(), waiting));
+    assert_eq!(leader.evaluate(), ("s1".into(), waiting));
     leader.receive_file("/two", ok_response(&[2]));
     assert_eq!(leader.evaluate(), ("s1 s2".into(), BackendState::InSync));
 }
@@ -182,18 +228,27 @@ impl Leader {
     /// Pod number `N` of the cluster `blue` is named `blue.N` and has the address `192.0.2.N`.
     fn receive_pods(&mut self, clusters: [&[(u8, Readiness)]; 2]) -> String {
         self.now += POLL_INTERVAL;
-        let bindings = bindings::source_bindings(&self.spec, &[], "shop");
-        for ((binding, pods), cluster) in bindings.into_iter().zip(clusters).zip(["blue", "green"])
+        for ((query, pods), cluster) in self
+            .queries()
+            .into_iter()
+            .zip(clusters)
+            .zip(["blue", "green"])
         {
             let servers = pods.iter().map(|&(number, readiness)| DiscoveredServer {
                 readiness,
                 ..discovered_server(&format!("{cluster}.{number}"), number)
             });
+            let (mut unready, servers): (Vec<_>, _) =
+                servers.partition(|pod| pod.readiness == Readiness::OutOfService);
+            for pod in &mut unready {
+                pod.readiness = Readiness::InService;
+            }
             let response = SourceResponse {
-                servers: servers.collect(),
+                servers,
+                unready,
                 ..SourceResponse::default()
             };
-            self.receive(binding.query, Ok(response));
+            self.receive(query, Ok(response));
         }
         self.evaluate();
         let servers = self.document.for_backend("app").iter();
@@ -363,7 +418,7 @@ fn new_leader_starts_from_the_stored_endpoints() {
     leader.receive_file("/one", failure());
     assert_eq!(leader.evaluate_servers(), "s1 s2");
     leader.receive_file("/two", ok_response(&[2, 3]));
-    assert_eq!(leader.evaluate(), ("s1 s2 s3".into(), BackendState::InSync));
+    assert_eq!(leader.evaluate_servers(), "s1 s2 s3");
 }
 
 #[test]
@@ -449,7 +504,7 @@ fn etcd_services_become_backends_and_their_removal_is_deferred() {
     let evaluation = leader.preview();
     assert_eq!(leader.document.for_backend("shop")[0].name, "192.0.2.7:80");
     let waiting = BackendState::Waiting(vec!["dns db A".into()]);
-    assert_eq!(evaluation.backends["db"], waiting);
+    assert_eq!(evaluation.backends["db"].state, waiting);
     let skipped: Vec<_> = evaluation.skipped[&query.to_string()].iter().collect();
     assert_eq!(
         skipped[0].name, "app",
@@ -540,15 +595,15 @@ fn leader_with_agent(source: &str) -> Leader {
     );
     let mut leader = Leader::new(&text);
     let agent = ("lb1".parse().unwrap(), "192.0.2.11:6666".parse().unwrap());
-    leader.evaluator.agents = [agent].into_iter().collect();
+    leader.agents = [agent].into_iter().collect();
     leader
 }
 
 /// Advances the clock by one interval, receives `result` from the spec's first source, and evaluates.
 fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceError>) -> Evaluation {
     leader.now += POLL_INTERVAL;
-    let binding = bindings::source_bindings(&leader.spec, &[], "shop").remove(0);
-    if binding.query == Query::Docker {
+    let query = leader.queries().remove(0);
+    if query == Query::Docker {
         let state = leader.states.containers.entry("lb1".parse().unwrap());
         state.or_default().record(SourceUpdate {
             count: 0,
@@ -556,7 +611,7 @@ fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceErr
             result,
         });
     } else {
-        leader.receive(binding.query, result);
+        leader.receive(query, result);
     }
     let evaluation = leader.preview();
     leader.document = evaluation.endpoints.clone();
@@ -708,10 +763,9 @@ fn servers_outside_team_networks_are_removed_immediately() {
     // removed. The guard does not defer that removal.
     for (network, accepted) in [("192.0.2.0/30", 3), ("192.0.2.1", 1)] {
         leader.spec = spec_granting(network);
-        let binding = bindings::source_bindings(&leader.spec, &[], "shop").pop();
-        leader.receive(binding.unwrap().query, ok_response(&[1, 2, 3, 9]));
+        leader.receive(leader.queries().pop().unwrap(), ok_response(&[1, 2, 3, 9]));
         let evaluation = leader.preview();
-        assert_eq!(evaluation.backends["shop.cart"], BackendState::InSync);
+        assert_eq!(evaluation.backends["shop.cart"].state, BackendState::InSync);
         assert_eq!(evaluation.rejected.len(), 4 - accepted);
         let reason = &evaluation.rejected.last().unwrap().reason;
         assert!(reason.contains("networks of team shop"), "{reason}");

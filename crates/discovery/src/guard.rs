@@ -3,14 +3,12 @@
 //! A guard tracks a set of *items*: either the servers of a backend, or the services that are defined in etcd.
 //! Additions take effect immediately. A removal is *deferred* in two cases:
 //!
-//! - Too many items disappear within one polling interval, which suggests a faulty source.
+//! - Too many items disappear within one polling interval, which suggests a faulty source. A recently added item, a
+//!   *newcomer*, makes up for one that disappears, but only if it passes its health check.
 //! - The item is *flapping*: it keeps disappearing and reappearing.
 //!
-//! The item is then *kept* until an operator approves the removal, or until the item has been missing from enough
-//! consecutive polls.
-//!
-//! A *check* is any call of [`RemovalGuard::check`]. A check is also a *poll* if every source has responded since the
-//! previous poll.
+//! The item is then kept until an operator approves the removal, or until it has been missing from enough consecutive
+//! *polls*: new responses of its own source.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,19 +21,24 @@ const MAX_REAPPEARANCES: usize = 2;
 const FLAP_WINDOW_INTERVALS: u32 = 30;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GuardLimits {
+pub(crate) struct GuardLimits {
     /// The largest percentage of items that may be removed immediately within one interval.
-    pub max_shrink: u8,
+    pub(crate) max_shrink: u8,
     /// The number of consecutive polls from which a kept item must be missing before it is removed.
-    pub required_polls: u32,
+    pub(crate) required_polls: u32,
     /// The time between polls of the sources.
-    pub interval: Duration,
+    pub(crate) interval: Duration,
 }
 
 impl GuardLimits {
     /// Returns how long removals and reappearances are remembered.
     fn flap_window(&self) -> Duration {
         self.interval.saturating_mul(FLAP_WINDOW_INTERVALS)
+    }
+
+    /// Returns how long an added item is a newcomer: as long as it takes to confirm a removal.
+    fn newcomer_period(&self) -> Duration {
+        self.interval.saturating_mul(self.required_polls)
     }
 
     /// Returns the minimum time between two polls that count toward a removal. A burst of responses thus counts only
@@ -45,18 +48,46 @@ impl GuardLimits {
     }
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GuardDecision<K: Ord> {
-    pub kept: BTreeSet<K>,
-    /// Details of the deferral, or `None` if `kept` is empty.
-    pub deferred: Option<DeferredRemoval<K>>,
+/// The input of [`RemovalGuard::check`].
+pub(crate) struct Observation<'a, K> {
+    /// The items in use.
+    pub(crate) current: &'a BTreeSet<K>,
+    /// The items that the sources now report.
+    pub(crate) desired: &'a BTreeSet<K>,
+    /// The `desired` items that are known to be able to serve.
+    pub(crate) passing: &'a BTreeSet<K>,
+    /// Returns the progress of an item's source.
+    pub(crate) progress: &'a dyn Fn(&K) -> SourceProgress,
+    pub(crate) limits: GuardLimits,
+    pub(crate) now: Instant,
 }
 
-/// A removal that awaits confirmation by further polls, or approval.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SourceProgress {
+    /// The number of responses and errors so far.
+    pub(crate) count: u64,
+    /// Whether the latest update was an error.
+    pub(crate) has_failed: bool,
+}
+
+impl SourceProgress {
+    /// Combines sources that must all confirm a removal.
+    pub(crate) fn slowest(sources: impl Iterator<Item = Self>) -> Self {
+        let slowest = sources.reduce(|a, b| Self {
+            count: a.count.min(b.count),
+            has_failed: a.has_failed || b.has_failed,
+        });
+        slowest.unwrap_or_default()
+    }
+}
+
+/// A removal that awaits confirmation by further polls, passing newcomers, or approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeferredRemoval<K: Ord> {
     pub reason: DeferralReason,
     pub items: BTreeSet<K>,
+    /// The new items that may replace `items`.
+    pub newcomers: BTreeSet<K>,
     /// The number of consecutive polls from which all of `items` have been missing.
     pub polls: u32,
     pub required_polls: u32,
@@ -68,32 +99,36 @@ pub enum DeferralReason {
     Empty,
     /// More items would be removed within one interval than `max_shrink` allows.
     Shrink {
-        /// The number of items that would be removed.
+        /// The number of items that would be removed without a replacement.
         removed: usize,
         /// The number of items before the removal.
         total: usize,
     },
     /// The items have repeatedly disappeared and reappeared.
     Flapping,
+    /// The removal is confirmed, but `keep_healthy` applies because no other server is up.
+    NoOtherServer,
 }
 
-/// The items against which `max_shrink` is measured. Removed items stay in the baseline until the interval ends, so
-/// several small removals within one interval add up.
-#[derive(Debug, Clone)]
-struct Baseline<K> {
-    interval_start: Instant,
-    /// Every item that has been present since `interval_start`.
-    items: BTreeSet<K>,
+/// The polls from which a kept item has been missing.
+#[derive(Debug, Clone, Copy)]
+struct Absence {
+    polls: u32,
+    last_poll: Instant,
+    /// The [`SourceProgress::count`] at the last check.
+    source_count: u64,
 }
 
 #[derive(Debug, Clone)]
-pub struct RemovalGuard<K: Ord> {
-    limits: GuardLimits,
+pub(crate) struct RemovalGuard<K> {
     /// `None` before the first check.
-    baseline: Option<Baseline<K>>,
-    /// For each kept item, the number of consecutive polls from which it was missing.
-    absent_polls: BTreeMap<K, u32>,
-    last_counted_poll: Option<Instant>,
+    interval_start: Option<Instant>,
+    /// Every item that has been present since `interval_start`, unless a newcomer has replaced it. `max_shrink` is
+    /// measured against these items, so several small removals within one interval add up.
+    baseline: BTreeSet<K>,
+    /// The time at which each newcomer appeared.
+    newcomers: BTreeMap<K, Instant>,
+    absences: BTreeMap<K, Absence>,
     /// For each item, the times within the flap window at which it reappeared after being missing.
     reappearances: BTreeMap<K, VecDeque<Instant>>,
     /// The removal time of each recently removed item. If such an item returns, that counts as a reappearance.
@@ -102,171 +137,179 @@ pub struct RemovalGuard<K: Ord> {
     is_approved: bool,
 }
 
-impl<K: Ord + Clone> RemovalGuard<K> {
-    pub fn new(limits: GuardLimits) -> Self {
+impl<K> Default for RemovalGuard<K> {
+    fn default() -> Self {
         Self {
-            limits,
-            baseline: None,
-            absent_polls: BTreeMap::new(),
-            last_counted_poll: None,
+            interval_start: None,
+            baseline: BTreeSet::new(),
+            newcomers: BTreeMap::new(),
+            absences: BTreeMap::new(),
             reappearances: BTreeMap::new(),
             removed_at: BTreeMap::new(),
             is_approved: false,
         }
     }
+}
 
-    pub fn set_limits(&mut self, limits: GuardLimits) {
-        self.limits = limits;
+impl<K: Ord + Clone> RemovalGuard<K> {
+    /// Creates a guard that continues another guard's deferred removal, which has these `newcomers`.
+    pub(crate) fn with_newcomers(newcomers: impl Iterator<Item = K>, now: Instant) -> Self {
+        Self {
+            newcomers: newcomers.map(|key| (key, now)).collect(),
+            ..Self::default()
+        }
     }
 
     /// Approves the deferred removals. They take effect at the next check.
-    pub fn approve(&mut self) {
+    pub(crate) fn approve(&mut self) {
         self.is_approved = true;
     }
 
-    /// Resets the counts of consecutive polls to zero. Call this when a source fails.
-    pub fn reset_polls(&mut self) {
-        self.absent_polls.values_mut().for_each(|polls| *polls = 0);
-    }
-
-    /// Decides which missing items are kept. `current` holds the items in use, and `desired` holds the items that the
-    /// sources now report. `is_poll` specifies whether this check is a poll.
-    pub fn check(
-        &mut self,
-        current: &BTreeSet<K>,
-        desired: &BTreeSet<K>,
-        is_poll: bool,
-        now: Instant,
-    ) -> GuardDecision<K> {
-        self.update_history(current, desired, now);
-        let missing: BTreeSet<K> = current.difference(desired).cloned().collect();
-        self.count_poll(&missing, is_poll, now);
-
-        // Consume the approval even if nothing is missing any more, so that it cannot apply to a later removal.
-        let is_approved = std::mem::take(&mut self.is_approved);
-        if missing.is_empty() || is_approved {
-            self.record_removals(&missing, desired, now);
-            return GuardDecision {
-                kept: BTreeSet::new(),
-                deferred: None,
-            };
-        }
-
-        let shrink_reason = self.excessive_shrink_reason(desired);
-        let is_deferred = |key: &K| {
-            let is_suspect = shrink_reason.is_some() || self.is_flapping(key);
-            let absent_polls = self.absent_polls.get(key).copied().unwrap_or(0);
-            is_suspect && absent_polls < self.limits.required_polls
+    /// Returns the missing items that must be kept, if any.
+    pub(crate) fn check(&mut self, seen: &Observation<'_, K>) -> Option<DeferredRemoval<K>> {
+        // An approval covers only the removals that were deferred when it was given.
+        let approved: BTreeSet<K> = match std::mem::take(&mut self.is_approved) {
+            true => self.absences.keys().cloned().collect(),
+            false => BTreeSet::new(),
         };
-        let kept: BTreeSet<K> = missing
-            .iter()
-            .filter(|key| is_deferred(key))
-            .cloned()
-            .collect();
-        let removed = missing.difference(&kept).cloned().collect();
+        self.record_reappearances(seen);
+        self.update_baseline(seen);
+        self.count_polls(seen);
 
-        let deferred = (!kept.is_empty()).then(|| DeferredRemoval {
+        let shrink_reason = self.excessive_shrink_reason(seen);
+        let (reappearances, removed_at) = (&self.reappearances, &mut self.removed_at);
+        self.absences.retain(|key, absence| {
+            let reappeared = reappearances.get(key).map_or(0, VecDeque::len);
+            let is_suspect = shrink_reason.is_some() || reappeared > MAX_REAPPEARANCES;
+            let is_confirmed =
+                absence.polls >= seen.limits.required_polls || approved.contains(key);
+            let is_kept = is_suspect && !is_confirmed;
+            if !is_kept {
+                removed_at.insert(key.clone(), seen.now);
+            }
+            is_kept
+        });
+
+        let Some(polls) = self.absences.values().map(|absence| absence.polls).min() else {
+            self.accept(seen, shrink_reason.is_some());
+            return None;
+        };
+        let newcomers = self.newcomers.keys();
+        let newcomers =
+            newcomers.filter(|key| shrink_reason.is_some() && seen.desired.contains(key));
+        Some(DeferredRemoval {
             reason: shrink_reason.unwrap_or(DeferralReason::Flapping),
-            polls: kept
-                .iter()
-                .filter_map(|key| self.absent_polls.get(key))
-                .min()
-                .copied()
-                .unwrap_or(0),
-            required_polls: self.limits.required_polls,
-            items: kept.clone(),
-        });
-        self.record_removals(&removed, desired, now);
-        GuardDecision { kept, deferred }
+            items: self.absences.keys().cloned().collect(),
+            newcomers: newcomers.cloned().collect(),
+            polls,
+            required_polls: seen.limits.required_polls,
+        })
     }
 
-    /// Records reappearances, expires old history, and starts a new interval if the current one has elapsed.
-    fn update_history(&mut self, current: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
-        let window = self.limits.flap_window();
-        self.removed_at
-            .retain(|_, time| now.duration_since(*time) < window);
-        for times in self.reappearances.values_mut() {
-            times.retain(|time| now.duration_since(*time) < window);
-        }
-        self.reappearances.retain(|_, times| !times.is_empty());
-
-        for key in desired {
-            let was_kept = self.absent_polls.contains_key(key);
+    fn record_reappearances(&mut self, seen: &Observation<'_, K>) {
+        let is_recent = |time: &Instant| seen.now.duration_since(*time) < seen.limits.flap_window();
+        self.removed_at.retain(|_, time| is_recent(time));
+        self.reappearances.retain(|_, times| {
+            times.retain(is_recent);
+            !times.is_empty()
+        });
+        for key in seen.desired {
             let was_removed = self.removed_at.remove(key).is_some();
-            if was_removed || was_kept {
-                self.reappearances
-                    .entry(key.clone())
-                    .or_default()
-                    .push_back(now);
+            if was_removed || self.absences.contains_key(key) {
+                let times = self.reappearances.entry(key.clone()).or_default();
+                times.push_back(seen.now);
             }
-        }
-
-        match &mut self.baseline {
-            Some(baseline)
-                if now.duration_since(baseline.interval_start) < self.limits.interval =>
-            {
-                baseline.items.extend(current.iter().cloned());
-            }
-            _ => self.start_interval(current, now),
         }
     }
 
-    fn start_interval(&mut self, items: &BTreeSet<K>, now: Instant) {
-        self.baseline = Some(Baseline {
-            interval_start: now,
-            items: items.clone(),
+    /// Starts a new interval if the current one has elapsed, and records the newcomers.
+    fn update_baseline(&mut self, seen: &Observation<'_, K>) {
+        let Observation { limits, now, .. } = *seen;
+        let is_running = |start: Instant| now.duration_since(start) < limits.interval;
+        if !self.interval_start.is_some_and(is_running) {
+            self.interval_start = Some(now);
+            self.baseline.clear();
+        }
+        self.baseline.extend(seen.current.iter().cloned());
+
+        // During a deferral, a newcomer must not become part of the previous size merely by waiting.
+        let is_deferring = !self.absences.is_empty();
+        self.newcomers.retain(|key, since| {
+            let is_recent = is_deferring || now.duration_since(*since) < limits.newcomer_period();
+            is_recent && (seen.desired.contains(key) || self.baseline.contains(key))
         });
-    }
-
-    /// Updates the poll count of each `missing` item, and forgets the counts of all other items.
-    fn count_poll(&mut self, missing: &BTreeSet<K>, is_poll: bool, now: Instant) {
-        let is_spacing_elapsed = self
-            .last_counted_poll
-            .is_none_or(|last| now.duration_since(last) >= self.limits.min_poll_spacing());
-        let is_counted = is_poll && is_spacing_elapsed;
-        if is_counted {
-            self.last_counted_poll = Some(now);
-        }
-        self.absent_polls.retain(|key, _| missing.contains(key));
-        for key in missing {
-            match self.absent_polls.get_mut(key) {
-                Some(polls) => *polls += u32::from(is_counted),
-                // The count starts at 1 even if this check is not a poll. After that, only polls increase it.
-                None => {
-                    self.absent_polls.insert(key.clone(), 1);
-                    self.last_counted_poll = Some(now);
-                }
+        // The first items have nothing to replace.
+        if !self.baseline.is_empty() {
+            for key in seen.desired.difference(&self.baseline) {
+                self.newcomers.entry(key.clone()).or_insert(now);
             }
         }
     }
 
-    fn excessive_shrink_reason(&self, desired: &BTreeSet<K>) -> Option<DeferralReason> {
-        let baseline = &self.baseline.as_ref()?.items;
-        let removed = baseline.difference(desired).count();
-        let total = baseline.len();
-        if desired.is_empty() {
+    /// Updates the absence of each missing item, and forgets those of all other items.
+    fn count_polls(&mut self, seen: &Observation<'_, K>) {
+        let mut previous = std::mem::take(&mut self.absences);
+        for key in seen.current.difference(seen.desired) {
+            let progress = (seen.progress)(key);
+            let mut absence = previous.remove(key).unwrap_or(Absence {
+                polls: 1,
+                last_poll: seen.now,
+                source_count: progress.count,
+            });
+            let is_new_response = progress.count > 0 && progress.count != absence.source_count;
+            let spacing = seen.now.duration_since(absence.last_poll);
+            if progress.has_failed {
+                absence.polls = 0;
+            } else if is_new_response && spacing >= seen.limits.min_poll_spacing() {
+                absence.polls += 1;
+                absence.last_poll = seen.now;
+            }
+            absence.source_count = progress.count;
+            self.absences.insert(key.clone(), absence);
+        }
+    }
+
+    /// Pairs each item that has left the baseline with a passing newcomer, as far as there are any.
+    fn replacements(&self, seen: &Observation<'_, K>) -> Vec<(K, K)> {
+        let removed = self.baseline.difference(seen.desired);
+        let removed = removed.filter(|key| !self.newcomers.contains_key(key));
+        let passing = self
+            .newcomers
+            .keys()
+            .filter(|key| seen.passing.contains(key));
+        removed.cloned().zip(passing.cloned()).collect()
+    }
+
+    fn excessive_shrink_reason(&self, seen: &Observation<'_, K>) -> Option<DeferralReason> {
+        if seen.desired.is_empty() {
             return Some(DeferralReason::Empty);
         }
-        let is_excessive = removed * 100 > total * usize::from(self.limits.max_shrink);
+        let removed =
+            self.baseline.difference(seen.desired).count() - self.replacements(seen).len();
+        let remaining = seen
+            .desired
+            .iter()
+            .filter(|key| match self.newcomers.contains_key(key) {
+                true => seen.passing.contains(key),
+                false => self.baseline.contains(key),
+            });
+        let total = removed + remaining.count();
+        let is_excessive = removed * 100 > total * usize::from(seen.limits.max_shrink);
         is_excessive.then_some(DeferralReason::Shrink { removed, total })
     }
 
-    fn is_flapping(&self, key: &K) -> bool {
-        self.reappearances
-            .get(key)
-            .is_some_and(|times| times.len() > MAX_REAPPEARANCES)
-    }
-
-    fn record_removals(&mut self, removed: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
-        for key in removed {
-            self.absent_polls.remove(key);
-            self.removed_at.insert(key.clone(), now);
+    /// Updates the baseline after all removals have taken effect, so that neither a confirmed removal nor a replaced
+    /// item counts toward `max_shrink` again.
+    fn accept(&mut self, seen: &Observation<'_, K>, was_excessive: bool) {
+        if was_excessive {
+            self.interval_start = Some(seen.now);
+            self.baseline.clone_from(seen.desired);
+            self.newcomers.clear();
         }
-        let is_nothing_deferred = self.absent_polls.is_empty();
-        if is_nothing_deferred && self.excessive_shrink_reason(desired).is_some() {
-            // A removal that exceeds `max_shrink` has just taken effect, after enough polls or an approval. Reset the
-            // baseline, so that this removal no longer counts toward `max_shrink`.
-            self.start_interval(desired, now);
+        for (replaced, newcomer) in self.replacements(seen) {
+            self.baseline.remove(&replaced);
+            self.newcomers.remove(&newcomer);
+            self.baseline.insert(newcomer);
         }
     }
 }

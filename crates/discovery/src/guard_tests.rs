@@ -18,7 +18,8 @@ fn limits() -> GuardLimits {
     }
 }
 
-/// Returns a set with one item per character, so `"abc"` stands for three servers.
+/// Returns a set with one item per character, so `"abc"` stands for three servers. Servers with an uppercase name
+/// pass their health checks.
 fn set(keys: &str) -> BTreeSet<char> {
     keys.chars().collect()
 }
@@ -26,13 +27,15 @@ fn set(keys: &str) -> BTreeSet<char> {
 struct Fixture {
     guard: RemovalGuard<char>,
     current: BTreeSet<char>,
+    progress: SourceProgress,
     now: Instant,
 }
 
 impl Fixture {
     fn new(current: &str) -> Self {
         Self {
-            guard: RemovalGuard::new(limits()),
+            guard: RemovalGuard::default(),
+            progress: SourceProgress::default(),
             current: set(current),
             now: Instant::now(),
         }
@@ -41,11 +44,21 @@ impl Fixture {
     /// Applies the response `desired` without advancing the clock. Returns the resulting items and the deferral reason.
     fn respond(&mut self, desired: &str) -> (String, Option<DeferralReason>) {
         let desired = set(desired);
-        let is_poll = true;
-        let decision = self.guard.check(&self.current, &desired, is_poll, self.now);
-        self.current = desired.union(&decision.kept).copied().collect();
+        self.progress.count += 1;
+        let passing = desired.iter().copied().filter(char::is_ascii_uppercase);
+        let deferred = self.guard.check(&Observation {
+            current: &self.current,
+            desired: &desired,
+            passing: &passing.collect(),
+            progress: &|_| self.progress,
+            limits: limits(),
+            now: self.now,
+        });
+        self.current = desired;
+        self.current
+            .extend(deferred.iter().flat_map(|deferred| &deferred.items));
         let items = self.current.iter().collect();
-        (items, decision.deferred.map(|deferred| deferred.reason))
+        (items, deferred.map(|deferred| deferred.reason))
     }
 
     /// Advances the clock by one interval and applies the response `desired`.
@@ -118,7 +131,9 @@ fn source_failure_resets_the_poll_count() {
     let mut fixture = Fixture::new("a");
     fixture.poll("");
     fixture.poll("");
-    fixture.guard.reset_polls();
+    fixture.progress.has_failed = true;
+    fixture.poll("");
+    fixture.progress.has_failed = false;
     for _ in 0..2 {
         assert_eq!(fixture.poll(""), ("a".into(), Some(DeferralReason::Empty)));
     }
@@ -215,6 +230,46 @@ fn removal_of_a_flapping_item_is_deferred() {
         ("abc".into(), None),
         "the flapping history expires"
     );
+}
+
+#[test]
+fn failing_newcomers_do_not_dilute_a_removal() {
+    let all_three = Some(DeferralReason::Shrink {
+        removed: 3,
+        total: 3,
+    });
+    let mut fixture = Fixture::new("abc");
+    assert_eq!(fixture.respond("xyz"), ("abcxyz".into(), all_three));
+    assert_eq!(fixture.respond("xyz"), ("abcxyz".into(), all_three));
+    assert_eq!(fixture.poll("xyz"), ("abcxyz".into(), all_three));
+    assert_eq!(fixture.poll("xyz"), ("xyz".into(), None));
+
+    // The same holds if the source adds the newcomers first.
+    let mut fixture = Fixture::new("abc");
+    fixture.poll("abcxyz");
+    assert_eq!(fixture.poll("xyz"), ("abcxyz".into(), all_three));
+}
+
+#[test]
+fn passing_newcomers_replace_items_up_to_max_shrink() {
+    assert_eq!(Fixture::new("abcd").respond("XYz"), ("XYz".into(), None));
+    let shrink = DeferralReason::Shrink {
+        removed: 3,
+        total: 4,
+    };
+    assert_eq!(Fixture::new("abcd").respond("Xyz").1, Some(shrink));
+}
+
+#[test]
+fn successive_replacements_do_not_add_up() {
+    let mut fixture = Fixture::new("A");
+    for response in ["AB", "B", "C", "CD", "D", "E"] {
+        assert_eq!(fixture.respond(response), (response.into(), None));
+    }
+    // A replacement does not reset the limit for actual removals.
+    let mut fixture = Fixture::new("abcdef");
+    assert_eq!(fixture.respond("Xab").1, None);
+    assert!(fixture.respond("Xa").1.is_some());
 }
 
 proptest! {

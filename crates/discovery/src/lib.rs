@@ -5,7 +5,8 @@
 //!    an error. Each node runs the Docker source for its own host and publishes the result to the leader.
 //! 3. [`mapping`] converts the responses to the servers of a backend.
 //! 4. [`guard`] defers removals that are more likely to come from a faulty source than from a real change.
-//! 5. [`evaluator`] combines these steps into an [`Evaluation`], which contains the new endpoints.
+//! 5. `backend` states all rules for one backend. `evaluator` applies them to produce an [`Evaluation`], which
+//!    contains the new endpoints.
 //!
 //! Steps 3 to 5 do no I/O. [`Engine`] is the entry point: it runs the sources and evaluates their responses.
 //!
@@ -21,16 +22,21 @@
 )]
 
 mod address_policy;
+mod backend;
 mod bindings;
+pub mod checks;
 pub mod dns;
 pub mod docker;
 pub mod ec2;
 pub mod engine;
 pub mod etcd;
-pub mod evaluator;
+mod evaluation;
+mod evaluator;
 pub mod file;
 pub mod guard;
+mod keep_healthy;
 pub mod kubernetes;
+mod listing;
 pub mod mapping;
 mod pods;
 pub mod query;
@@ -41,12 +47,13 @@ pub mod source;
 mod states;
 pub mod status;
 
+pub use bindings::SERVICES;
 pub use engine::{Engine, SourceFactory};
-pub use evaluator::{BackendState, Evaluation};
+pub use evaluation::{BackendState, BackendStatus, Evaluation};
 pub use file::watch::DirectoryWatch;
 pub use query::Query;
 pub use response::{
     Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
 };
 pub use source::{ResponseSender, Source, SourceSettings};
-pub use status::{BackendStatus, SourceStatus, Status};
+pub use status::{SourceStatus, Status};

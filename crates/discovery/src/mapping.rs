@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use hafleet_model::endpoints::Endpoint;
+use hafleet_model::endpoints::{Endpoint, sanitize_name};
 use hafleet_model::spec::{DockerSource, Ec2Address, Server, Source, Standby};
 
 use crate::response::{AddressKind, DiscoveredServer, Readiness, SkippedItem};
@@ -46,28 +46,10 @@ pub fn to_endpoints(
     mapped
 }
 
-/// Merges the servers of all of a backend's sources. If two servers have the same address and port, the later server is
-/// dropped. If two servers have the same name, the later server gets a qualified name, such as `web-192.0.2.1:80`.
-pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
-    let mut socket_addrs = BTreeSet::new();
-    let mut by_name = BTreeMap::new();
-    for mut endpoint in endpoints {
-        if !socket_addrs.insert((endpoint.address, endpoint.port)) {
-            continue;
-        }
-        if by_name.contains_key(&endpoint.name) {
-            endpoint.name = qualified_name(&endpoint);
-        }
-        // If the qualified name is also taken, the server is dropped.
-        by_name.entry(endpoint.name.clone()).or_insert(endpoint);
-    }
-    by_name.into_values().collect()
-}
-
 /// Resolves name clashes in `discovered` without renaming the backend's current servers, which are in `stored`. Names
 /// must be stable, because drains and weight overrides refer to servers by name.
 ///
-/// If a new server has the same name as another server, the new server gets a [`qualified_name`].
+/// If a new server has the same name as another server, the new server gets its [`Endpoint::qualified_name`].
 pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
     let stored_names: BTreeMap<SocketAddr, &str> = stored
         .iter()
@@ -84,7 +66,7 @@ pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
         if stored_name == Some(&endpoint.name) {
             continue;
         }
-        let qualified = qualified_name(endpoint);
+        let qualified = endpoint.qualified_name();
         let is_shared = addresses_by_name
             .get(&endpoint.name)
             .is_some_and(|socket_addrs| socket_addrs.len() > 1);
@@ -94,19 +76,6 @@ pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
             endpoint.name = qualified;
         }
     }
-}
-
-/// Returns the server's name with its address and port appended, such as `web-192.0.2.1:80`.
-fn qualified_name(endpoint: &Endpoint) -> String {
-    sanitize_name(&format!("{}-{}", endpoint.name, endpoint.socket_addr()))
-}
-
-/// Replaces the characters that HAProxy forbids in names with `-` (Configuration Manual, section 4, "Proxies").
-pub fn sanitize_name(text: &str) -> String {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
-    text.chars()
-        .map(|c| if allowed(c) { c } else { '-' })
-        .collect()
 }
 
 /// Converts one server. Returns `None` for a container that belongs to another backend. The error is the reason

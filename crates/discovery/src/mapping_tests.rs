@@ -1,5 +1,6 @@
 use std::net::Ipv4Addr;
 
+use hafleet_model::endpoints::deduplicate;
 use hafleet_model::spec::{DnsSource, Ec2Source, FileSource};
 
 use super::*;
@@ -172,7 +173,8 @@ fn merge_drops_duplicate_addresses_and_renames_duplicate_names() {
         to_endpoints(&source, "app", "file", &[discovered_server(id, last_octet)]).endpoints
     };
     // `b` repeats the address of the first server, and the second `a` repeats its name.
-    let servers = merge([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
+    let servers =
+        deduplicate([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
     let names: Vec<_> = servers
         .iter()
         .map(|endpoint| endpoint.name.as_str())

@@ -1,17 +1,25 @@
-//! Special handling of Kubernetes servers. Some of these rules need to see all servers of a backend, so the
-//! [evaluator](crate::evaluator) applies them after it has collected the servers from every discovery source.
+//! Special handling of Kubernetes servers. These rules need to see all servers of a backend, so they apply after every
+//! source has been [listed](crate::listing).
 //!
 //! A terminating pod is usually *drained*: it has weight 0, so it completes its requests but gets no new requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use hafleet_model::endpoints::Endpoint;
-use hafleet_model::spec::{Backend, Server, Source};
+use hafleet_model::endpoints::{Endpoint, sanitize_name};
+use hafleet_model::spec::{HealthCheckType, Server, Source};
+use tokio::time::Instant;
 
-use crate::bindings::SourceBinding;
+use crate::checks::is_passing;
+use crate::evaluation::Evaluation;
 use crate::kubernetes;
+use crate::listing::{Listing, ListingContext, addresses};
 use crate::response::{Readiness, SkippedItem};
-use crate::states::{SourceState, SourceStates};
+
+/// A control plane that loses contact with its Nodes marks them as not ready one by one. If no server is ready in the
+/// end, those that became unready within this time are put back into service.
+const RECENTLY_IN_SERVICE: Duration = Duration::from_secs(60);
 
 fn is_from_kubernetes(endpoint: &Endpoint) -> bool {
     endpoint.source.starts_with(kubernetes::KIND)
@@ -25,41 +33,115 @@ pub(crate) fn is_drained(endpoint: &Endpoint) -> bool {
     endpoint.weight == 0 && is_from_kubernetes(endpoint)
 }
 
-/// Restores the weight of terminating servers if no non-backup server of `backend` has a positive weight. kube-proxy
-/// has the same fallback (KEP-1669), but considers only one Service. This function also considers other clusters and
-/// VMs.
-pub(crate) fn fall_back_to_terminating(
-    discovered: &mut [Endpoint],
-    backend: &Backend,
-    bindings: &[SourceBinding],
-    states: &SourceStates,
-) {
-    let mut static_servers = backend.servers.iter();
-    let has_active_server = discovered.iter().any(|endpoint| endpoint.weight > 0)
-        || static_servers.any(|server| server.weight > 0 && !server.backup);
-    if has_active_server {
-        return;
+/// Finds servers for a backend that has no ready Kubernetes server.
+#[derive(Debug, Default)]
+pub(crate) struct PodFallback {
+    /// The last time at which each server, identified by address and name, was in service.
+    in_service: BTreeMap<(SocketAddr, String), Instant>,
+}
+
+impl PodFallback {
+    /// Applies both fallbacks to `listings`. Returns the number of unready servers that are kept.
+    pub(crate) fn apply(
+        &mut self,
+        context: &ListingContext<'_>,
+        listings: &mut [Listing<'_>],
+        evaluation: &mut Evaluation,
+    ) -> usize {
+        let is_kubernetes =
+            |listing: &Listing<'_>| matches!(listing.binding.source(), Some(Source::Kubernetes(_)));
+        if !listings.iter().any(is_kubernetes) {
+            return 0;
+        }
+        let unready = self.keep_unready(context, listings);
+        fall_back_to_terminating(context, listings, &unready, evaluation);
+        unready.len()
     }
 
-    // An endpoint does not record why its weight is 0, so find the terminating servers in the sources' responses.
-    let mut restored_weights = BTreeMap::new();
-    for binding in bindings {
-        let response = states
-            .by_query
-            .get(&binding.query)
-            .and_then(SourceState::response);
-        if let (Source::Kubernetes(source), Some(response)) = (&binding.source, response) {
-            let weight = source.weight.unwrap_or(Server::DEFAULT_WEIGHT);
-            let servers = response.servers.iter();
-            let terminating = servers.filter(|server| server.readiness == Readiness::Terminating);
-            restored_weights.extend(terminating.map(|server| (server.id.as_str(), weight)));
+    /// If no Kubernetes server is ready, lists the unready ones that were in service, and returns their addresses. This
+    /// needs an HTTP health check, which then decides in place of the control plane.
+    fn keep_unready(
+        &mut self,
+        context: &ListingContext<'_>,
+        listings: &mut [Listing<'_>],
+    ) -> BTreeSet<SocketAddr> {
+        let now = context.inputs.now;
+        let identity = |server: &Endpoint| (server.socket_addr(), server.name.clone());
+        let serving = addresses(context.in_use.iter().filter(|server| server.weight > 0));
+        let recorded = listings.iter().flat_map(|listing| &listing.recorded);
+        let recorded = recorded.filter(|server| serving.contains(&server.socket_addr()));
+        self.in_service
+            .retain(|_, at| now - *at < RECENTLY_IN_SERVICE);
+        self.in_service
+            .extend(recorded.map(|server| (identity(server), now)));
+
+        let check = context.backend.health_check();
+        let has_http_check = check.is_some_and(|check| check.check_type == HealthCheckType::Http);
+        let mut listed = listings.iter().flat_map(|listing| &listing.servers);
+        let has_ready = listed.any(|server| server.weight > 0 && is_from_kubernetes(server));
+        let mut kept = BTreeSet::new();
+        if has_http_check && !has_ready {
+            for listing in listings {
+                let mut unready = context.unready(listing.binding);
+                unready.retain(|server| self.in_service.contains_key(&identity(server)));
+                kept.extend(addresses(&unready));
+                listing.servers.extend(unready);
+            }
         }
+        kept
     }
-    for endpoint in discovered {
-        endpoint.weight = restored_weights
-            .get(endpoint.name.as_str())
-            .copied()
-            .unwrap_or(0);
+}
+
+/// Restores the weight of terminating servers if no non-backup server of the backend has a positive weight. kube-proxy
+/// has the same fallback (KEP-1669), but considers only one Service. This function also considers other clusters and
+/// VMs. An `unready` server counts only if it passes its health check.
+fn fall_back_to_terminating(
+    context: &ListingContext<'_>,
+    listings: &mut [Listing<'_>],
+    unready: &BTreeSet<SocketAddr>,
+    evaluation: &mut Evaluation,
+) {
+    let ListingContext {
+        backend, inputs, ..
+    } = context;
+    let is_ready =
+        |server: &Endpoint| server.weight > 0 && !unready.contains(&server.socket_addr());
+    let mut static_servers = backend
+        .definition
+        .iter()
+        .flat_map(|backend| &backend.servers);
+    if listings
+        .iter()
+        .flat_map(|listing| &listing.servers)
+        .any(is_ready)
+        || static_servers.any(|server| server.weight > 0 && !server.backup)
+    {
+        return;
+    }
+    let checks = inputs.checks.get(&backend.label);
+    let is_unready_passing = unready.iter().any(|address| is_passing(checks, *address));
+
+    // An endpoint does not record why its weight is 0, so find the terminating servers in the sources' responses.
+    for listing in listings {
+        let response = inputs.states.response(&listing.binding.query);
+        let (Some(Source::Kubernetes(source)), Some(response)) =
+            (listing.binding.source(), response)
+        else {
+            continue;
+        };
+        let servers = response.servers.iter();
+        let terminating = servers.filter(|server| server.readiness == Readiness::Terminating);
+        let terminating: BTreeSet<_> = terminating
+            .map(|server| sanitize_name(&server.id))
+            .collect();
+        if !terminating.is_empty() && !unready.is_empty() {
+            evaluation.awaited_checks.insert(backend.label.clone());
+        }
+        for server in &mut listing.servers {
+            if terminating.contains(&server.name) && !is_unready_passing {
+                server.weight = source.weight.unwrap_or(Server::DEFAULT_WEIGHT);
+            }
+        }
     }
 }
 

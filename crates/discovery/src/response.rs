@@ -12,6 +12,8 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 pub struct SourceResponse {
     /// The discovered servers, in no particular order.
     pub servers: Vec<DiscoveredServer>,
+    /// The pods or Nodes that Kubernetes lists, but reports as not ready.
+    pub unready: Vec<DiscoveredServer>,
     /// The backends that are defined in etcd ([services](crate::services)), in no particular order.
     pub services: Vec<Service>,
     /// The TLS certificates that the `services` define in etcd.

@@ -1,11 +1,12 @@
 //! The latest response and error of each discovery source, such as a DNS name or an etcd prefix.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use hafleet_model::NodeId;
 use hafleet_model::endpoints::Service;
 use tokio::time::Instant;
 
+use crate::guard::SourceProgress;
 use crate::query::Query;
 use crate::response::{DiscoveredServer, SourceError, SourceResponse};
 use crate::source::SourceUpdate;
@@ -106,7 +107,27 @@ fn items_by_key(response: &SourceResponse) -> BTreeMap<ItemKey<'_>, Item<'_>> {
 }
 
 impl SourceStates {
-    pub(crate) fn retain(&mut self, queries: &BTreeSet<Query>) {
-        self.by_query.retain(|query, _| queries.contains(query));
+    /// Returns the latest response to `query`, even if the source has failed since.
+    pub(crate) fn response(&self, query: &Query) -> Option<&SourceResponse> {
+        self.by_query.get(query)?.response()
+    }
+
+    /// Returns the progress of a source. The Docker sources of all nodes count as one, which fails only if they all do.
+    pub(crate) fn progress(&self, query: &Query) -> SourceProgress {
+        if *query == Query::Docker {
+            let working = self
+                .containers
+                .values()
+                .filter(|state| state.error.is_none());
+            return SourceProgress {
+                count: working.clone().map(|state| state.count).sum(),
+                has_failed: working.count() == 0,
+            };
+        }
+        let state = self.by_query.get(query);
+        state.map_or_else(SourceProgress::default, |state| SourceProgress {
+            count: state.count,
+            has_failed: state.error.is_some(),
+        })
     }
 }

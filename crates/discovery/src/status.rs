@@ -3,11 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hafleet_model::Spec;
 use tokio::time::Instant;
 
-use crate::bindings;
-use crate::evaluator::{BackendState, Evaluation, SERVICES};
+use crate::evaluation::{BackendStatus, Evaluation};
 use crate::query::Query;
 use crate::response::{SkippedItem, SourceError};
 use crate::states::{Change, SourceState, SourceStates};
@@ -16,8 +14,8 @@ use crate::states::{Change, SourceState, SourceStates};
 pub struct Status {
     /// The sources, ordered by query.
     pub sources: Vec<SourceStatus>,
-    /// The backends, sorted by name. One pseudo-backend, [`SERVICES`], represents all services defined in etcd.
-    pub backends: Vec<BackendStatus>,
+    /// The backends by name. One pseudo-backend, [`crate::SERVICES`], represents all services defined in etcd.
+    pub backends: BTreeMap<String, BackendStatus>,
     /// Servers that were rejected because of their address.
     pub rejected: BTreeSet<SkippedItem>,
     /// Servers on loopback addresses that the spec does not allow. They are kept because they were already in use.
@@ -43,38 +41,10 @@ pub struct SourceStatus {
     pub warnings: BTreeSet<String>,
 }
 
-#[derive(Debug, Clone)]
-pub struct BackendStatus {
-    pub name: String,
-    /// The number of discovered servers. For [`SERVICES`], this is the number of services.
-    pub servers: usize,
-    pub state: BackendState,
-}
-
-pub(crate) fn status(
-    spec: &Spec,
-    fleet_name: &str,
-    states: &SourceStates,
-    evaluation: &Evaluation,
-) -> Status {
-    let bindings = bindings::source_bindings(spec, &evaluation.endpoints.services, fleet_name);
-    let mut backends_by_query: BTreeMap<&Query, BTreeSet<String>> = BTreeMap::new();
-    for binding in &bindings {
-        backends_by_query
-            .entry(&binding.query)
-            .or_default()
-            .insert(binding.backend.clone());
-    }
-    let services_query = Query::for_services(spec);
-    if let Some(query) = &services_query {
-        backends_by_query
-            .entry(query)
-            .or_default()
-            .insert(SERVICES.to_owned());
-    }
+pub(crate) fn status(states: &SourceStates, evaluation: &Evaluation) -> Status {
     let empty_state = SourceState::default();
     let mut sources = Vec::new();
-    for (query, backends) in backends_by_query {
+    for (query, backends) in &evaluation.queries {
         // Each node runs its own Docker source, so each node gets its own entry.
         if *query == Query::Docker {
             let per_node = states.containers.iter().map(|(node, state)| {
@@ -93,26 +63,14 @@ pub(crate) fn status(
         sources.push(source_status(
             query.to_string(),
             query,
-            backends,
+            backends.clone(),
             state,
             evaluation,
         ));
     }
-    let backends = evaluation
-        .backends
-        .iter()
-        .map(|(name, state)| BackendStatus {
-            name: name.clone(),
-            servers: if name == SERVICES {
-                evaluation.endpoints.services.len()
-            } else {
-                evaluation.endpoints.for_backend(name).len()
-            },
-            state: state.clone(),
-        });
     Status {
         sources,
-        backends: backends.collect(),
+        backends: evaluation.backends.clone(),
         rejected: evaluation.rejected.clone(),
         on_loopback: evaluation.on_loopback.clone(),
     }

@@ -71,7 +71,6 @@ pub(crate) struct Slice {
     pub(crate) service: Option<String>,
     /// Pairs of a Service port's name and its target port number. The number can differ between slices.
     pub(crate) ports: Vec<(String, u16)>,
-    /// The endpoints that are ready or terminating.
     pub(crate) pods: Vec<Pod>,
 }
 
@@ -108,10 +107,7 @@ impl Projection for Slice {
     }
 }
 
-/// Returns `None` for an endpoint that is not ready, or whose address is an FQDN.
-///
-/// An unready pod is omitted instead of drained, because the spec's `max_shrink` limits only how many servers are
-/// removed, not how many are drained. That limit protects against a faulty control plane that marks all pods unready.
+/// Returns `None` for an endpoint whose address is an FQDN. An unready pod is [`Readiness::OutOfService`].
 fn project_endpoint(endpoint: discovery::Endpoint) -> Option<Pod> {
     // Use only the first address. The Kubernetes API defines no meaning for the others.
     let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
@@ -121,7 +117,7 @@ fn project_endpoint(endpoint: discovery::Endpoint) -> Option<Pod> {
         true if conditions.serving.unwrap_or(true) => Readiness::Terminating,
         true => Readiness::Draining,
         false if conditions.ready.unwrap_or(true) => Readiness::InService,
-        false => return None,
+        false => Readiness::OutOfService,
     };
     let name = endpoint.target_ref.and_then(|target| target.name);
     Some(Pod {
@@ -135,8 +131,9 @@ fn project_endpoint(endpoint: discovery::Endpoint) -> Option<Pod> {
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Node {
-    /// Whether the Node is ready, and accepts traffic from external load balancers.
+    /// Whether the Node accepts traffic from external load balancers.
     pub(crate) is_eligible: bool,
+    pub(crate) is_ready: bool,
     pub(crate) internal_ips: Vec<IpAddr>,
     pub(crate) zone: Option<String>,
 }
@@ -156,7 +153,8 @@ impl Projection for Node {
         let addresses = status.addresses.iter().flatten();
         let internal = addresses.filter(|address| address.type_ == "InternalIP");
         Self {
-            is_eligible: is_ready && !is_excluded && !is_leaving,
+            is_eligible: !is_excluded && !is_leaving,
+            is_ready,
             internal_ips: internal.filter_map(|ip| ip.address.parse().ok()).collect(),
             zone,
         }

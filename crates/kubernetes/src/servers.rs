@@ -63,6 +63,14 @@ pub(crate) fn response(
             node_servers(query, service, node_port, &pods, nodes)
         }
     };
+    // Unready servers are set apart instead of drained, because the spec's `max_shrink` limits only how many servers
+    // are removed. That limit protects against a faulty control plane that marks all pods as not ready.
+    let is_unready = |server: &DiscoveredServer| server.readiness == Readiness::OutOfService;
+    let (mut unready, servers): (Vec<_>, Vec<_>) = servers.into_iter().partition(is_unready);
+    // If discovery uses an unready server after all, that server has its full weight.
+    for server in &mut unready {
+        server.readiness = Readiness::InService;
+    }
 
     let has_ready_pod = pods
         .values()
@@ -77,6 +85,7 @@ pub(crate) fn response(
     };
     Ok(SourceResponse {
         servers,
+        unready,
         warnings: warning.into_iter().collect(),
         ..SourceResponse::default()
     })
@@ -163,7 +172,7 @@ fn pod_servers(
     servers.collect()
 }
 
-/// Returns one server per eligible Node. A Node's readiness is the best readiness of the pods that it forwards to.
+/// Returns one server per eligible Node. A ready Node has the best readiness of the pods that it forwards to.
 /// A Node that forwards to no pod is omitted, because it would reject or drop connections.
 fn node_servers(
     query: &KubernetesQuery,
@@ -187,6 +196,11 @@ fn node_servers(
         let readiness = match service.is_local {
             true => *best_by_node.get(&Some(name))?,
             false => best_in_cluster?,
+        };
+        let readiness = match readiness {
+            _ if node.is_ready => readiness,
+            Readiness::InService | Readiness::OutOfService => Readiness::OutOfService,
+            Readiness::Terminating | Readiness::Draining => return None,
         };
         let mut ips = node.internal_ips.iter();
         let ip = ips.find(|ip| ip.is_ipv6() == service.is_ipv6)?;

@@ -87,7 +87,8 @@ impl DiscoveryChecker {
         }
 
         let (zone, agents) = (None, AgentPorts::default());
-        let effective = effective_spec(spec.clone(), &process.endpoints(), zone, &agents);
+        let (merged, _) = process.endpoints();
+        let effective = effective_spec(spec.clone(), &merged, zone, &agents);
         let servers = effective.backends.iter().flat_map(|backend| {
             let servers = backend.servers.iter();
             servers.map(|server| (backend.name.clone(), server.name.clone()))

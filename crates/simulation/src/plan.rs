@@ -363,7 +363,6 @@ impl Plan {
     }
 
     /// Adds service discovery: the leader computes the endpoints, clients no longer write them, and I22 is checked.
-    /// [`Self::from_seed`] omits discovery, because the product does not satisfy I22 yet.
     pub fn with_discovery(mut self) -> Self {
         self.actions.retain(|(_, action)| {
             !matches!(action, Action::Write { kind, .. } if *kind == DocumentKind::Endpoints)

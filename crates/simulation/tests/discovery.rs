@@ -1,9 +1,9 @@
-//! Tests the check of I22: a backend loses a server only after a read of its source, or after a spec change.
+//! Tests I22: a backend loses a server only after a read of its source, or after a spec change.
 
 use hafleet_model::DocumentKind;
 use hafleet_simulation::discovery::DiscoveryAction::{AddServer, SetBackend, SetOutage};
 use hafleet_simulation::plan::{Action, LastNode, Plan, RECOVERY_PERIOD};
-use hafleet_simulation::{run, run_traced, search};
+use hafleet_simulation::{run_traced, search};
 
 /// Returns a plan in which backend b1 is added at 15 s, and n2 loses power at `n2_stops_at`. The source of b1 and the
 /// other nodes then fail too. n2 starts first and leads, and writes the endpoints because b0 has a new server.
@@ -52,13 +52,17 @@ fn power_failure_plan(n2_stops_at: u64) -> Plan {
     }
 }
 
-/// The product does not satisfy I22 yet. Once it does, this plan must pass.
 #[test]
-fn stale_leader_is_detected() {
-    let violation = run(&power_failure_plan(12_000)).violation.unwrap();
-    assert_eq!(violation.invariant, "I22");
-    let message = violation.message;
-    assert!(message.contains("server s1-0 of backend b1"), "{message}");
+fn outdated_leader_removes_no_servers() {
+    let report = run_traced(&power_failure_plan(12_000));
+    assert_eq!(report.violation, None);
+    let trace = report.trace.join("\n");
+    for expected in [
+        "n2 computes {b0: s0-0 s0-1}",
+        "computes {b0: s0-0 s0-1, b1: s1-0}",
+    ] {
+        assert!(trace.contains(expected), "{expected:?} is not in\n{trace}");
+    }
 }
 
 #[test]
@@ -71,17 +75,10 @@ fn up_to_date_leader_keeps_servers_of_failed_source() {
 }
 
 #[test]
-fn servers_are_kept_without_node_faults() {
-    let plan = |seed| {
-        let mut plan = Plan::from_seed(seed).with_discovery();
-        plan.actions.retain(|(_, action)| {
-            matches!(
-                action,
-                Action::Write { .. } | Action::Rollout { .. } | Action::Discovery(_)
-            )
-        });
-        plan
-    };
+fn servers_are_kept_under_random_faults() {
+    // In the last five seeds, a leader has the current spec but outdated endpoints.
+    let seeds = [0, 1, 2, 3, 4, 16, 52, 78, 81, 83];
+    let plan = |index| Plan::from_seed(seeds[usize::try_from(index).unwrap()]).with_discovery();
     let summary = search(10, 1, plan, |_| {});
     assert_eq!(summary.explanation(), None);
 }

@@ -7,6 +7,7 @@
 //! - [`lb_agent`] and [`elb`]: connect the agent to the gateways that emulate lb-agent and the AWS ELB API.
 
 mod audit;
+mod checks;
 pub(crate) mod elb;
 pub(crate) mod lb_agent;
 pub(crate) mod query;

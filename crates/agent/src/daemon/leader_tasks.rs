@@ -144,7 +144,9 @@ fn run_discovery(
     let handle = &api.discovery;
     let launcher = Arc::new(launcher);
     let writer = api.certificates.clone();
-    let controller = DiscoveryController::new(writer, handle.clone(), fitness.clone(), launcher);
+    let checks = Arc::new(api.queries.clone());
+    let controller =
+        DiscoveryController::new(writer, handle.clone(), fitness.clone(), launcher, checks);
     let controller = LeaderLoop::new(fleet, controller);
     let controller = reconcile::run(controller, discovery::controller::SCHEDULE, stop.clone());
     let containers = config.docker.engine().ok().flatten().map(|engine| {

@@ -13,19 +13,23 @@ use hafleet_cluster::View;
 use hafleet_dataplane::agent_ports;
 use hafleet_discovery::{Engine, Evaluation, SourceFactory};
 use hafleet_haproxy::elb::instances::{InvalidInstance, invalid_instances};
-use hafleet_model::report::NodeCondition;
+use hafleet_model::report::{ApplyState, NodeCondition};
 use hafleet_model::secrets::CertificateName;
-use hafleet_model::{AgentPorts, Document, DocumentKind, Endpoints, Header, NodeId, Term};
+use hafleet_model::spec::LoadedSpec;
+use hafleet_model::{
+    AgentPorts, Digest, Document, DocumentKind, Endpoints, Header, NodeId, Revision, Term,
+};
 use hafleet_state::{
-    Fleet, LeaderTask, Outcome, Schedule, endpoints_equivalent, revert_services_missing_certs,
+    Fleet, LeaderTask, Outcome, Schedule, now_ms, revert_services_missing_certs, wait_until,
     watch_for,
 };
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
+use super::checks::{CheckCache, CheckReader};
 use super::requests::{Approval, ApprovalError, DiscoveryHandle, DiscoveryRequest};
 use super::status::{address_conditions, list_response, source_conditions};
-use super::term_state::{TermState, inaccessible_sources};
+use super::term_state::{OtherSpecs, TermState, inaccessible_sources};
 use crate::certificates::writer::{CertificateChange, CertificateWriter};
 use crate::conditions::ConditionReporter;
 use crate::fitness::Fitness;
@@ -53,6 +57,8 @@ pub struct DiscoveryController {
     endpoints: watch::Receiver<Option<Arc<Document>>>,
     /// The overrides hold a rollout's candidate spec. The engine also runs the candidate's sources.
     overrides: watch::Receiver<Option<Arc<Document>>>,
+    proposals: watch::Receiver<Vec<Arc<LoadedSpec>>>,
+    checks: CheckCache,
     /// The membership when this task last ran.
     membership: Option<MembershipSnapshot>,
     term_state: Option<TermState>,
@@ -71,6 +77,7 @@ impl DiscoveryController {
         handle: DiscoveryHandle,
         fitness: Fitness,
         source_factory: Arc<dyn SourceFactory>,
+        check_reader: Arc<dyn CheckReader>,
     ) -> Self {
         let cluster = &certificate_writer.fleet.cluster;
         Self {
@@ -79,6 +86,8 @@ impl DiscoveryController {
             spec: cluster.document(DocumentKind::Spec),
             endpoints: cluster.document(DocumentKind::Endpoints),
             overrides: cluster.document(DocumentKind::Overrides),
+            proposals: certificate_writer.fleet.proposals.watch_specs(),
+            checks: CheckCache::new(check_reader),
             membership: None,
             term_state: None,
             conditions: ConditionReporter::new(cluster, CONDITIONS),
@@ -96,16 +105,29 @@ impl DiscoveryController {
             .as_ref()
             .is_none_or(|term_state| term_state.term != term)
         {
-            let name = self.fleet.name.as_str();
-            self.term_state = Some(TermState::new(name, term, Arc::clone(&self.source_factory)));
+            self.term_state = Some(TermState::new(
+                &self.fleet,
+                term,
+                Arc::clone(&self.source_factory),
+            ));
         }
+        // A proposal is withdrawn after it has been stored. Reading it first ensures that its sources keep running.
+        let proposed = self.proposals.borrow_and_update().clone();
+        let candidate = self.fleet.rollout().map(|(_, text)| text);
         let document = self.spec.borrow_and_update().clone();
         let (Some(term_state), Some(document)) = (&mut self.term_state, document) else {
             return Ok(());
         };
-        let candidate = self.fleet.rollout();
-        let candidate = candidate.as_ref().map(|(_, text)| text.as_str());
-        term_state.configure(&document, candidate, &self.fleet.specs)
+        let outdated = self
+            .membership
+            .iter()
+            .flat_map(|membership| &membership.outdated_specs);
+        let others = OtherSpecs {
+            candidate,
+            proposed,
+            outdated: outdated.copied().collect(),
+        };
+        term_state.configure(&document, others, &self.fleet)
     }
 
     /// Handles the queued requests. Returns the approvals whose replies must wait for the endpoints to be written, and
@@ -119,7 +141,7 @@ impl DiscoveryController {
             match request {
                 // A node reports the containers of its Docker engine.
                 DiscoveryRequest::Publish { node, result } => {
-                    term_state.publish(node, result);
+                    term_state.engine.publish(node, result);
                 }
                 // A user approves the deferred removals of a backend.
                 DiscoveryRequest::Confirm {
@@ -148,13 +170,14 @@ impl DiscoveryController {
     async fn write_endpoints(&mut self, endpoints_author: &str) -> Result<Option<Header>, String> {
         let writer = &self.certificate_writer.clone();
         let certificates_author = &self.author();
+        let controller = &tokio::sync::Mutex::new(self);
         // `rewrite` runs the closure again after a concurrent write. Each run overwrites `certificate_error`, so only
         // the last run's error is reported.
         let certificate_error = &Mutex::new(None);
         let written = writer.fleet.endpoints.rewrite(endpoints_author, |newest| {
-            let evaluation = self.evaluate_sources(&newest.readable.endpoints);
             async move {
-                let (evaluation, current) = (evaluation?, &newest.readable.endpoints);
+                let current = &newest.readable.endpoints;
+                let evaluation = controller.lock().await.evaluate_sources(current).await?;
                 let stored = store_certificates(writer, certificates_author, &evaluation).await;
                 let desired = match &stored {
                     Ok(()) => evaluation.endpoints,
@@ -164,9 +187,9 @@ impl DiscoveryController {
                     }
                 };
                 *certificate_error.lock() = stored.err().map(|error| error.message);
-                // An unreadable document is replaced even if nothing has changed.
+                // An unreadable or forked document is replaced even if nothing has changed.
                 let needs_write =
-                    newest.error.is_some() || !endpoints_equivalent(current, &desired);
+                    newest.error.is_some() || newest.is_merged || !current.is_equivalent(&desired);
                 needs_write.then_some(desired)
             }
         });
@@ -180,13 +203,24 @@ impl DiscoveryController {
     }
 
     /// Computes the next endpoints from `current`, and publishes the status of the sources.
-    fn evaluate_sources(&mut self, current: &Endpoints) -> Option<Evaluation> {
+    async fn evaluate_sources(&mut self, current: &Endpoints) -> Option<Evaluation> {
         let term_state = self.term_state.as_mut()?;
-        if let Some(MembershipSnapshot { members, agents }) = &self.membership {
+        if let Some(MembershipSnapshot {
+            members, agents, ..
+        }) = &self.membership
+        {
             term_state.forget_former_members(current, members);
             term_state.engine.set_agents(agents.clone());
         }
-        let evaluation = term_state.engine.evaluate(current).clone();
+        let engine = &mut term_state.engine;
+        let awaited = engine.evaluation().awaited_checks.clone();
+        engine.set_checks(self.checks.get(awaited).await);
+        let mut evaluation = engine.evaluate(current, now_ms()).clone();
+        // The evaluation may depend on further health checks. Fetch those now, rather than write a provisional result.
+        if !self.checks.covers(&evaluation.awaited_checks) {
+            engine.set_checks(self.checks.get(evaluation.awaited_checks).await);
+            evaluation = engine.evaluate(&evaluation.endpoints, now_ms()).clone();
+        }
         self.publish_status();
         Some(evaluation)
     }
@@ -236,6 +270,8 @@ impl LeaderTask for DiscoveryController {
             .as_ref()
             .map(|term_state| &term_state.engine);
         let engine_changed = OptionFuture::from(engine.map(Engine::changed));
+        let awaits_checks =
+            engine.is_some_and(|engine| !engine.evaluation().awaited_checks.is_empty());
         let membership = &self.membership;
         let membership_changed =
             |view: &Arc<View>| Some(MembershipSnapshot::from_view(view)) != *membership;
@@ -246,6 +282,8 @@ impl LeaderTask for DiscoveryController {
             Ok(()) = self.spec.changed() => {}
             Ok(()) = self.endpoints.changed() => {}
             Ok(()) = self.overrides.changed() => {}
+            Ok(()) = self.proposals.changed() => {}
+            () = wait_until(awaits_checks.then(|| self.checks.expires_at())) => {}
             else => std::future::pending().await,
         }
     }
@@ -253,6 +291,7 @@ impl LeaderTask for DiscoveryController {
     fn observe(&mut self, view: &View) {
         self.endpoints.mark_unchanged();
         self.overrides.mark_unchanged();
+        self.proposals.mark_unchanged();
         self.membership = Some(MembershipSnapshot::from_view(view));
     }
 
@@ -271,6 +310,10 @@ impl LeaderTask for DiscoveryController {
         }
         let author = approver.unwrap_or_else(|| self.author());
         let result = self.write_endpoints(&author).await;
+        if let Some(term_state) = &self.term_state {
+            let errors = term_state.engine.evaluation().errors.clone();
+            self.fleet.proposals.finish_round(errors);
+        }
         for UnwrittenApproval { removed, reply } in approvals {
             // The user may have stopped waiting.
             let _ = reply.send(match &result {
@@ -289,6 +332,7 @@ impl LeaderTask for DiscoveryController {
 
     fn step_down(&mut self) {
         self.term_state = None;
+        self.fleet.proposals.finish_round(BTreeMap::new());
         self.fitness
             .set_inaccessible(ResourceKind::Source, BTreeMap::new());
         self.conditions.update(&BTreeMap::new());
@@ -302,14 +346,26 @@ struct MembershipSnapshot {
     members: BTreeSet<NodeId>,
     /// The ports on which the members' agents listen.
     agents: AgentPorts,
+    /// The revisions that live nodes run because they cannot apply a newer spec.
+    outdated_specs: BTreeSet<Revision>,
+    /// Changes when this node receives endpoints from a losing fork, which the leader must merge.
+    endpoint_conflicts: Option<Digest>,
 }
 
 impl MembershipSnapshot {
     fn from_view(view: &View) -> Self {
         let members = view.members.iter().map(|member| member.report.id.clone());
+        let outdated_specs = view.live().filter_map(|member| match member.report.apply {
+            ApplyState::Failed { running, .. } => running,
+            _ => None,
+        });
+        let conflicts = view.local_member().map(|member| &member.conflict_digests);
         Self {
             members: members.collect(),
             agents: agent_ports(view),
+            outdated_specs: outdated_specs.collect(),
+            endpoint_conflicts: conflicts
+                .and_then(|digests| digests.get(&DocumentKind::Endpoints).copied()),
         }
     }
 }

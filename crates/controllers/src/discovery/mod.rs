@@ -3,6 +3,7 @@
 //! The leader's [`controller`] polls the sources and writes the endpoints. Every node with a Docker engine reports its
 //! [`containers`] to the leader.
 
+pub mod checks;
 pub mod cluster_check;
 pub mod container_messages;
 pub mod containers;

@@ -18,6 +18,9 @@ use tokio::time::Instant;
 
 use super::container_messages::encode_skipped;
 
+const KEEP_HEALTHY: &str =
+    "removed servers keep serving because no other server is up (`keep_healthy`)";
+
 /// Builds the response that `hafleet source list` displays. The callers fill in `leader` and `endpoints`.
 pub(super) fn list_response(status: Status) -> v1::ListSourcesResponse {
     let clock = Clock::now();
@@ -85,17 +88,23 @@ impl Clock {
     }
 }
 
-fn backend_message(status: BackendStatus) -> v1::BackendStatus {
+fn backend_message((name, status): (String, BackendStatus)) -> v1::BackendStatus {
     let (waiting_message, deferred_removal) = match status.state {
         BackendState::InSync => (String::new(), None),
         BackendState::Waiting(sources) => {
             let message = format!("no response yet from {}", sources.join(", "));
             (message, None)
         }
+        BackendState::Unready(count) => {
+            let message = format!(
+                "Kubernetes reports no ready server; health checks decide for {count} unready"
+            );
+            (message, None)
+        }
         BackendState::Deferred(removal) => (String::new(), Some(deferred_removal_message(removal))),
     };
     v1::BackendStatus {
-        backend: status.name,
+        backend: name,
         servers: saturating_u32(status.servers),
         waiting: waiting_message,
         held: deferred_removal,
@@ -109,6 +118,7 @@ fn deferred_removal_message(deferred: DeferredRemoval<String>) -> v1::HeldBack {
             format!("{removed} of {total} servers would be removed at once")
         }
         DeferralReason::Flapping => "servers are flapping".to_owned(),
+        DeferralReason::NoOtherServer => KEEP_HEALTHY.to_owned(),
     };
     v1::HeldBack {
         reason,
@@ -145,9 +155,11 @@ fn describe_failing_sources(status: &Status) -> Option<String> {
 fn describe_deferred_removals(status: &Status) -> Option<String> {
     let mut backends = Vec::new();
     let mut removals = 0_usize;
-    for backend in &status.backends {
+    let mut keeps_healthy = false;
+    for (name, backend) in &status.backends {
         if let BackendState::Deferred(removal) = &backend.state {
-            backends.push(backend.name.as_str());
+            backends.push(name.as_str());
+            keeps_healthy |= removal.reason == DeferralReason::NoOtherServer;
             removals += removal.items.len();
         }
     }
@@ -155,7 +167,10 @@ fn describe_deferred_removals(status: &Status) -> Option<String> {
         return None;
     }
     let names = abridged(backends, 1);
-    Some(format!("{names}: {removals} would be removed at once"))
+    Some(match keeps_healthy {
+        true => format!("{names}: {KEEP_HEALTHY}"),
+        false => format!("{names}: {removals} would be removed at once"),
+    })
 }
 
 /// Returns the conditions for servers whose address was rejected or is a loopback address, each with its message. This

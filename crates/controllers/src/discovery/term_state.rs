@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hafleet_discovery::{
-    BackendState, Engine, SourceError, SourceFactory, SourceResponse, Status, kubernetes,
-};
+use hafleet_discovery::{BackendState, Engine, SourceFactory, Status, kubernetes};
 use hafleet_haproxy::elb;
-use hafleet_model::{Digest, Document, Endpoints, NodeId, RevisionId, Spec, Term};
-use hafleet_state::SpecCache;
+use hafleet_model::spec::LoadedSpec;
+use hafleet_model::{Document, Endpoints, NodeId, Revision, RevisionId, Spec, Term};
+use hafleet_state::Fleet;
 
 use super::requests::ApprovalError;
 use crate::fitness::rule::JobFault;
@@ -19,55 +18,87 @@ use crate::fitness::rule::JobFault;
 /// The kinds of source that a node accesses with its own credentials. Access can therefore differ between nodes.
 const KINDS_WITH_CREDENTIALS: [&str; 2] = ["ec2", kubernetes::KIND];
 
+/// The maximum number of outdated specs whose sources are read for the nodes that still run them.
+const MAX_OUTDATED_SPECS: usize = 4;
+
+/// The specs that nodes run instead of the fleet's spec, or are about to run.
+#[derive(Default)]
+pub(super) struct OtherSpecs {
+    /// The text of the rollout's candidate.
+    pub(super) candidate: Option<String>,
+    pub(super) proposed: Vec<Arc<LoadedSpec>>,
+    /// The revisions that nodes keep running because they cannot apply the fleet's spec.
+    pub(super) outdated: BTreeSet<Revision>,
+}
+
+impl OtherSpecs {
+    fn is_same(&self, other: &Self) -> bool {
+        let proposed = self.proposed.iter().map(Arc::as_ptr);
+        proposed.eq(other.proposed.iter().map(Arc::as_ptr))
+            && self.candidate == other.candidate
+            && self.outdated == other.outdated
+    }
+
+    /// Loads the specs, and skips those that this node cannot read.
+    fn load(&self, fleet: &Fleet) -> Vec<Spec> {
+        let candidate = self.candidate.iter();
+        let candidate = candidate.filter_map(|text| fleet.specs.read_text(text).ok());
+        let outdated = self.outdated.iter().rev().take(MAX_OUTDATED_SPECS);
+        let outdated = outdated.filter_map(|revision| {
+            let document = fleet.revision(Some(*revision)).ok()?;
+            fleet.specs.read(&document).ok()
+        });
+        let specs = self
+            .proposed
+            .iter()
+            .cloned()
+            .chain(candidate)
+            .chain(outdated);
+        specs
+            .map(|loaded| elb::expanded(&loaded.spec).into_owned())
+            .collect()
+    }
+}
+
 /// The discovery [`Engine`] and the specs that it is configured with. Dropped when this node stops being the leader.
 pub(super) struct TermState {
     pub(super) term: Term,
     pub(super) engine: Engine,
     /// The revision of the spec that the engine is configured with.
     pub(super) spec: Option<RevisionId>,
-    /// The digest of the rollout's candidate spec, whose sources the engine also polls.
-    candidate: Option<Digest>,
-    /// The former members whose containers have been removed from the discovery engine.
-    forgotten: BTreeSet<NodeId>,
+    others: OtherSpecs,
 }
 
 impl TermState {
-    pub(super) fn new(fleet: &str, term: Term, source_factory: Arc<dyn SourceFactory>) -> Self {
+    pub(super) fn new(fleet: &Fleet, term: Term, source_factory: Arc<dyn SourceFactory>) -> Self {
         Self {
             term,
-            engine: Engine::new(fleet, source_factory),
+            engine: Engine::new(fleet.name.as_str(), fleet.node.clone(), source_factory),
             spec: None,
-            candidate: None,
-            forgotten: BTreeSet::new(),
+            others: OtherSpecs::default(),
         }
     }
 
-    /// Configures the engine with the sources of the spec in `document` and of the rollout's `candidate` spec.
+    /// Configures the engine with the sources of the spec in `document` and of the `others`.
     pub(super) fn configure(
         &mut self,
         document: &Document,
-        candidate: Option<&str>,
-        specs: &SpecCache,
+        others: OtherSpecs,
+        fleet: &Fleet,
     ) -> Result<(), String> {
-        let digest = candidate.map(|text| Digest::of(text.as_bytes()));
-        if self.spec == Some(document.revision_id()) && self.candidate == digest {
-            return Ok(());
+        if self.spec != Some(document.revision_id()) {
+            let loaded = fleet
+                .specs
+                .read(document)
+                .map_err(|error| error.to_string())?;
+            self.engine.set_spec(&elb::expanded(&loaded.spec));
+            self.spec = Some(document.revision_id());
         }
-        let loaded = specs.read(document).map_err(|error| error.to_string())?;
-        let mut spec = elb::expanded(&loaded.spec).into_owned();
-        if let Some(Ok(candidate)) = candidate.map(|text| specs.read_text(text)) {
-            add_sources(&mut spec, &elb::expanded(&candidate.spec));
+        if !self.others.is_same(&others) {
+            self.engine.set_other_specs(others.load(fleet));
+            self.others = others;
         }
-        self.engine.set_spec(&spec);
-        self.spec = Some(document.revision_id());
-        self.candidate = digest;
         Ok(())
-    }
-
-    /// Passes the containers reported by `node` to the discovery engine.
-    pub(super) fn publish(&mut self, node: NodeId, result: Result<SourceResponse, SourceError>) {
-        self.forgotten.remove(&node);
-        self.engine.publish(node, result);
     }
 
     /// Approves the deferred server removals of `backend`, and returns the names of those servers. Discovery defers
@@ -80,20 +111,16 @@ impl TermState {
         backend: &str,
         expected: &[String],
     ) -> Result<Vec<String>, ApprovalError> {
-        let status = self.engine.status();
-        let backend_status = status
-            .backends
-            .iter()
-            .find(|backend_status| backend_status.name == backend);
-        let Some(backend_status) = backend_status else {
-            let known = status.backends.into_iter().map(|other| other.name);
-            return Err(ApprovalError::UnknownBackend {
-                known: known.collect(),
-            });
+        let backends = &self.engine.evaluation().backends;
+        let Some(status) = backends.get(backend) else {
+            let known = backends.keys().cloned().collect();
+            return Err(ApprovalError::UnknownBackend { known });
         };
-        let removals: Vec<_> = match &backend_status.state {
+        let removals: Vec<_> = match &status.state {
             BackendState::Deferred(deferred) => deferred.items.iter().cloned().collect(),
-            BackendState::InSync | BackendState::Waiting(_) => Vec::new(),
+            BackendState::InSync | BackendState::Waiting(_) | BackendState::Unready(_) => {
+                Vec::new()
+            }
         };
         let to_set = |servers: &[String]| servers.iter().cloned().collect::<BTreeSet<_>>();
         if !expected.is_empty() && to_set(expected) != to_set(&removals) {
@@ -115,12 +142,8 @@ impl TermState {
         // A server that is a Docker container has the source `docker NODE`, where NODE is the reporting node's ID.
         let nodes = servers.filter_map(|server| server.source.strip_prefix("docker "));
         let nodes: BTreeSet<_> = nodes.filter_map(|node| NodeId::new(node).ok()).collect();
-        for node in nodes {
-            if !members.contains(&node) && !self.forgotten.contains(&node) {
-                tracing::info!(%node, "node is no longer a member; removing its containers");
-                self.engine.forget(&node);
-                self.forgotten.insert(node);
-            }
+        for node in nodes.difference(members) {
+            self.engine.forget(node);
         }
     }
 }
@@ -136,46 +159,4 @@ pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault
         Some((source.name.clone(), JobFault::from_source_error(error)?))
     });
     inaccessible.collect()
-}
-
-/// Adds the sources of a rollout's `candidate` to `spec`, so that discovery also finds the servers that the canaries
-/// need. Nodes that do not run the candidate ignore those servers. A backend that already has sources in `spec` is left
-/// unchanged.
-fn add_sources(spec: &mut Spec, candidate: &Spec) {
-    let candidate_backends = candidate.backends.iter();
-    for backend in candidate_backends.filter(|backend| !backend.sources.is_empty()) {
-        let mut backends = spec.backends.iter_mut();
-        match backends.find(|existing| existing.name == backend.name) {
-            Some(existing) if existing.sources.is_empty() => *existing = backend.clone(),
-            Some(_) => {}
-            None => spec.backends.push(backend.clone()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use hafleet_model::spec;
-
-    use super::*;
-
-    #[test]
-    fn candidate_adds_sources_only_to_backends_without_any() {
-        let read = |text: &str| spec::load(text).unwrap().spec;
-        let source = |path: &str| format!("sources: [{{file: {{path: {path}}}}}]");
-        let mut current = read(&format!(
-            "version: 1\nbackends: [{{name: static}}, {{name: discovered, {}}}]",
-            source("/a")
-        ));
-        let candidate = read(&format!(
-            "version: 1\nbackends: [{{name: static, {0}}}, {{name: discovered, {0}}}, {{name: new, {0}}}, {{name: plain}}]",
-            source("/b")
-        ));
-        let original = current.backends[1].clone();
-        add_sources(&mut current, &candidate);
-        let names = current.backends.iter().map(|backend| backend.name.as_str());
-        assert_eq!(names.collect::<Vec<_>>(), ["static", "discovered", "new"]);
-        assert_eq!(current.backends[0], candidate.backends[0]);
-        assert_eq!(current.backends[1], original);
-    }
 }

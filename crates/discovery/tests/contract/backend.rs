@@ -38,7 +38,11 @@ pub(crate) async fn assert_agent_port_is_rejected(
         servers,
         ..SourceResponse::default()
     };
-    let mut engine = Engine::new("shop", Arc::new(FixedSource(response.clone())));
+    let mut engine = Engine::new(
+        "shop",
+        "lb1".parse().unwrap(),
+        Arc::new(FixedSource(response.clone())),
+    );
     let spec = format!(
         "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends: [{{name: web, sources: [{{{source_yaml}}}]}}]"
     );
@@ -46,7 +50,7 @@ pub(crate) async fn assert_agent_port_is_rejected(
     // Only Docker sources need this call. They get their servers from the nodes, and never query `FixedSource`.
     engine.publish("lb1".parse().unwrap(), Ok(response));
     let initial = loop {
-        let endpoints = engine.evaluate(&Endpoints::default()).endpoints.clone();
+        let endpoints = engine.evaluate(&Endpoints::default(), 0).endpoints.clone();
         if !endpoints.for_backend("web").is_empty() {
             break endpoints;
         }
@@ -57,7 +61,7 @@ pub(crate) async fn assert_agent_port_is_rejected(
         "lb1".parse().unwrap(),
         socket_addr,
     )]));
-    let evaluation = engine.evaluate(&initial);
+    let evaluation = engine.evaluate(&initial, 0);
     assert!(
         evaluation.endpoints.for_backend("web").is_empty(),
         "{evaluation:?}"

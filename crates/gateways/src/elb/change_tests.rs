@@ -314,7 +314,7 @@ fn deregistering_an_instance_or_disabling_a_zone_is_reversible() {
     let discovered = vec![endpoint("i-000000a1"), endpoint("i-000000a2")];
     fleet.endpoints = Arc::new(Endpoints {
         backends: [("elb-shop-80".to_owned(), discovered)].into(),
-        services: Vec::new(),
+        ..Endpoints::default()
     });
     let shop_request = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
 
@@ -384,7 +384,7 @@ fn auto_scaling_group_name_must_match_exactly() {
         };
         fleet.endpoints = Arc::new(Endpoints {
             backends: [("elb-shop-80".to_owned(), vec![endpoint])].into(),
-            services: Vec::new(),
+            ..Endpoints::default()
         });
         let instances = fleet.instances(&fleet.spec().load_balancers[0]);
         assert_eq!(instances.len(), expected, "{source}");

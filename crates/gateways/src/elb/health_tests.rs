@@ -57,7 +57,7 @@ impl Elb for MockAgent {
             loaded: Arc::new(load(SPEC).unwrap()),
             endpoints: Arc::new(Endpoints {
                 backends: [("elb-shop-80".to_owned(), discovered)].into(),
-                services: Vec::new(),
+                ..Endpoints::default()
             }),
             certificates: BTreeSet::new(),
             address: String::new(),

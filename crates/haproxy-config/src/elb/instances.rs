@@ -118,11 +118,15 @@ pub fn invalid_instances(
     // Build one backend at a time, which is much cheaper than composing the whole spec.
     for (balancer, listener) in listeners(spec) {
         let mut backend = build_backend(spec, balancer, listener);
-        if !backend.sources.is_empty() {
-            let discovered = endpoints.for_backend(&backend.name);
-            add_servers(spec, &mut backend, discovered, &context.agents);
-        }
-        sync_instances(&mut backend, balancer, listener.instance_port, endpoints);
+        let discovered = endpoints.servers_of(spec, &backend);
+        add_servers(spec, &mut backend, &discovered, &context.agents);
+        sync_instances(
+            spec,
+            &mut backend,
+            balancer,
+            listener.instance_port,
+            endpoints,
+        );
         for server in &backend.servers {
             let Some(error) = address_error(&backend, server, context, &backend_addresses) else {
                 continue;
@@ -160,7 +164,7 @@ pub fn compose(
     let backend_addresses = server_addresses(spec, endpoints);
     for backend in &mut effective.backends {
         if let Some((balancer, listener)) = listeners_by_backend.get(&backend.name) {
-            sync_instances(backend, balancer, listener.instance_port, endpoints);
+            sync_instances(spec, backend, balancer, listener.instance_port, endpoints);
             retain_allowed_instances(backend, context, &backend_addresses);
         }
     }
@@ -170,14 +174,17 @@ pub fn compose(
 /// Makes the servers of `backend` match the instances of `balancer`. A deregistered instance is removed immediately,
 /// even if discovery still reports it.
 fn sync_instances(
+    spec: &Spec,
     backend: &mut Backend,
     balancer: &LoadBalancer,
     port: u16,
     endpoints: &Endpoints,
 ) {
     // Remove the discovered servers that the load balancer excludes.
-    let discovered = endpoints.for_backend(&backend.name).iter();
-    let excluded = discovered.filter(|endpoint| balancer.excludes(endpoint));
+    let discovered = endpoints.servers_of(spec, backend);
+    let excluded = discovered
+        .iter()
+        .filter(|endpoint| balancer.excludes(endpoint));
     let excluded: BTreeSet<_> = excluded.map(|endpoint| endpoint.name.as_str()).collect();
     backend
         .servers

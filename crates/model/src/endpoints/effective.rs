@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::services::add_services;
-use super::{Endpoint, Endpoints};
+use super::{Endpoint, Endpoints, SourceId};
 use crate::address_policy::AgentPorts;
 use crate::spec::{Backend, DiscoveredServers, Server, ServerPolicy, Spec};
 
@@ -27,16 +27,18 @@ pub fn effective_spec(
         return spec;
     }
     let static_backend_count = spec.backends.len();
-    add_services(&mut spec, &endpoints.services);
+    let services = endpoints.services_of(&spec);
+    add_services(&mut spec, services);
     let mut backends = std::mem::take(&mut spec.backends);
     for (index, backend) in backends.iter_mut().enumerate() {
         // `add_services` appended one backend per service, after the spec's own backends.
         let is_service = index >= static_backend_count;
-        let discovered = match is_service || !backend.sources.is_empty() {
-            true => endpoints.for_backend(&backend.name),
-            false => &[],
+        let name = &backend.name;
+        let discovered = match is_service {
+            true => endpoints.servers_from(name, &[SourceId::of_service(&spec, name)]),
+            false => endpoints.servers_of(&spec, backend),
         };
-        let added = add_servers(&spec, backend, discovered, agents);
+        let added = add_servers(&spec, backend, &discovered, agents);
         if let Some(zone) = zone
             && backend.prefers_own_zone()
         {

@@ -57,7 +57,7 @@ fn http_service(name: &str) -> Service {
 fn endpoints_for(backend: &str, servers: Vec<Endpoint>) -> Endpoints {
     Endpoints {
         backends: [(backend.to_owned(), servers)].into(),
-        services: Vec::new(),
+        ..Endpoints::default()
     }
 }
 

@@ -24,6 +24,7 @@ fn endpoints(names: &[&str]) -> Endpoints {
                 external_port: 15432,
             },
         }],
+        ..Endpoints::default()
     }
 }
 
@@ -37,6 +38,16 @@ fn body_round_trips() {
 fn body_is_independent_of_discovery_order() {
     let (sorted, shuffled) = (endpoints(&["a", "b", "c"]), endpoints(&["c", "a", "b"]));
     assert_eq!(sorted.body(), shuffled.body());
+}
+
+#[test]
+fn empty_backend_is_equivalent_to_absent_backend() {
+    let absent = Endpoints {
+        backends: BTreeMap::new(),
+        ..endpoints(&[])
+    };
+    assert!(absent.is_equivalent(&endpoints(&[])));
+    assert!(!absent.is_equivalent(&endpoints(&["a"])));
 }
 
 #[test]

@@ -2,7 +2,11 @@
 //! leader writes it as versioned JSON, and each node merges it into the spec with [`effective_spec`] before rendering.
 
 mod effective;
+mod merge;
+mod names;
 mod services;
+mod sources;
+mod stored;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +16,10 @@ use serde::{Deserialize, Serialize};
 use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 
 pub use effective::{add_servers, effective_spec};
+pub use merge::VersionVector;
+pub use names::{SUCCESSOR_SUFFIX, deduplicate, sanitize_name};
 pub use services::{SkippedService, skipped_services};
+pub use sources::{SourceId, SourceRecord};
 
 /// The maximum number of discovered servers across all backends.
 pub const MAX_ENDPOINTS: usize = 50_000;
@@ -44,12 +51,18 @@ impl Endpoint {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "stored::StoredEndpoints", try_from = "stored::StoredEndpoints")]
 pub struct Endpoints {
-    /// The servers of each backend, sorted by name.
+    /// The servers of each backend in the leader's spec, sorted by name.
     pub backends: BTreeMap<String, Vec<Endpoint>>,
     /// The services defined in etcd, sorted by name.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<Service>,
+    /// The sources from which each list in `backends` was computed.
+    pub backend_sources: BTreeMap<String, Vec<SourceId>>,
+    /// The sources that are in use, or were recently. Empty if an agent before 0.5.0 wrote the document.
+    pub sources: BTreeMap<SourceId, SourceRecord>,
+    /// All changes to `sources` that this revision includes.
+    pub seen: VersionVector,
 }
 
 impl Endpoints {
@@ -69,24 +82,37 @@ impl Endpoints {
                 limit: MAX_ENDPOINTS,
             });
         }
-        Ok(endpoints.sorted())
+        Ok(endpoints)
     }
 
     /// Serializes the document body deterministically, regardless of discovery order.
     pub fn body(&self) -> String {
-        serialize_body(Self::VERSION, &self.clone().sorted())
+        serialize_body(Self::VERSION, self)
     }
 
+    /// Returns whether `other` would make no difference to any node. Versions are ignored, and so are backends without
+    /// servers.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let is_same_backend = |name: &String| {
+            let servers = self.for_backend(name);
+            let has_same_sources =
+                self.backend_sources.get(name) == other.backend_sources.get(name);
+            servers == other.for_backend(name) && (servers.is_empty() || has_same_sources)
+        };
+        let mut records = self.sources.values().zip(other.sources.values());
+        self.services == other.services
+            && self
+                .backends
+                .keys()
+                .chain(other.backends.keys())
+                .all(is_same_backend)
+            && self.sources.keys().eq(other.sources.keys())
+            && !records.any(|(own, other)| own.differs_from(other))
+    }
+
+    /// Returns the servers that the leader has computed for `backend`. For a given spec, use [`Self::servers_of`].
     pub fn for_backend(&self, backend: &str) -> &[Endpoint] {
         self.backends.get(backend).map_or(&[], Vec::as_slice)
-    }
-
-    fn sorted(mut self) -> Self {
-        for servers in self.backends.values_mut() {
-            servers.sort();
-        }
-        self.services.sort();
-        self
     }
 }
 

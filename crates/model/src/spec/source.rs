@@ -305,6 +305,10 @@ pub struct Discovery {
     pub max_shrink: u8,
     /// The number of consecutive discovery responses that must confirm a removal that `max_shrink` has delayed.
     pub shrink_confirm: u32,
+    /// How long removed servers keep serving, as long as they pass their health checks and no other server of their
+    /// backend is up. Off by default. Never applies to a deleted pod, a stopped container or a terminated instance.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_healthy: Option<TimeSpan>,
     /// The etcd cluster that `etcd` sources read from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etcd: Option<Etcd>,
@@ -319,6 +323,7 @@ impl Default for Discovery {
             poll_interval: TimeSpan::from_secs(10),
             max_shrink: 50,
             shrink_confirm: 3,
+            keep_healthy: None,
             etcd: None,
             services: None,
         }

@@ -9,7 +9,7 @@ use hafleet_cluster::leadership::Role;
 use hafleet_discovery::{
     Engine, Query, ResponseSender, Source, SourceError, SourceFactory, SourceSettings,
 };
-use hafleet_model::{DocumentKind, Endpoints, RevisionId, Term};
+use hafleet_model::{Document, DocumentKind, Endpoints, RevisionId, Term};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
@@ -49,7 +49,7 @@ impl NodeProcess {
             // Building a runtime without an I/O driver cannot fail.
             self.discovery = runtime.ok().map(|runtime| DiscoveryTask {
                 term,
-                engine: Engine::new(self.config.fleet.as_str(), factory),
+                engine: Engine::new(self.config.fleet.as_str(), self.id.clone(), factory),
                 spec: None,
                 runtime,
                 now,
@@ -59,7 +59,8 @@ impl NodeProcess {
         if self.is_behind() || self.is_writing(kind) {
             return;
         }
-        let (spec, current) = (self.documents.newest(DocumentKind::Spec), self.endpoints());
+        let spec = self.documents.newest(DocumentKind::Spec);
+        let (current, is_merged) = self.endpoints();
         let (Some(task), Some(spec)) = (&mut self.discovery, spec) else {
             return;
         };
@@ -69,7 +70,7 @@ impl NodeProcess {
         }
 
         let desired = task.evaluate(&current, now);
-        if without_empty_backends(desired.clone()) != without_empty_backends(current) {
+        if is_merged || !current.is_equivalent(&desired) {
             self.log(|| format!("computes {} from spec {spec_id}", describe(&desired)));
             self.endpoints_spec = Some(spec_id);
             let newest = self.documents.newest(kind);
@@ -79,10 +80,19 @@ impl NodeProcess {
         }
     }
 
-    pub(crate) fn endpoints(&self) -> Endpoints {
-        let newest = self.documents.newest(DocumentKind::Endpoints);
-        let parsed = newest.and_then(|newest| Endpoints::parse(newest.body()).ok());
-        parsed.unwrap_or_default()
+    /// Returns the newest endpoints merged with their conflicts, and whether a conflict has changed them.
+    pub(crate) fn endpoints(&self) -> (Endpoints, bool) {
+        let kind = DocumentKind::Endpoints;
+        let parse = |document: &Document| Endpoints::parse(document.body()).unwrap_or_default();
+        let newest = self.documents.newest(kind);
+        let (mut endpoints, mut is_merged) =
+            (newest.as_deref().map(parse).unwrap_or_default(), false);
+        for conflict in self.documents.conflicts(kind).iter() {
+            if let Ok(Some(lost)) = self.documents.revision_by_id(kind, conflict.header.id) {
+                is_merged |= endpoints.merge_lost(parse(&lost));
+            }
+        }
+        (endpoints, is_merged)
     }
 
     /// Returns whether a live node has a newer spec or newer overrides. `LeaderLoop` defers a real agent's round then.
@@ -102,15 +112,10 @@ impl DiscoveryTask {
         let elapsed = to_duration(now - std::mem::replace(&mut self.now, now));
         self.runtime.block_on(async {
             tokio::time::sleep(elapsed).await;
-            self.engine.evaluate(current).endpoints.clone()
+            let now_ms = i64::try_from(now).unwrap_or(i64::MAX);
+            self.engine.evaluate(current, now_ms).endpoints.clone()
         })
     }
-}
-
-/// Removes the backends without servers. Like a real agent, the leader treats an empty backend as an absent backend.
-fn without_empty_backends(mut endpoints: Endpoints) -> Endpoints {
-    endpoints.backends.retain(|_, servers| !servers.is_empty());
-    endpoints
 }
 
 fn describe(endpoints: &Endpoints) -> String {

@@ -1,10 +1,13 @@
 //! The endpoints document, which holds the results of service discovery.
 //!
 //! An unreadable revision never removes servers: the node keeps using the previous revision and reports the error.
+//! Neither does a fork of the history: each node merges the revisions that have lost into the one that has won.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hafleet_cluster::Cluster;
+use hafleet_model::endpoints::VersionVector;
 use hafleet_model::{Document, DocumentKind, Endpoints, Header, Revision, RevisionId, with_causes};
 
 use super::endpoints_diff::summarize_change;
@@ -27,11 +30,41 @@ impl EndpointsRevision {
 
 #[derive(Debug, Clone, Default)]
 pub struct LatestEndpoints {
-    /// The newest readable revision.
+    /// The newest readable revision, merged with the document's conflicts.
     pub readable: EndpointsRevision,
 
     /// The parse error of the newest revision, if it is unreadable.
     pub error: Option<String>,
+
+    /// Whether `readable` includes changes that only a conflict has. The leader should then write it.
+    pub is_merged: bool,
+
+    /// The changes in each conflict that has been read, so that a conflict without news is parsed only once.
+    conflicts: BTreeMap<RevisionId, VersionVector>,
+}
+
+impl LatestEndpoints {
+    fn merge_conflicts(&mut self, cluster: &Cluster) {
+        let mut known = std::mem::take(&mut self.conflicts);
+        for conflict in cluster.conflicts(Self::KIND).iter() {
+            let id = conflict.header.id;
+            let endpoints = &mut self.readable.endpoints;
+            if let Some(seen) = known
+                .remove(&id)
+                .filter(|seen| endpoints.seen.includes(seen))
+            {
+                self.conflicts.insert(id, seen);
+                continue;
+            }
+            // If the store cannot be read, the next call tries again.
+            let Ok(Some(document)) = cluster.revision_by_id(Self::KIND, id) else {
+                continue;
+            };
+            let lost = Endpoints::parse(document.body()).unwrap_or_default();
+            self.conflicts.insert(id, lost.seen.clone());
+            self.is_merged |= Arc::make_mut(endpoints).merge_lost(lost);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -54,6 +87,7 @@ impl Content for LatestEndpoints {
             Ok(readable) => {
                 self.readable = readable;
                 self.error = None;
+                self.is_merged = false;
             }
             Err(problem) => {
                 let revision = document.revision();
@@ -68,6 +102,7 @@ impl Content for LatestEndpoints {
                 }
             }
         }
+        self.merge_conflicts(cluster);
     }
 }
 
@@ -79,6 +114,8 @@ impl EndpointsCache {
         mut change: impl FnMut(LatestEndpoints) -> F,
     ) -> Result<Option<Header>, String> {
         let draft = |_| {
+            // A conflict may have arrived since the newest revision was loaded.
+            self.cached().merge_conflicts(&self.cluster);
             let newest = self.newest();
             let before = Arc::clone(&newest.readable.endpoints);
             let desired = change(newest);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use hafleet_kit::abridged;
 use hafleet_model::Endpoints;
-use hafleet_model::endpoints::{Endpoint, Service, ServiceKind};
+use hafleet_model::endpoints::{Service, ServiceKind};
 use hafleet_model::secrets::CertificateName;
 
 /// Reverts each service whose certificate is in `missing` to its definition in `before`. Drops such a service if
@@ -29,18 +29,13 @@ pub fn revert_services_missing_certs(
         false => Some(service),
     };
     endpoints.services = endpoints.services.into_iter().filter_map(revert).collect();
-    endpoints
-}
-
-/// Returns whether `left` and `right` have the same servers and services. An empty backend equals an absent backend.
-pub fn endpoints_equivalent(left: &Endpoints, right: &Endpoints) -> bool {
-    fn servers(endpoints: &Endpoints) -> impl Iterator<Item = (&String, &Vec<Endpoint>)> {
-        endpoints
-            .backends
-            .iter()
-            .filter(|(_, servers)| !servers.is_empty())
+    let mut records = endpoints.sources.values_mut();
+    if let Some(record) =
+        records.find(|record| !record.is_remembered && !record.services.is_empty())
+    {
+        record.services.clone_from(&endpoints.services);
     }
-    left.services == right.services && servers(left).eq(servers(right))
+    endpoints
 }
 
 const MAX_LISTED_BACKENDS: usize = 5;

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use hafleet_model::endpoints::Endpoint;
+
 use super::*;
 
 /// Builds endpoints from pairs of a backend name and its server names.
@@ -19,20 +21,8 @@ fn endpoints(backends: &[(&str, &[&str])]) -> Endpoints {
     };
     Endpoints {
         backends: backends.iter().map(backend).collect(),
-        services: Vec::new(),
+        ..Endpoints::default()
     }
-}
-
-#[test]
-fn empty_backend_equals_absent_backend() {
-    assert!(endpoints_equivalent(
-        &endpoints(&[]),
-        &endpoints(&[("app", &[])])
-    ));
-    assert!(!endpoints_equivalent(
-        &endpoints(&[]),
-        &endpoints(&[("app", &["a"])])
-    ));
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::documents::endpoints::{EndpointsCache, LatestEndpoints};
 use crate::documents::overrides::OverridesCache;
 use crate::documents::secrets::SecretStore;
 use crate::documents::spec::SpecCache;
+use crate::proposals::Proposals;
 use crate::vault::Vault;
 
 /// This node's handle on the fleet. Clones share all caches.
@@ -33,6 +34,8 @@ pub struct Fleet {
     pub overrides: OverridesCache,
     pub secrets: SecretStore,
     pub blocks: BlocksCache,
+    /// The specs that this node, as the leader, is about to store.
+    pub proposals: Proposals,
 }
 
 impl Fleet {
@@ -51,6 +54,7 @@ impl Fleet {
             overrides: OverridesCache::open(cluster.clone(), data_dir),
             secrets: SecretStore::new(cluster.clone(), vault),
             blocks: BlocksCache::open(cluster.clone(), data_dir),
+            proposals: Proposals::default(),
             cluster,
         }
     }

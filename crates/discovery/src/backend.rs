@@ -1,0 +1,312 @@
+//! Computes the servers of one backend. The rules apply in this order:
+//!
+//! 1. Each source contributes its [listing](crate::listing), without [forbidden addresses](crate::address_policy).
+//! 2. If Kubernetes has no ready server, [unready or terminating ones](crate::pods) are used.
+//! 3. Until a new source responds, the backend keeps the servers of the sources that the spec has removed.
+//! 4. The [guard](crate::guard) defers a large removal, unless enough new servers pass their health checks.
+//! 5. [`keep_healthy`](crate::keep_healthy) keeps removed servers while no other server is up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use hafleet_model::AddressVerdict;
+use hafleet_model::endpoints::{Endpoint, STATIC_SOURCE, SUCCESSOR_SUFFIX, deduplicate};
+use hafleet_model::spec::ServerPolicy;
+
+use crate::address_policy::{AddressPolicy, loopback_message};
+use crate::bindings::{DiscoveredBackend, Origin};
+use crate::checks::is_passing;
+use crate::evaluation::{BackendState, BackendStatus, Evaluation, Inputs};
+use crate::guard::{DeferralReason, DeferredRemoval, Observation, RemovalGuard, SourceProgress};
+use crate::keep_healthy::KeptServers;
+use crate::listing::{Knowledge, Listing, ListingContext, addresses};
+use crate::mapping::keep_names;
+use crate::pods::{self, PodFallback};
+use crate::response::SkippedItem;
+
+/// The state of one backend that lasts from one evaluation to the next.
+#[derive(Debug)]
+pub(crate) struct BackendEvaluator {
+    guard: RemovalGuard<SocketAddr>,
+    kept: KeptServers,
+    pods: PodFallback,
+    /// Whether an operator has approved the deferred removals since the last evaluation.
+    is_approved: bool,
+}
+
+impl BackendEvaluator {
+    pub(crate) fn new(backend: &DiscoveredBackend<'_>, inputs: Inputs<'_>) -> Self {
+        let bindings = backend.bindings.iter();
+        let records = bindings.filter_map(|binding| inputs.previous.sources.get(&binding.id));
+        let newcomers = records.flat_map(|record| record.newcomers.iter().copied());
+        Self {
+            guard: RemovalGuard::with_newcomers(newcomers, inputs.now),
+            kept: KeptServers::default(),
+            pods: PodFallback::default(),
+            is_approved: false,
+        }
+    }
+
+    pub(crate) fn approve(&mut self) {
+        self.is_approved = true;
+    }
+
+    /// Returns the backend's new servers, and adds its status and the records of its sources to `evaluation`.
+    pub(crate) fn evaluate(
+        &mut self,
+        backend: &DiscoveredBackend<'_>,
+        inputs: Inputs<'_>,
+        evaluation: &mut Evaluation,
+    ) -> Vec<Endpoint> {
+        let stored = inputs
+            .previous
+            .servers_from(&backend.label, &backend.source_ids());
+        let definition = backend.definition;
+        let team =
+            definition.and_then(|definition| ServerPolicy::for_backend(backend.spec, definition));
+        let policy = AddressPolicy::new(inputs.agents, &stored, team);
+        let context = ListingContext {
+            in_use: policy.usable(&stored),
+            backend,
+            policy,
+            inputs,
+        };
+        let mut listings = Vec::new();
+        for binding in &backend.bindings {
+            if let Origin::Source(_) = binding.origin {
+                evaluation.require_query(&binding.query, &backend.label);
+            }
+            listings.push(context.list(binding, evaluation));
+        }
+        let unready_count = self.pods.apply(&context, &mut listings, evaluation);
+
+        // Sources may overlap, and the first one determines a server's settings. So wait for each first response.
+        let is_pending = |listing: &Listing<'_>| listing.knowledge == Knowledge::Pending;
+        let (servers, deferred) = if !context.in_use.is_empty() && listings.iter().any(is_pending) {
+            (context.in_use.clone(), None)
+        } else {
+            self.select_servers(&context, &listings, evaluation)
+        };
+        self.is_approved = false;
+
+        let silent = listings
+            .iter()
+            .filter(|listing| listing.knowledge != Knowledge::Response);
+        let silent: Vec<_> = silent.map(|listing| listing.binding.name.clone()).collect();
+        let newcomers = deferred.as_ref().map(|deferred| deferred.newcomers.clone());
+        // `Deferred` takes precedence, because a deferred removal may need an operator's approval.
+        let state = match deferred {
+            Some(deferred) => BackendState::Deferred(with_names(deferred, &servers)),
+            None if !silent.is_empty() => BackendState::Waiting(silent),
+            None if unready_count > 0 => BackendState::Unready(unready_count),
+            None => BackendState::InSync,
+        };
+        let status = BackendStatus {
+            servers: servers.len(),
+            state,
+        };
+        evaluation.backends.insert(backend.label.clone(), status);
+        evaluation
+            .on_loopback
+            .extend(on_loopback(&context, &servers));
+
+        let (in_use, newcomers) = (addresses(&servers), newcomers.unwrap_or_default());
+        for listing in listings {
+            let id = listing.binding.id.clone();
+            if let Some(new) = listing.into_record(&in_use, &newcomers) {
+                // Several backends may use the same source.
+                let record = evaluation.endpoints.sources.entry(id).or_default();
+                record.is_remembered = new.is_remembered;
+                record.extend(new);
+            }
+        }
+        servers
+    }
+
+    /// Returns the listed servers plus those that rules 3 to 5 keep, and the deferred removal, if any.
+    fn select_servers(
+        &mut self,
+        context: &ListingContext<'_>,
+        listings: &[Listing<'_>],
+        evaluation: &mut Evaluation,
+    ) -> (Vec<Endpoint>, Option<DeferredRemoval<SocketAddr>>) {
+        let in_use = &context.in_use;
+        let mut listed: Vec<_> = listings
+            .iter()
+            .flat_map(|listing| listing.servers.clone())
+            .collect();
+        for (source, conflict) in pods::address_conflicts(&listed) {
+            evaluation.record_skipped(source, [conflict]);
+        }
+        keep_names(&mut listed, in_use);
+        let mut listed = deduplicate(listed);
+        let listed_addresses = addresses(&listed);
+
+        let mut origins = BTreeMap::new();
+        for listing in listings {
+            for server in &listing.recorded {
+                origins.entry(server.socket_addr()).or_insert(listing);
+            }
+        }
+        let all_responded = listings.iter().all(Listing::has_responded);
+        let (mut guarded, mut staying) = (BTreeSet::new(), BTreeSet::new());
+        for server in in_use {
+            let address = server.socket_addr();
+            let has_answer = |listing: &Listing<'_>| {
+                listing.has_responded() && listing.binding.has_discovered(server)
+            };
+            let is_guarded = match origins.get(&address) {
+                Some(listing) => !listing.was_remembered,
+                // The spec has removed the server's source. If the new sources have no servers, the guard decides.
+                None if all_responded => listed.is_empty(),
+                None => {
+                    staying.extend((!listings.iter().any(has_answer)).then_some(address));
+                    false
+                }
+            };
+            // A drained Kubernetes pod receives no new traffic, so its removal needs no confirmation.
+            if is_guarded && !pods::is_drained(server) {
+                guarded.insert(address);
+            }
+        }
+
+        let deferred =
+            self.defer_removals(context, listings, &origins, &guarded, &listed, evaluation);
+        staying.extend(deferred.iter().flat_map(|deferred| &deferred.items));
+        staying.retain(|address| !listed_addresses.contains(address));
+        let staying = in_use
+            .iter()
+            .filter(|server| staying.contains(&server.socket_addr()));
+        let staying: Vec<_> = staying.cloned().collect();
+
+        // Reusing a name would redirect that server's requests to an address that has not been checked yet.
+        let names: BTreeSet<_> = staying.iter().map(|server| server.name.as_str()).collect();
+        for server in listed
+            .iter_mut()
+            .filter(|server| names.contains(server.name.as_str()))
+        {
+            server.name.push_str(SUCCESSOR_SUFFIX);
+        }
+        (deduplicate(staying.into_iter().chain(listed)), deferred)
+    }
+
+    /// Decides which of the `guarded` servers stay although they are not `listed` (rules 4 and 5). `origins` has the
+    /// source of each recorded server.
+    fn defer_removals(
+        &mut self,
+        context: &ListingContext<'_>,
+        listings: &[Listing<'_>],
+        origins: &BTreeMap<SocketAddr, &Listing<'_>>,
+        guarded: &BTreeSet<SocketAddr>,
+        listed: &[Endpoint],
+        evaluation: &mut Evaluation,
+    ) -> Option<DeferredRemoval<SocketAddr>> {
+        let ListingContext {
+            backend, inputs, ..
+        } = context;
+        let checks = inputs.checks.get(&backend.label);
+        let has_check = backend.health_check().is_some();
+        let passing = listed.iter().filter(|server| {
+            server.weight > 0 && (!has_check || is_passing(checks, server.socket_addr()))
+        });
+        // Only its own source can confirm a server's removal. Without one, all of the backend's sources must.
+        let progress_of = |listing: &Listing<'_>| inputs.states.progress(&listing.binding.query);
+        let progress = |address: &SocketAddr| match origins.get(address) {
+            Some(listing) => progress_of(listing),
+            None => SourceProgress::slowest(listings.iter().map(progress_of)),
+        };
+        let desired = addresses(listed);
+        // The guard has already released the servers that `keep_healthy` keeps.
+        let is_released =
+            |address: &SocketAddr| self.kept.contains(address) && !desired.contains(address);
+        let current = guarded
+            .iter()
+            .copied()
+            .filter(|address| !is_released(address));
+        let observation = Observation {
+            current: &current.collect(),
+            desired: &desired,
+            passing: &addresses(passing),
+            progress: &progress,
+            limits: inputs.guard_limits(),
+            now: inputs.now,
+        };
+        if self.is_approved {
+            self.guard.approve();
+        }
+        let deferred = self.guard.check(&observation);
+        if has_check
+            && deferred
+                .as_ref()
+                .is_some_and(|deferred| !deferred.newcomers.is_empty())
+        {
+            evaluation.awaited_checks.insert(backend.label.clone());
+        }
+
+        let is_removed = |address: &SocketAddr| {
+            let is_deferred = deferred
+                .as_ref()
+                .is_some_and(|deferred| deferred.items.contains(address));
+            guarded.contains(address) && !desired.contains(address) && !is_deferred
+        };
+        let removed = context
+            .in_use
+            .iter()
+            .filter(|server| is_removed(&server.socket_addr()));
+        let removed = removed
+            .filter(|_| !self.is_approved)
+            .filter_map(|server| Some((server, origins.get(&server.socket_addr())?.binding)));
+        let kept = self.kept.update(context, removed.collect(), evaluation);
+        match deferred {
+            Some(mut deferred) => {
+                deferred.items.extend(kept);
+                Some(deferred)
+            }
+            None => (!kept.is_empty()).then(|| DeferredRemoval {
+                reason: DeferralReason::NoOtherServer,
+                items: kept,
+                newcomers: BTreeSet::new(),
+                polls: 0,
+                required_polls: 0,
+            }),
+        }
+    }
+}
+
+/// Replaces the addresses in `deferred` with the names of the `servers` at those addresses.
+fn with_names(
+    deferred: DeferredRemoval<SocketAddr>,
+    servers: &[Endpoint],
+) -> DeferredRemoval<String> {
+    let names = |addresses: BTreeSet<SocketAddr>| {
+        let servers = servers.iter();
+        let servers = servers.filter(|server| addresses.contains(&server.socket_addr()));
+        servers.map(|server| server.name.clone()).collect()
+    };
+    DeferredRemoval {
+        reason: deferred.reason,
+        items: names(deferred.items),
+        newcomers: names(deferred.newcomers),
+        polls: deferred.polls,
+        required_polls: deferred.required_polls,
+    }
+}
+
+/// Returns the `servers` that have a loopback address although their source lacks `loopback: true`. Older releases
+/// accepted such servers, so the endpoints may still contain some.
+fn on_loopback(context: &ListingContext<'_>, servers: &[Endpoint]) -> Vec<SkippedItem> {
+    let is_allowed = |server: &Endpoint| {
+        let mut bindings = context.backend.bindings.iter();
+        server.source == STATIC_SOURCE
+            || bindings.any(|binding| binding.allows_loopback && binding.has_discovered(server))
+    };
+    let agents = context.inputs.agents;
+    let unapproved = servers.iter().filter(|server| {
+        agents.check(server.socket_addr()) == AddressVerdict::Loopback && !is_allowed(server)
+    });
+    let items = unapproved.map(|server| SkippedItem {
+        name: server.name.clone(),
+        reason: loopback_message(server.socket_addr()),
+    });
+    items.collect()
+}

@@ -1,0 +1,95 @@
+//! The serialized form of the endpoints.
+//!
+//! Agents before 0.5.0 read only `backends` and `services`. Most servers are also in the record of a source. To avoid
+//! doubling the document's size, a record refers to such servers by their position in a backend's list.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Endpoint, Endpoints, Service, SourceId, SourceRecord, VersionVector};
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredEndpoints {
+    backends: BTreeMap<String, Vec<Endpoint>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    services: Vec<Service>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    backend_sources: BTreeMap<String, Vec<SourceId>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    sources: BTreeMap<SourceId, SourceRecord>,
+    /// The servers that are omitted from each record: a backend's name, and indexes into its list.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    shared_servers: BTreeMap<SourceId, (String, Vec<usize>)>,
+    #[serde(default, skip_serializing_if = "VersionVector::is_empty")]
+    seen: VersionVector,
+}
+
+impl From<Endpoints> for StoredEndpoints {
+    fn from(mut endpoints: Endpoints) -> Self {
+        endpoints.sort();
+        let mut shared_servers = BTreeMap::new();
+        for (backend, ids) in &endpoints.backend_sources {
+            let list = endpoints
+                .backends
+                .get(backend)
+                .map_or(&[][..], Vec::as_slice);
+            for id in ids {
+                let record = endpoints.sources.get_mut(id);
+                let Some(record) = record.filter(|_| !shared_servers.contains_key(id)) else {
+                    continue;
+                };
+                let mut indexes = Vec::new();
+                record.servers.retain(|server| {
+                    let index = list.binary_search(server).ok();
+                    indexes.extend(index);
+                    index.is_none()
+                });
+                shared_servers.insert(id.clone(), (backend.clone(), indexes));
+            }
+        }
+        Self {
+            backends: endpoints.backends,
+            services: endpoints.services,
+            backend_sources: endpoints.backend_sources,
+            sources: endpoints.sources,
+            shared_servers,
+            seen: endpoints.seen,
+        }
+    }
+}
+
+impl TryFrom<StoredEndpoints> for Endpoints {
+    type Error = String;
+
+    fn try_from(mut stored: StoredEndpoints) -> Result<Self, String> {
+        for (id, (backend, indexes)) in stored.shared_servers {
+            let list = stored.backends.get(&backend);
+            let record = stored.sources.entry(id).or_default();
+            for index in indexes {
+                let server = list.and_then(|list| list.get(index));
+                let missing = || format!("backend {backend:?} has no server with index {index}");
+                record.servers.push(server.ok_or_else(missing)?.clone());
+            }
+        }
+        let mut endpoints = Self {
+            backends: stored.backends,
+            services: stored.services,
+            backend_sources: stored.backend_sources,
+            sources: stored.sources,
+            seen: stored.seen,
+        };
+        endpoints.sort();
+        Ok(endpoints)
+    }
+}
+
+impl Endpoints {
+    fn sort(&mut self) {
+        let recorded = self.sources.values_mut().map(|record| &mut record.servers);
+        for servers in self.backends.values_mut().chain(recorded) {
+            servers.sort();
+        }
+        self.services.sort();
+    }
+}
