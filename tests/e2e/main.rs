@@ -34,6 +34,7 @@ mod deploy_scripts;
 mod discovery;
 mod discovery_ec2_docker;
 mod discovery_etcd;
+mod discovery_handover;
 mod disk_faults;
 mod dns_addresses;
 mod dns_faults;

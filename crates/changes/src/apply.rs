@@ -126,8 +126,8 @@ impl Changes {
     ///      restores that text, it would reactivate an old candidate. That candidate is rolled back (invariant I16).
     ///    - An *edit*, such as `hafleet file put`, is also applied to the running candidate. The overrides keep both
     ///      the unedited and the edited candidate, so that canaries never miss an edit (I19).
-    /// 2. **Endpoints.** If the new spec replaces static servers with discovery, those servers are copied to the
-    ///    endpoints, so that no backend becomes empty.
+    /// 2. **Endpoints.** The new spec's sources are read, and static servers that they replace are copied to the
+    ///    endpoints, so that no backend starts empty.
     /// 3. **Spec.** This write is the commit.
     /// 4. **Overrides.** If the new spec ended a rollout, that is recorded. A failure here is harmless, because write 3
     ///    has already ended the rollout.

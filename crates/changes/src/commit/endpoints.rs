@@ -1,15 +1,96 @@
-//! Keeps a backend's static servers in service when a new spec replaces them with discovery sources.
+//! Prepares the endpoints for a new spec, so that no node runs that spec with a backend that is needlessly empty.
 //!
-//! A source has no servers until it is first polled. The static servers are therefore copied into the endpoints
-//! document before the new spec is written. The copies are removed once all sources have responded.
+//! New sources are read before the spec is stored. If they replace static servers, those servers are also copied into
+//! the endpoints, where they stay until all sources have responded.
 
 use std::collections::BTreeSet;
 use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
 
-use hafleet_model::endpoints::{Endpoint, STATIC_SOURCE};
-use hafleet_model::spec::Backend;
+use hafleet_haproxy::elb;
+use hafleet_model::endpoints::{Endpoint, STATIC_SOURCE, SourceId};
+use hafleet_model::spec::{Backend, Diagnostic};
 use hafleet_model::{Endpoints, Spec};
-use hafleet_state::Fleet;
+use hafleet_state::{Fleet, ProposalGuard};
+
+/// How long a change waits for the first response of its new sources.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The wait if the servers of all new sources are remembered. Such a change is usually a rollback, which is urgent.
+const REMEMBERED_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Has discovery read the sources that the spec `text` adds, and waits until each has responded or failed. Adds a
+/// warning for each backend that gets no servers from them.
+///
+/// Keep the result until the spec is stored. Otherwise discovery stops reading these sources in between.
+pub(crate) async fn read_new_sources(
+    fleet: &Fleet,
+    text: &str,
+    warnings: &mut Vec<Diagnostic>,
+) -> Option<ProposalGuard> {
+    // Discovery starts with the first spec, which takes no requests from an earlier one.
+    let (before, loaded) = (fleet.specs.newest()?, fleet.specs.read_text(text).ok()?);
+    let (before, after) = (elb::expanded(&before.spec), elb::expanded(&loaded.spec));
+    let old_ids = before.backends.iter();
+    let old_ids: BTreeSet<_> = old_ids
+        .flat_map(|backend| SourceId::of_backend(&before, backend))
+        .collect();
+    let new_sources = after.backends.iter().filter_map(|backend| {
+        let mut ids = SourceId::of_backend(&after, backend);
+        ids.retain(|id| !old_ids.contains(id));
+        (!ids.is_empty()).then_some((backend, ids))
+    });
+    let new_sources: Vec<_> = new_sources.collect();
+    if new_sources.is_empty() {
+        return None;
+    }
+
+    let new_ids = || new_sources.iter().flat_map(|(_, ids)| ids);
+    let newest = || fleet.endpoints.newest().readable.endpoints;
+    let is_read = |endpoints: &Endpoints, id: &SourceId| {
+        let record = endpoints.sources.get(id);
+        record.is_some_and(|record| !record.is_remembered)
+    };
+    let known = newest();
+    let timeout = match new_ids().all(|id| known.sources.contains_key(id)) {
+        true => REMEMBERED_READ_TIMEOUT,
+        false => READ_TIMEOUT,
+    };
+    let mut rounds = fleet.proposals.watch_rounds();
+    let guard = fleet.proposals.add(Arc::clone(&loaded));
+    let all_settled = rounds.wait_for(|errors| {
+        let endpoints = newest();
+        new_ids().all(|id| is_read(&endpoints, id) || errors.contains_key(id))
+    });
+    // The warnings report a timeout.
+    drop(tokio::time::timeout(timeout, all_settled).await);
+
+    let (endpoints, errors) = (newest(), rounds.borrow());
+    for (backend, ids) in &new_sources {
+        let has_servers = |id: &SourceId| {
+            let record = endpoints.sources.get(id);
+            record.is_some_and(|record| !record.servers.is_empty())
+        };
+        let cause = match ids.iter().find(|id| !is_read(&endpoints, id)) {
+            Some(id) => match errors.get(id) {
+                Some(error) => format!("a new source fails ({error})"),
+                None => format!("a new source has not responded within {timeout:?}"),
+            },
+            None if ids.iter().any(has_servers) => continue,
+            None => "its new sources list no servers".to_owned(),
+        };
+        let is_empty =
+            backend.servers.is_empty() && endpoints.servers_of(&after, backend).is_empty();
+        let effect = match is_empty {
+            true => "it has no servers, so requests that are routed to it fail",
+            false => "it has only its static and last known servers",
+        };
+        let name = &backend.name;
+        let message = format!("backend {name}: {cause}; {effect}: check `hafleet source list`");
+        warnings.push(Diagnostic::new("", message));
+    }
+    Some(guard)
+}
 
 /// Copies the static servers that the new spec, `text`, replaces with discovery. A failure is only logged.
 pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &str) {

@@ -34,7 +34,7 @@ use crate::rollout_store::{RolloutEnding, RolloutStore, expect_spec, node_names}
 use crate::validate::{ValidatedSpec, Validator};
 use candidate::CandidateEffect;
 use edits::{PendingEdit, feed_file};
-use endpoints::retain_static_servers;
+use endpoints::{read_new_sources, retain_static_servers};
 
 /// Commits specs on the leader, and keeps the overrides and the endpoints consistent with them.
 pub(crate) struct SpecWriter {
@@ -158,8 +158,13 @@ impl SpecWriter {
                         .await?,
                 );
             }
-            // 2. If discovery replaces static servers, copy those servers into the endpoints.
+            // 2. Prepare the endpoints: copy the static servers that discovery replaces, and read the new sources.
             retain_static_servers(&self.fleet, text, author).await;
+            // An edit, such as the registration of an instance, moves no requests to a new source, so it need not wait.
+            let _reading = match cause {
+                CommitCause::Edits(_) => None,
+                _ => read_new_sources(&self.fleet, text, &mut spec.warnings).await,
+            };
             // 3. Write the spec.
             let request = WriteRequest {
                 kind: DocumentKind::Spec,
@@ -256,11 +261,7 @@ impl SpecWriter {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));
-            // A rollout may first have to poll the candidate's discovery sources. Until then it has no canary nodes.
-            let comment = match node_names(&rollout.nodes).as_str() {
-                "" => "poll the discovery sources of a candidate spec".to_owned(),
-                names => format!("start a canary on {names}"),
-            };
+            let comment = format!("start a canary on {}", node_names(&rollout.nodes));
             Ok(Some(OverridesUpdate {
                 overrides,
                 comment,

@@ -2,25 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hafleet_api::Failure;
 use hafleet_cluster::{Member, WriteReceipt};
 use hafleet_dataplane::SpecOrigin;
-use hafleet_haproxy::elb;
+
 use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{Rollout, RolloutPlan, SpecPatch};
 use hafleet_model::spec::Diagnostic;
-use hafleet_model::{Document, DocumentKind, NodeId, Revision};
+use hafleet_model::{Document, NodeId, Revision};
 use hafleet_state::now_ms;
 
 use super::Rollouts;
-use crate::commit::endpoints::retain_static_servers;
+use crate::commit::endpoints::{read_new_sources, retain_static_servers};
 use crate::rollout_store::{canary_ended_message, expect_spec};
-
-/// How long the start of a rollout waits for the candidate's new discovery sources to respond.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parameters of a rollout that is about to start. `plan` is `None` for a manual rollout, which a user controls.
 pub(crate) struct NewRollout {
@@ -65,6 +61,7 @@ impl Rollouts {
         let patch = candidate_patch(&base, spec)?;
         // If discovery sources replace static servers, keep those servers in service until the sources respond.
         retain_static_servers(&self.fleet, spec, &new_rollout.provenance.author).await;
+        let _reading = read_new_sources(&self.fleet, spec, &mut warnings).await;
 
         let previous_rollout = self.fleet.rollout();
         let NewRollout {
@@ -84,19 +81,6 @@ impl Rollouts {
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
 
-        let undiscovered = self.undiscovered_backends(&base, spec);
-        if !undiscovered.is_empty() {
-            // First store the candidate without any canary nodes. Discovery then polls the candidate's sources before
-            // any node runs the candidate.
-            let unassigned = Arc::new(Rollout {
-                nodes: BTreeSet::new(),
-                ..Rollout::clone(&rollout)
-            });
-            self.writer
-                .store_candidate(&unassigned, &files, expected)
-                .await?;
-            self.wait_for_endpoints(&undiscovered).await;
-        }
         let receipt = self
             .writer
             .store_candidate(&rollout, &files, expected)
@@ -138,53 +122,6 @@ impl Rollouts {
             Failure::invalid("node_ids", "no live load balancer runs the fleet's spec")
         })?;
         Ok([chosen.node.clone()].into())
-    }
-
-    /// Returns the backends that start using discovery in `spec` and have no endpoints yet.
-    fn undiscovered_backends(&self, base: &Document, spec: &str) -> Vec<String> {
-        let specs = &self.fleet.specs;
-        let (Ok(before), Ok(after)) = (specs.read(base), specs.read_text(spec)) else {
-            return Vec::new();
-        };
-        // Include the backends that the spec's emulated ELB load balancers generate.
-        let (before, after) = (elb::expanded(&before.spec), elb::expanded(&after.spec));
-        let had_sources = |name: &str| {
-            let mut backends = before.backends.iter();
-            backends.any(|backend| backend.name == name && !backend.sources.is_empty())
-        };
-        let with_sources = after
-            .backends
-            .iter()
-            .filter(|backend| !backend.sources.is_empty());
-        let names = with_sources.map(|backend| &backend.name);
-        let names = names.filter(|name| !had_sources(name) && !self.has_endpoints(name));
-        names.cloned().collect()
-    }
-
-    fn has_endpoints(&self, backend: &str) -> bool {
-        let newest = self.fleet.endpoints.newest();
-        !newest.readable.endpoints.for_backend(backend).is_empty()
-    }
-
-    async fn wait_for_endpoints(&self, backends: &[String]) {
-        let mut endpoints = self.fleet.cluster.document(DocumentKind::Endpoints);
-        let all_discovered = async {
-            while !backends.iter().all(|name| self.has_endpoints(name)) {
-                if endpoints.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        if tokio::time::timeout(DISCOVERY_TIMEOUT, all_discovered)
-            .await
-            .is_err()
-        {
-            let backends = backends.join(", ");
-            tracing::warn!(
-                backends,
-                "discovery found no servers in time; starting the canary without them"
-            );
-        }
     }
 }
 
