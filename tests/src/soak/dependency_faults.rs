@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 
 use super::commands::Command;
 use super::exceptions::Exception;
-use super::plan::choose;
+use super::plan::{Feature, choose};
 use super::record::{Scope, SpanKind};
 use super::servers::ServerState;
 use super::sources::{Listing, SERVERS, Service, Source};
@@ -144,6 +144,12 @@ fn break_sources(world: &World, malfunction: Malfunction, hits_all: bool, length
         }
     };
     set_listings(&|service| match malfunction {
+        _ if !is_unreachable
+            && service.source == Source::Kubernetes
+            && world.plan.has(Feature::KeepHealthy) =>
+        {
+            Listing::Unready
+        }
         Malfunction::Empty => Listing::False(Vec::new()),
         Malfunction::Wrong => Listing::False(
             (0..SERVERS)

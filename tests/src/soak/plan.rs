@@ -34,6 +34,11 @@ pub enum Feature {
     Autoscaling,
     /// A pipeline keeps applying harmless specs, each of which reloads HAProxy.
     Pipeline,
+    /// Each discovered service but the first has one server, which is continuously replaced in a single step.
+    RollingUpdates,
+    /// The removal guard is short, so only `keep_healthy` outlasts a faulty source. A faulty Kubernetes control plane
+    /// reports all pods as not ready.
+    KeepHealthy,
 }
 
 /// The probability with which a seed enables each feature. An event also enables the features that it needs.
@@ -82,13 +87,17 @@ impl Plan {
     pub fn from_seed(seed: u64, nodes: u8) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         loop {
-            let plan = Self::draw(rng, nodes);
+            let mut plan = Self::draw(rng, nodes);
             if plan.is_feasible()
                 && plan
                     .events
                     .iter()
                     .all(|event| plan.is_affected_by(event.action))
             {
+                // These features combine with every event.
+                let independent = [Feature::RollingUpdates, Feature::KeepHealthy].into_iter();
+                plan.features
+                    .extend(independent.filter(|_| rng.random_bool(0.4)));
                 return plan;
             }
         }

@@ -82,12 +82,12 @@ pub(super) fn observe(world: &World, work: impl FnOnce()) {
 /// Runs `work` during the routine operation that the plan enables.
 pub(super) fn operate<T>(world: &World, work: impl FnOnce() -> T) -> T {
     let mut routines: Vec<Routine<'_>> = Vec::new();
-    if world.plan.has(Feature::Autoscaling) {
-        for service in world
-            .services
-            .iter()
-            .filter(|service| service.source.is_discovered())
-        {
+    for service in &world.services {
+        if service.is_single {
+            routines.push(Box::new(move |stop| {
+                update_single_server(world, service, stop);
+            }));
+        } else if world.plan.has(Feature::Autoscaling) && service.source.is_discovered() {
             routines.push(Box::new(move |stop| replace_servers(world, service, stop)));
         }
     }
@@ -142,11 +142,7 @@ fn replace_servers(world: &World, service: &Service, stop: &Stop) {
     loop {
         service.launch(&world.runtime.handle, BATCH);
         world.publish(service);
-        let mut is_running = stop.pause(OVERLAP);
-        while is_running && world.log.was_open(SpanKind::Blind(service.name), CATCH_UP) {
-            is_running = stop.pause(Duration::from_secs(1));
-        }
-        if !is_running {
+        if !wait_until_learned(world, service, stop) {
             return;
         }
         let old: Vec<_> = service
@@ -165,6 +161,45 @@ fn replace_servers(world: &World, service: &Service, stop: &Stop) {
         }
         sleep(GRACE_PERIOD);
     }
+}
+
+/// Keeps replacing the only server of `service`. The source lists the old and the new server together for no time at
+/// all, so the new one has had no health check when the old one leaves.
+fn update_single_server(world: &World, service: &Service, stop: &Stop) {
+    loop {
+        service.launch(&world.runtime.handle, 1);
+        world.publish(service);
+        let old = service
+            .state()
+            .servers
+            .pop_front()
+            .expect("a server should be running");
+        service.state().terminating = Some(old.address);
+        world.publish(service);
+        world.log.note(format!(
+            "a rolling update replaces {} of {}",
+            old.address, service.name
+        ));
+        let is_running = wait_until_learned(world, service, stop);
+        service.state().terminating = None;
+        if !is_running {
+            // The fleet may not know the new server yet.
+            service.state().servers.push_front(old);
+            return world.publish(service);
+        }
+        world.publish(service);
+        old.state.send_replace(ServerState::Terminating);
+        sleep(GRACE_PERIOD);
+    }
+}
+
+/// Gives the fleet time to learn about new servers of `service`. Returns `false` if the routine must stop.
+fn wait_until_learned(world: &World, service: &Service, stop: &Stop) -> bool {
+    let mut is_running = stop.pause(OVERLAP);
+    while is_running && world.log.was_open(SpanKind::Blind(service.name), CATCH_UP) {
+        is_running = stop.pause(Duration::from_secs(1));
+    }
+    is_running
 }
 
 fn run_pipeline(world: &World, stop: &Stop) {

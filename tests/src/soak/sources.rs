@@ -70,6 +70,8 @@ impl Source {
 pub(super) enum Listing {
     True,
     False(Vec<Ipv4Addr>),
+    /// Kubernetes lists the true servers, but none as ready.
+    Unready,
     /// The file of a `file` source does not exist.
     Missing,
 }
@@ -78,6 +80,8 @@ pub(super) enum Listing {
 pub(super) struct Service {
     pub(super) name: &'static str,
     pub(super) source: Source,
+    /// Whether the service has one server, which gets rolling updates.
+    pub(super) is_single: bool,
     /// The third byte of the servers' addresses.
     subnet: u8,
     state: Mutex<ServiceState>,
@@ -87,6 +91,8 @@ pub(super) struct Service {
 pub(super) struct ServiceState {
     /// The servers that the source should list, oldest first.
     pub(super) servers: VecDeque<Server>,
+    /// A server that is being replaced, but still serves. Only Kubernetes lists it.
+    pub(super) terminating: Option<Ipv4Addr>,
     pub(super) listing: Listing,
     launched: u8,
 }
@@ -99,19 +105,23 @@ impl Service {
             .iter()
             .map(|source| (source.service_name(), *source));
         let team = plan.has(Feature::Teams).then_some((TEAM, Source::Dns));
-        let start = |((name, source), subnet)| {
+        let start = |((name, source), subnet): ((&'static str, Source), u8)| {
+            let is_single =
+                plan.has(Feature::RollingUpdates) && source.is_discovered() && subnet > 1;
             let state = ServiceState {
                 servers: VecDeque::new(),
+                terminating: None,
                 listing: Listing::True,
                 launched: 0,
             };
             let service = Self {
                 name,
                 source,
+                is_single,
                 subnet,
                 state: Mutex::new(state),
             };
-            service.launch(runtime, SERVERS);
+            service.launch(runtime, if is_single { 1 } else { SERVERS });
             service
         };
         own.chain(team).zip(1..).map(start).collect()
@@ -227,7 +237,9 @@ impl Sources {
     pub(super) fn publish(&self, fleet: &Fleet, service: &Service) {
         let state = service.state();
         let addresses = match &state.listing {
-            Listing::True => state.servers.iter().map(|server| server.address).collect(),
+            Listing::True | Listing::Unready => {
+                state.servers.iter().map(|server| server.address).collect()
+            }
             Listing::False(addresses) => addresses.clone(),
             Listing::Missing => {
                 let files = self.files.iter().filter(|file| file.path().exists());
@@ -254,9 +266,21 @@ impl Sources {
             }
             Source::Ec2 => fleet.outside().run(|| self.tag_instances(&addresses)),
             Source::Kubernetes => {
-                let pod = |address: &Ipv4Addr| json!({"addresses": [address], "targetRef": {"name": format!("web-{}", address.octets()[3])}});
+                let pod = |address: &Ipv4Addr| {
+                    let is_serving = state.listing != Listing::Unready;
+                    let is_terminating = is_serving && state.terminating == Some(*address);
+                    json!({
+                        "addresses": [address],
+                        "targetRef": {"name": format!("web-{}", address.octets()[3])},
+                        "conditions": {"ready": is_serving && !is_terminating, "serving": is_serving, "terminating": is_terminating},
+                    })
+                };
+                let terminating = state.terminating.iter();
+                let terminating =
+                    terminating.filter(|_| !matches!(state.listing, Listing::False(_)));
+                let pods = addresses.iter().chain(terminating).map(pod);
                 self.kubernetes
-                    .put_slice("web", SERVER_PORT, &addresses.iter().map(pod).collect());
+                    .put_slice("web", SERVER_PORT, &pods.collect());
             }
         }
     }

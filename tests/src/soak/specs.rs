@@ -147,11 +147,15 @@ impl Specs {
             "{requests: 5000, per: 10s, scope: fleet}",
         );
         let deny_rule = only_with(Feature::Feeds, &format!(", {{deny_file: {DENY_LIST}}}"));
-        // The removal guard outlasts every event, so a source that is empty or wrong must never remove working servers.
+        // Both settings outlast every event, so a source that is empty or wrong must never remove working servers.
+        let safeguard = match self.plan.has(Feature::KeepHealthy) {
+            true => "keep_healthy: 5m",
+            false => "shrink_confirm: 60",
+        };
         format!(
             "version: 1
 global: {{threads: 1}}
-discovery: {{poll_interval: 2s, shrink_confirm: 60}}
+discovery: {{poll_interval: 2s, {safeguard}}}
 frontends:
   - name: web
     binds:
