@@ -26,6 +26,7 @@ mod aux_files;
 pub mod binary;
 pub mod certificates;
 pub mod check;
+mod down_servers;
 pub mod dry_run;
 mod external_files;
 mod files;

@@ -9,11 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::down_servers::DownServers;
 use crate::plan::{AppliedConfig, ServerRef};
 use crate::render::{RenderedConfig, RenderedServer};
-use crate::runtime::{AdminState, admin_state};
+use crate::runtime::{AdminState, ServersState, admin_state};
 use crate::slow_start::SlowStarts;
 
 /// A state file without any servers: only the format version (1) and the column header.
@@ -24,10 +26,12 @@ pub(crate) const EMPTY: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_
 
 /// The `srv_check_status` of a server that has not been checked yet.
 const INITIAL_CHECK: &str = "1";
+/// The values of `srv_check_status` after a successful check at layer 4, 6 or 7.
+const PASSED_CHECKS: [&str; 3] = ["6", "9", "15"];
+/// The `srv_admin_state` of a server that is in maintenance only because its host name did not resolve.
+const UNRESOLVED: &str = "32";
 /// The `srv_check_state` of a server whose health check is enabled.
 const CHECK_ENABLED: &str = "6";
-/// The `srv_op_state` of a server that is down.
-const STOPPED: &str = "0";
 /// The `srv_op_state` of a server in slow start.
 const STARTING: &str = "1";
 /// The `srv_op_state` of a server that is fully up.
@@ -71,6 +75,10 @@ pub(crate) fn carry_over(
         else {
             continue;
         };
+        // A server without an address has no state to keep. Its row would keep it down even if its name now resolves.
+        if columns.is_unresolved(&row) {
+            continue;
+        }
         // A server that is not in `servers` is either raw or has been removed. A raw server keeps its row if its
         // configuration is unchanged, and if the row has the desired admin state.
         let Some(server) = servers.get(&(backend, name)) else {
@@ -158,60 +166,105 @@ fn is_unchanged_raw_server(
         && applied.has_same_line(desired, backend, name)
 }
 
-/// Returns state rows for the *pending* servers of `desired`, and the list of these servers. A pending server is new
-/// and has a health check. Its row makes it start as down, so that it gets no requests until a check passes.
+/// What the old process knows about a server of the new configuration, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Readiness {
+    /// The server is up, or there is no reason to wait for its first check.
+    Ready,
+    /// The server joins an existing backend, and has not failed a check.
+    Untested,
+    /// The server has no row of its own, but is one of the [`DownServers`].
+    KnownDown,
+    /// The server is down, and has to recover by itself.
+    Down,
+}
+
+/// Decides which servers of `desired` are *pending*: they start as down, and get no requests until a check passes. In
+/// each backend, the servers with the best [`Readiness`] start as up, even those that were pending in the old process.
 ///
-/// A backend gets no such rows if none of its other servers can take requests. Its new servers then start as up.
-///
-/// `reply` is the old process's `show servers state` output, and a server is new if it is missing from `reply`.
-/// `carried` is the file produced by [`carry_over`].
-pub(crate) fn pending_server_rows(
+/// `reply` is the old process's `show servers state` output, and `carried` is the file produced by [`carry_over`].
+/// Returns the final state file, and the servers that become pending.
+pub(crate) fn with_pending_servers(
     reply: &str,
     carried: &str,
+    applied: &AppliedConfig,
     desired: &RenderedConfig,
+    was_pending: impl Fn(&ServerRef) -> bool,
 ) -> (String, Vec<ServerRef>) {
-    let (mut text, mut pending) = (String::new(), Vec::new());
-    let Some(column_names) = reply
+    let header = reply
         .lines()
         .nth(1)
-        .and_then(|line| line.strip_prefix("# "))
-    else {
-        return (text, pending);
+        .and_then(|line| line.strip_prefix("# "));
+    let (Some(column_names), Ok(running)) = (header, ServersState::parse(reply)) else {
+        return (carried.to_owned(), Vec::new());
     };
     let columns = Columns::parse(column_names);
-    let rows = |state| columns.rows(state);
-    let (old_rows, carried_rows) = (rows(reply), rows(carried));
+    let (old_rows, carried_rows) = (columns.rows(reply), columns.rows(carried));
+    let down_servers = DownServers::new(&running, applied);
+    let (mut pending_rows, mut pending, mut admitted) =
+        (String::new(), Vec::new(), BTreeSet::new());
     for backend in desired.backends() {
-        let Some(old_backend_rows) = old_rows.get(backend.name.as_str()) else {
-            continue;
+        let old_rows = old_rows.get(backend.name.as_str());
+        let carried_rows = carried_rows.get(backend.name.as_str());
+        let carried_row = |server: &RenderedServer| carried_rows?.get(&*server.name);
+        let readiness = |server: &RenderedServer| {
+            let old_row = old_rows.and_then(|rows| rows.get(&*server.name));
+            match (carried_row(server), old_row) {
+                (Some(row), _) if columns.is_up(row) => Readiness::Ready,
+                (Some(row), _)
+                    if was_pending(&ServerRef::for_server(server))
+                        && !columns.has_failed_last_check(row) =>
+                {
+                    Readiness::Untested
+                }
+                (Some(_), _) => Readiness::Down,
+                (None, Some(row)) if columns.is_unresolved(row) => Readiness::Down,
+                (None, _) if down_servers.contains(backend, server) => Readiness::KnownDown,
+                (None, None) if server.is_checked && old_rows.is_some() => Readiness::Untested,
+                (None, _) => Readiness::Ready,
+            }
         };
-        let carried_backend_rows = carried_rows.get(backend.name.as_str());
-        let is_pending = |server: &RenderedServer| {
-            let is_new = !old_backend_rows.contains_key(&*server.name);
-            is_new && server.is_checked && server.admin == AdminState::Ready
-        };
-        let is_serving = |server: &RenderedServer| {
-            let row = carried_backend_rows.and_then(|rows| rows.get(&*server.name));
-            let state = row.and_then(|row| columns.get(row, "srv_op_state"));
-            // A server without a carried row starts in the state UP.
-            let is_up = state != Some(STOPPED) && server.weight > 0;
-            is_up && server.admin == AdminState::Ready && !is_pending(server)
-        };
-        if !backend.servers.iter().any(|server| is_serving(server)) {
-            continue;
-        }
-        let backend_id = old_backend_rows
-            .values()
-            .find_map(|row| columns.get(row, "be_id"));
-        for server in backend.servers.iter().filter(|server| is_pending(server)) {
-            let cells = column_names.split_whitespace();
-            let cells = cells.map(|column| pending_server_cell(column, backend_id, server));
-            text.push_str(&cells.collect::<Vec<_>>().join(" "));
-            text.push('\n');
-            pending.push(ServerRef::for_server(server));
+        let servers = backend.servers.iter().map(Arc::as_ref);
+        let servers: Vec<_> = servers
+            .filter(|server| server.admin == AdminState::Ready)
+            .map(|server| (server, readiness(server)))
+            .collect();
+        let weighted = servers.iter().filter(|(server, _)| server.weight > 0);
+        let best = weighted.map(|(_, readiness)| *readiness).min();
+        let backend_id = old_rows.and_then(|rows| columns.get(rows.values().next()?, "be_id"));
+        for (server, readiness) in servers {
+            if matches!(readiness, Readiness::Ready | Readiness::Down) {
+                continue;
+            }
+            let must_wait = best.is_some_and(|best| best < readiness);
+            match (must_wait, carried_row(server).is_some()) {
+                (true, false) => {
+                    let cells = column_names.split_whitespace();
+                    let cells = cells.map(|column| pending_server_cell(column, backend_id, server));
+                    pending_rows.push_str(&cells.collect::<Vec<_>>().join(" "));
+                    pending_rows.push('\n');
+                    pending.push(ServerRef::for_server(server));
+                }
+                (false, true) => {
+                    admitted.insert((&*server.backend, &*server.name));
+                }
+                (true, true) | (false, false) => {}
+            }
         }
     }
-    (text, pending)
+    // A server without a row starts as up.
+    let is_admitted = |line: &str| {
+        let row: Vec<_> = line.split_whitespace().collect();
+        let names = columns
+            .get(&row, "be_name")
+            .zip(columns.get(&row, "srv_name"));
+        names.is_some_and(|names| admitted.contains(&names))
+    };
+    let lines = carried.split_inclusive('\n');
+    let text: String = lines
+        .filter(|line| admitted.is_empty() || !is_admitted(line))
+        .collect();
+    (text + &pending_rows, pending)
 }
 
 /// Returns the value of `column` for a server that awaits its first health check.
@@ -230,7 +283,7 @@ fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &Rendered
         "srv_check_status" => INITIAL_CHECK.to_owned(),
         "srv_check_state" => CHECK_ENABLED.to_owned(),
         "srv_fqdn" | "srvrecord" | "srv_check_addr" | "srv_agent_addr" => "-".to_owned(),
-        // All other columns are 0. For `srv_op_state`, that means `STOPPED`.
+        // All other columns are 0. For `srv_op_state`, that means down.
         _ => "0".to_owned(),
     }
 }
@@ -369,6 +422,19 @@ impl<'a> Columns<'a> {
         }
         let secs = self.get(row, "srv_time_since_last_change")?.parse().ok()?;
         Some(Duration::from_secs(secs))
+    }
+
+    fn is_up(&self, row: &[&str]) -> bool {
+        matches!(self.get(row, "srv_op_state"), Some(STARTING | RUNNING))
+    }
+
+    fn has_failed_last_check(&self, row: &[&str]) -> bool {
+        let status = self.get(row, "srv_check_status").unwrap_or_default();
+        status != INITIAL_CHECK && !PASSED_CHECKS.contains(&status)
+    }
+
+    fn is_unresolved(&self, row: &[&str]) -> bool {
+        self.get(row, "srv_admin_state") == Some(UNRESOLVED)
     }
 
     /// Returns whether the row has the address, port and admin state of `server`.

@@ -159,12 +159,14 @@ fn new_server_starts_down_if_another_is_up() {
     let with_two_servers = rendered(&SPEC.replacen(']', second_server, 1));
     let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
     // The old process knows only server `a`, so `b` is new. A new server is *pending* if it must start as down, until
-    // its first health check passes. `pending_server_rows` returns the rows for the pending servers, and their names.
-    // Its first two arguments are the reply and the state file, which are identical here.
-    let pending_rows = |row: &str| {
-        let state = format!("{EMPTY}{row}\n");
-        pending_server_rows(&state, &state, &with_two_servers)
+    // its first health check passes. `added_rows` returns the rows for the pending servers, and their names.
+    let applied = AppliedConfig::new(&rendered(SPEC));
+    let added_rows = |state: &str| {
+        let (text, pending) =
+            with_pending_servers(state, state, &applied, &with_two_servers, |_| false);
+        (text.strip_prefix(state).unwrap().to_owned(), pending)
     };
+    let pending_rows = |row: &str| added_rows(&format!("{EMPTY}{row}\n"));
     let pending_row = "3 app 0 b 192.0.2.2 0 0 100 100 0 1 0 0 6 0 0 0 - 81 - 0 0 - - 0\n";
     assert_eq!(
         pending_rows(&up_row),
@@ -176,10 +178,6 @@ fn new_server_starts_down_if_another_is_up() {
         "the existing server is down"
     );
     let nothing = (String::new(), Vec::new());
-    assert_eq!(pending_server_rows("", "", &with_two_servers), nothing);
-    assert_eq!(
-        pending_server_rows(EMPTY, EMPTY, &with_two_servers),
-        nothing,
-        "all servers are new"
-    );
+    assert_eq!(added_rows(""), nothing);
+    assert_eq!(added_rows(EMPTY), nothing, "all servers are new");
 }

@@ -208,13 +208,21 @@ impl PlanBuilder {
         self.steps.extend(servers);
     }
 
-    /// Orders the steps so that all new servers and backends exist before traffic is routed to them, and removals come
-    /// last. Returns a reload reason if a step cannot be expressed as a Runtime API command.
+    /// Orders the steps so that all new servers and backends exist before traffic is routed to them, and drains and
+    /// removals come last. Returns a reload reason if a step cannot be expressed as a Runtime API command.
     fn sorted_and_validated(mut self) -> Result<Self, String> {
+        let steps = self.steps.iter();
+        let leaving = steps.filter_map(Step::server_taken_out_of_service);
+        let leaving: BTreeSet<_> = leaving.cloned().collect();
         // The sort is stable, so steps with the same key keep their order.
         self.steps.sort_by_key(|step| match step {
             Step::RemoveServer(_) => 4,
             Step::RemoveBackend(_) | Step::RemoveCertificate { .. } => 3,
+            Step::SetWeight { target, .. } | Step::SetState { target, .. }
+                if leaving.contains(target) =>
+            {
+                3
+            }
             Step::AddEntry { .. }
             | Step::SetEntry { .. }
             | Step::RemoveEntry { .. }

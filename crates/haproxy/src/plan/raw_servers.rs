@@ -38,6 +38,13 @@ pub(super) fn compare(
                 Some(previous) if previous == server => {}
                 Some(previous) => {
                     compare_server(builder, backend, target.clone(), previous, server)?;
+                    // Failed checks of the old address say nothing about the new one.
+                    let state = running.servers.get(backend_name, server_name);
+                    if previous.address != server.address && state.is_some_and(ServerState::is_down)
+                    {
+                        let target = target.clone();
+                        builder.steps.push(Step::MarkUp { target });
+                    }
                     // An override takes precedence over the `disabled` keyword on the server's line.
                     let has_override = find_raw_server().is_some_and(|raw_server| {
                         let previous_override = applied.raw_server_override(raw_server);

@@ -286,6 +286,15 @@ impl Step {
         )
     }
 
+    /// Returns the server that gets no new requests after this step, if any.
+    pub(crate) fn server_taken_out_of_service(&self) -> Option<&ServerRef> {
+        match self {
+            Self::RemoveServer(target) | Self::SetWeight { target, weight: 0 } => Some(target),
+            Self::SetState { target, state } if *state != AdminState::Ready => Some(target),
+            _ => None,
+        }
+    }
+
     /// Returns the category under which the step appears in the summary of a plan.
     pub(super) fn subject(&self) -> &'static str {
         match self {

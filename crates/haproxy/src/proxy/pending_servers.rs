@@ -5,11 +5,14 @@
 //! marks the server up (*admits* it) after the first successful check. If the agent dies while a server is pending,
 //! HAProxy still brings the server up after `rise` checks.
 //!
-//! There are two exceptions:
+//! Waiting must never leave a backend without a server, so there are three exceptions:
 //!
 //! - If no other server of the backend can take requests, a new server gets traffic immediately.
-//! - The servers of a new backend are not marked down. If the backend takes over existing routes, the agent waits for
-//!   the servers' first checks before it *publishes* the backend, which makes the backend available to routes.
+//! - When the last usable server leaves, the pending servers that have not failed a check are admitted. If the agent
+//!   takes that server out of service, it admits them first.
+//! - The servers of a new backend are not marked down, except for [`DownServers`]. If the backend takes over existing
+//!   routes, the agent waits for the servers' first checks before it *publishes* the backend, which makes the backend
+//!   available to routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,9 +21,10 @@ use hafleet_model::with_causes;
 use hafleet_statistics::{Row, RowKind, Statistics};
 
 use super::Proxy;
-use super::pending_removals::PendingRemovals;
 use super::runtime_apply::commands;
-use crate::plan::{ServerRef, Step};
+use crate::down_servers::DownServers;
+use crate::plan::{AppliedConfig, ServerRef, Step};
+use crate::render::RenderedConfig;
 use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 
 /// A server's polling interval is the time that it has been pending, divided by this number: 6 s after one minute.
@@ -61,6 +65,10 @@ impl PendingServers {
             .extend(targets.into_iter().map(|target| (target, timer)));
     }
 
+    pub(super) fn contains(&self, target: &ServerRef) -> bool {
+        self.0.contains_key(target)
+    }
+
     /// Returns the backends that are due for a poll, and records the poll.
     fn take_due_backends(&mut self, now: Instant) -> BTreeSet<String> {
         let mut backends = BTreeSet::new();
@@ -82,7 +90,7 @@ impl PendingServers {
                 return true;
             }
             let mut rows = server_stats.rows_of_kind(RowKind::Server);
-            let row = rows.find(|row| ServerRef::new(row.proxy(), row.service()) == *target);
+            let row = rows.find(|row| server_ref(*row) == *target);
             match row.map(CheckProgress::from_row) {
                 Some(CheckProgress::Pending) => true,
                 Some(CheckProgress::Passed) => {
@@ -95,30 +103,93 @@ impl PendingServers {
         passed
     }
 
-    /// Queries the servers of `due_backends`, and marks the pending servers that have passed a check as up.
+    /// Admits the pending servers that are needed once `steps` have published backends and taken servers out of service.
+    /// Call this before the first such step.
+    pub(super) async fn admit_before(
+        &mut self,
+        socket: &RuntimeSocket,
+        steps: &[Step],
+    ) -> Result<(), RuntimeError> {
+        let leaving = steps.iter().filter_map(Step::server_taken_out_of_service);
+        let leaving: BTreeSet<_> = leaving.collect();
+        let published = steps.iter().filter_map(|step| match step {
+            Step::PublishBackend(name) => Some(name.as_str()),
+            _ => None,
+        });
+        let shrinking = leaving.iter().map(|target| target.backend());
+        let affected: BTreeSet<_> = shrinking.chain(published).collect();
+        let backends = self.0.keys().map(ServerRef::backend);
+        let backends = backends.filter(|backend| affected.contains(backend));
+        let backends = backends.map(str::to_owned).collect();
+        self.admit(socket, backends, &leaving).await
+    }
+
+    /// Admits the pending servers of `backends` that have passed a check. If a backend then has no usable server other
+    /// than those in `leaving`, also admits its servers that await their first check.
     async fn admit(
         &mut self,
         socket: &RuntimeSocket,
-        due_backends: BTreeSet<String>,
+        backends: BTreeSet<String>,
+        leaving: &BTreeSet<&ServerRef>,
     ) -> Result<(), RuntimeError> {
+        if backends.is_empty() {
+            return Ok(());
+        }
         let command = show_backend_stats();
-        let backends =
+        let backend_stats =
             parse_statistics(&socket.raw_stat(RowKind::Backend.mask()).await?, &command)?;
-        for name in due_backends {
-            let Some(id) = backends.backend(&name).and_then(|row| row.number("iid")) else {
+        for name in backends {
+            let Some(id) = backend_stats
+                .backend(&name)
+                .and_then(|row| row.number("iid"))
+            else {
                 // The backend has been removed.
                 self.0.retain(|target, _| target.backend() != name);
                 continue;
             };
-            let server_stats = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
-            for target in self.take_passed(&name, &server_stats) {
-                for command in commands(&Step::MarkUp { target })? {
-                    socket.execute(&command).await?;
+            let mut servers = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
+            let passed = self.take_passed(&name, &servers);
+            let untested = servers.rows().filter(|row| row.is_untested());
+            let mut untested: Vec<_> = untested.map(server_ref).collect();
+            untested.retain(|target| self.contains(target) && !leaving.contains(target));
+            mark_up(socket, &passed).await?;
+            if untested.is_empty() {
+                continue;
+            }
+            if !passed.is_empty() {
+                // An admitted server is not usable if it is draining, and only its new status shows that.
+                servers = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
+            }
+            if !has_usable_server(&servers, leaving) {
+                mark_up(socket, &untested).await?;
+                for target in &untested {
+                    self.0.remove(target);
                 }
             }
         }
         Ok(())
     }
+}
+
+async fn mark_up(socket: &RuntimeSocket, targets: &[ServerRef]) -> Result<(), RuntimeError> {
+    for target in targets.iter().cloned() {
+        for command in commands(&Step::MarkUp { target })? {
+            socket.execute(&command).await?;
+        }
+    }
+    Ok(())
+}
+
+fn server_ref(server: Row<'_>) -> ServerRef {
+    ServerRef::new(server.proxy(), server.service())
+}
+
+/// Returns whether HAProxy balances new requests to any of `servers` that is not `leaving`.
+fn has_usable_server(servers: &Statistics, leaving: &BTreeSet<&ServerRef>) -> bool {
+    servers.rows().any(|server| {
+        let is_up = server.status().starts_with("UP") || server.status() == "no check";
+        is_up && server.number("weight") != Some(0) && !leaving.contains(&server_ref(server))
+    })
 }
 
 /// The progress of a pending server's health checks, derived from its status in `show stat`.
@@ -133,7 +204,10 @@ enum CheckProgress {
 
 impl CheckProgress {
     fn from_row(row: Row<'_>) -> Self {
+        let check_status = row.field("check_status").unwrap_or_default();
         match row.status() {
+            // The first check passed just before `hold_back` marked the server down.
+            "DOWN" if check_status.ends_with("OK") => Self::Passed,
             "DOWN" => Self::Pending,
             // For example, `DOWN 1/3` means that one of three required checks has passed.
             status if status.starts_with("DOWN ") && status.contains('/') => Self::Passed,
@@ -149,57 +223,96 @@ impl CheckProgress {
 /// These are the servers that have a health check and join an existing backend. A server is exempt if no other server
 /// of its backend remains in service after `steps`.
 pub(super) async fn servers_to_hold(
-    session: &mut Session,
+    socket: &RuntimeSocket,
     steps: &[Step],
-    pending_removals: &PendingRemovals,
 ) -> Result<BTreeSet<ServerRef>, RuntimeError> {
-    let mut added = BTreeSet::new();
-    let mut checked_in_existing_backends = Vec::new();
-    let is_new_backend = |backend: &str| {
-        let mut steps = steps.iter();
-        steps.any(|step| matches!(step, Step::AddBackend { name, .. } if name == backend))
-    };
+    let mut checked_by_backend: BTreeMap<&str, Vec<&ServerRef>> = BTreeMap::new();
     for step in steps {
         if let Step::AddServer {
-            target, is_checked, ..
+            target,
+            is_checked: true,
+            ..
         } = step
         {
-            added.insert(target);
-            if *is_checked && !is_new_backend(target.backend()) {
-                checked_in_existing_backends.push(target);
-            }
+            let servers = checked_by_backend.entry(target.backend()).or_default();
+            servers.push(target);
         }
     }
-    if checked_in_existing_backends.is_empty() {
-        return Ok(BTreeSet::new());
+    for step in steps {
+        if let Step::AddBackend { name, .. } = step {
+            checked_by_backend.remove(name.as_str());
+        }
     }
-    // Count, per backend, the servers that `steps` take out of service. Skip servers that are not in service now: those
-    // that `steps` add, and those whose removal is already pending.
+    let mut to_hold = BTreeSet::new();
+    if checked_by_backend.is_empty() {
+        return Ok(to_hold);
+    }
+    let leaving = steps.iter().filter_map(Step::server_taken_out_of_service);
+    let leaving: BTreeSet<_> = leaving.collect();
     let mut leaving_counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for target in steps.iter().filter_map(server_taken_out_of_service) {
-        if !added.contains(target) && !pending_removals.contains(target) {
-            *leaving_counts.entry(target.backend()).or_default() += 1;
-        }
+    for target in &leaving {
+        *leaving_counts.entry(target.backend()).or_default() += 1;
     }
     let command = show_backend_stats();
-    let backend_stats = parse_statistics(&session.query(&command).await?, &command)?;
-    let mut to_hold = BTreeSet::new();
-    for target in checked_in_existing_backends {
-        let leaving_count = leaving_counts.get(target.backend()).copied().unwrap_or(0);
-        if usable_server_count(&backend_stats, target.backend()) > leaving_count {
-            to_hold.insert(target.clone());
+    let backend_stats = parse_statistics(&socket.query(&command).await?, &command)?;
+    for (name, servers) in checked_by_backend {
+        let number = |column| backend_stats.backend(name)?.number(column);
+        let usable_count = number("act").unwrap_or_default() + number("bck").unwrap_or_default();
+        let leaving_count = leaving_counts.get(name).copied().unwrap_or(0);
+        // The counts usually suffice. Otherwise it matters whether the leaving servers are the usable ones.
+        let keeps_server = match number("iid") {
+            _ if usable_count > leaving_count => true,
+            Some(id) if usable_count > 0 => {
+                let rows = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
+                has_usable_server(&rows, &leaving)
+            }
+            _ => false,
+        };
+        if keeps_server {
+            to_hold.extend(servers.into_iter().cloned());
         }
     }
     Ok(to_hold)
 }
 
-fn usable_server_count(backend_stats: &Statistics, backend: &str) -> u64 {
-    let Some(row) = backend_stats.backend(backend) else {
-        return 0;
-    };
-    let active = row.number("act").unwrap_or_default();
-    let backup = row.number("bck").unwrap_or_default();
-    active + backup
+/// Returns the new servers in `steps` that are among the [`DownServers`] of the process, and are not `held` already. A
+/// server is exempt unless its backend gets another new server that can take the requests.
+pub(super) async fn servers_known_down(
+    socket: &RuntimeSocket,
+    steps: &[Step],
+    held: &BTreeSet<ServerRef>,
+    applied: &AppliedConfig,
+    rendered: &RenderedConfig,
+) -> Result<Vec<ServerRef>, RuntimeError> {
+    let mut added: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for step in steps {
+        if let Step::AddServer { target, .. } = step
+            && !held.contains(target)
+        {
+            let names = added.entry(target.backend()).or_default();
+            names.insert(target.name());
+        }
+    }
+    let backends = rendered.backends().iter().filter_map(|backend| {
+        let names = added.get(backend.name.as_str())?;
+        (names.len() > 1 && backend.check_digest.is_some()).then_some((backend, names))
+    });
+    let backends: Vec<_> = backends.collect();
+    let mut known_down = Vec::new();
+    if backends.is_empty() {
+        return Ok(known_down);
+    }
+    let down_servers = DownServers::new(&socket.servers_state().await?, applied);
+    for (backend, names) in backends {
+        let servers = backend.servers.iter();
+        let (down, others): (Vec<_>, Vec<_>) = servers
+            .filter(|server| names.contains(&*server.name) && server.admin == AdminState::Ready)
+            .partition(|server| down_servers.contains(backend, server));
+        if others.iter().any(|server| server.weight > 0) {
+            known_down.extend(down.into_iter().map(|server| ServerRef::for_server(server)));
+        }
+    }
+    Ok(known_down)
 }
 
 /// Returns the new backends in `steps` whose servers must be checked before the backend is published.
@@ -285,15 +398,6 @@ pub(super) async fn wait_for_first_checks(
     Ok(())
 }
 
-/// Returns the server that gets no new requests after `step`, if any.
-fn server_taken_out_of_service(step: &Step) -> Option<&ServerRef> {
-    match step {
-        Step::RemoveServer(target) | Step::SetWeight { target, weight: 0 } => Some(target),
-        Step::SetState { target, state } if *state != AdminState::Ready => Some(target),
-        _ => None,
-    }
-}
-
 /// Marks the new server `target` as down. The server starts in maintenance, and is first moved to the drain state, in
 /// which it gets no traffic until it is marked down. The caller sets the server to ready afterwards.
 pub(super) async fn hold_back(
@@ -316,7 +420,7 @@ pub(super) async fn hold_back(
 }
 
 impl Proxy {
-    /// Marks pending servers as up if they have passed a check since the last poll.
+    /// Marks pending servers as up if they have passed a check since the last poll, or if no other server is left.
     pub(super) async fn admit_pending_servers(&mut self) {
         let due = self.pending_servers.take_due_backends(Instant::now());
         if due.is_empty() {
@@ -326,7 +430,8 @@ impl Proxy {
             return;
         };
         let socket = RuntimeSocket::new(&current.socket);
-        if let Err(error) = self.pending_servers.admit(&socket, due).await {
+        let leaving = BTreeSet::new();
+        if let Err(error) = self.pending_servers.admit(&socket, due, &leaving).await {
             // This is harmless, because HAProxy marks the servers up itself after `rise` checks.
             tracing::warn!(error = %with_causes(&error), "failed to mark new servers as up; they wait for further health checks");
         }
@@ -413,7 +518,8 @@ mod tests {
         let mut pending = PendingServers::default();
         pending.track([ServerRef::new("removed", "new"), remaining.clone()]);
         let socket = RuntimeSocket::new(&path);
-        let admit = pending.admit(&socket, ["removed".to_owned()].into());
+        let leaving = BTreeSet::new();
+        let admit = pending.admit(&socket, ["removed".to_owned()].into(), &leaving);
         tokio::join!(admit, respond).0.unwrap();
         assert_eq!(pending.0.into_keys().collect::<Vec<_>>(), [remaining]);
     }

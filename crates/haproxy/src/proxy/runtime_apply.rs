@@ -140,21 +140,30 @@ impl Proxy {
         let mut session = socket.session().await?;
         // Select the new servers that the loop below holds back (marks down) until they pass a health check.
         // Meanwhile, the other servers in their backends serve the traffic.
-        let awaiting_first_check =
-            pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
+        let mut held = pending_servers::servers_to_hold(&socket, steps).await?;
+        if let Some(applied) = &current.applied {
+            let known_down =
+                pending_servers::servers_known_down(&socket, steps, &held, applied, rendered)
+                    .await?;
+            held.extend(known_down);
+        }
+        self.pending_servers.track(held.iter().cloned());
         let mut removed = Removals::default();
         let maps_root = self.inspector.files().maps_root();
-        // Select the new backends that need a health check before they are *published* (made available to routes).
-        let mut backends_to_check = pending_servers::backends_to_check(steps);
-        for step in steps {
-            if matches!(step, Step::PublishBackend(_)) {
-                // The first `PublishBackend` step waits for all of these checks. Later steps find the set empty.
-                let backends = std::mem::take(&mut backends_to_check);
+        // A plan adds all servers before it *publishes* a backend (makes it available to routes) or takes a server out
+        // of service. From that step on, traffic depends on the new servers.
+        let first_switch = steps.iter().position(|step| {
+            matches!(step, Step::PublishBackend(_)) || step.server_taken_out_of_service().is_some()
+        });
+        for (index, step) in steps.iter().enumerate() {
+            if first_switch == Some(index) {
+                let backends = pending_servers::backends_to_check(steps);
                 pending_servers::wait_for_first_checks(&socket, backends).await?;
+                self.pending_servers.admit_before(&socket, steps).await?;
             }
             if let Step::SetState { target, state } = step
                 && *state == AdminState::Ready
-                && awaiting_first_check.contains(target)
+                && held.contains(target)
             {
                 pending_servers::hold_back(&mut session, target).await?;
             }
@@ -173,7 +182,6 @@ impl Proxy {
                 _ => {}
             }
         }
-        self.pending_servers.track(awaiting_first_check);
         self.delete_unused(&socket, &mut session, current, rendered, removed)
             .await?;
         if steps.iter().all(Step::is_immediate) {

@@ -66,10 +66,16 @@ impl Proxy {
                 let now = Instant::now();
                 let (text, slow_starts) =
                     state_file::carry_over(&reply, &applied, rendered, &previous_slow_starts, now);
-                let (pending_rows, pending_servers) =
-                    state_file::pending_server_rows(&reply, &text, rendered);
+                let was_pending = |target: &ServerRef| self.pending_servers.contains(target);
+                let (text, pending_servers) = state_file::with_pending_servers(
+                    &reply,
+                    &text,
+                    &applied,
+                    rendered,
+                    was_pending,
+                );
                 (
-                    text + &pending_rows,
+                    text,
                     CarriedState {
                         slow_starts,
                         pending_servers,
@@ -87,8 +93,8 @@ impl Proxy {
         };
 
         // The file also stores the address to which each host name resolved. Resolve again, in case DNS has changed.
-        let text =
-            state_file::with_addresses(&text, &resolve_all(state_file::host_names(&text)).await);
+        let resolved = resolve_all(state_file::host_names(&text), RESOLVE_TIMEOUT).await;
+        let text = state_file::with_addresses(&text, &resolved);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
             tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
             return nothing_carried;
@@ -134,10 +140,12 @@ impl Proxy {
 
 /// Resolves `names` concurrently, listing IPv4 addresses first as HAProxy does. Names that fail or time out are
 /// omitted.
-async fn resolve_all(names: BTreeSet<String>) -> BTreeMap<String, Vec<IpAddr>> {
+pub(super) async fn resolve_all(
+    names: BTreeSet<String>,
+    timeout: Duration,
+) -> BTreeMap<String, Vec<IpAddr>> {
     let lookups = names.into_iter().map(|name| async move {
-        let lookup =
-            tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0)));
+        let lookup = tokio::time::timeout(timeout, tokio::net::lookup_host((name.as_str(), 0)));
         let mut addresses: Vec<_> = lookup
             .await
             .ok()?

@@ -5,13 +5,15 @@
 
 use std::net::SocketAddr;
 
+use hafleet_haproxy::runtime::{AdminState, Command};
 use hafleet_haproxy::{Proxy, RuntimeSocket};
 use hafleet_model::report::ApplyMethod;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::harness::{Home, apply, render_spec, revision, sandboxed, wait_until};
 use crate::health::socket;
-use crate::web::{served_by, spawn_app};
+use crate::web::{Traffic, read_request, served_by, spawn_app};
 
 /// With `rise: 30`, HAProxy alone would need 120 s to mark a server as up, but `wait_until` times out after 60 s. The
 /// tests therefore pass only if the agent marks a new server as up after one successful check.
@@ -139,5 +141,158 @@ fn new_servers_serve_immediately_if_no_other_is_up() {
         // Replace all servers again. This time, the new timeout forces a reload.
         apply(&mut proxy, &spec(11, &[("old", old)]), 3).await;
         assert_eq!(served_by(web(), "x", "/").await, "old");
+    });
+}
+
+/// A check that stays in progress throughout a test if the server comes from [`spawn_unchecked_app`].
+const ENDLESS_CHECK: &str = "{type: http, path: /health, interval: 100s}";
+
+/// Starts a server that responds with `name`, but never responds to a health check. Returns its port.
+async fn spawn_unchecked_app(name: String) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let length = name.len();
+            let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{name}");
+            tokio::spawn(async move {
+                while let Ok(request @ [_, ..]) = read_request(&mut stream).await.as_deref() {
+                    if !String::from_utf8_lossy(request).contains("/health") {
+                        let _ = stream.write_all(response.as_bytes()).await;
+                    }
+                }
+            });
+        }
+    });
+    port
+}
+
+/// Has the same effect on `server` of the active process as failed health checks.
+async fn mark_down(home: &Home, server: &str) {
+    let config = home.config();
+    let mut words = config.split(['"', '\'', ' ']);
+    let path = words.find(|word| word.contains("/run/haproxy-")).unwrap();
+    let command = Command::new(&["set", "server", server, "health", "down"]).unwrap();
+    RuntimeSocket::new(path).execute(&command).await.unwrap();
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Departure {
+    Removal,
+    WeightZero,
+    State(AdminState),
+}
+
+#[test]
+fn pending_server_is_admitted_when_the_last_usable_server_leaves() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let spec =
+            |timeout, servers: &[(&str, u16)]| spec(timeout, servers).replace(CHECK, ENDLESS_CHECK);
+        let mut timeout = 10;
+        let mut old = ("s10".to_owned(), spawn_unchecked_app("s10".into()).await);
+        apply(&mut proxy, &spec(timeout, &[(&old.0, old.1)]), 1).await;
+        let traffic = Traffic::start(web(), 4);
+
+        let departures = [
+            Departure::Removal,
+            Departure::WeightZero,
+            Departure::State(AdminState::Drain),
+            Departure::State(AdminState::Maint),
+        ];
+        // The new server is added either by an earlier change, or by the change in which the old server leaves.
+        let variants = [(false, true), (true, true), (false, false)];
+        let cases = departures
+            .into_iter()
+            .flat_map(|departure| variants.map(|variant| (departure, variant)));
+        for (number, (departure, (reloads, is_added_first))) in (11..).zip(cases) {
+            let name = format!("s{number}");
+            let port = spawn_unchecked_app(name.clone()).await;
+            let both = [(&*old.0, old.1), (&*name, port)];
+            if is_added_first {
+                apply(&mut proxy, &spec(timeout, &both), 2).await;
+                for _ in 0..4 {
+                    assert_eq!(served_by(web(), "x", "/").await, old.0);
+                }
+            }
+            // A new timeout forces a reload.
+            timeout += u16::from(reloads);
+            let old_name = format!("name: {}", old.0);
+            let text = match departure {
+                Departure::Removal => spec(timeout, &both[1..]),
+                Departure::WeightZero => {
+                    spec(timeout, &both).replace(&old_name, &format!("weight: 0, {old_name}"))
+                }
+                Departure::State(_) => spec(timeout, &both),
+            };
+            let mut desired = render_spec(&proxy, &text);
+            if let Departure::State(state) = departure {
+                desired.set_admin("app", &old.0, state);
+            }
+            proxy.apply(&desired, revision(3)).await.unwrap();
+            let case = format!("{departure:?}, reload: {reloads}");
+            assert_eq!(served_by(web(), "x", "/").await, name, "{case}");
+            traffic.wait_for_responses(8).await;
+            old = (name, port);
+        }
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+
+        let port = spawn_unchecked_app("last".into()).await;
+        apply(
+            &mut proxy,
+            &spec(timeout, &[(&old.0, old.1), ("last", port)]),
+            4,
+        )
+        .await;
+        mark_down(&home, &format!("app/{}", old.0)).await;
+        proxy.observe().await;
+        assert_eq!(served_by(web(), "x", "/").await, "last");
+    });
+}
+
+#[test]
+fn renamed_backend_avoids_down_servers_unless_all_are_down() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let good = spawn_unchecked_app("good".into()).await;
+        let bad = spawn_unchecked_app("bad".into()).await;
+        // With a route instead of `default_backend`, HAProxy 3.4 renames the backend without a reload.
+        let spec = |timeout, backend: &str| {
+            spec(timeout, &[("bad", bad), ("good", good)])
+                .replace(CHECK, ENDLESS_CHECK)
+                .replace("default_backend: app", "routes: [{host: x, backend: app}]")
+                .replace("app", backend)
+        };
+        apply(&mut proxy, &spec(10, "one"), 1).await;
+        mark_down(&home, "one/bad").await;
+        for (timeout, backend) in [(10, "two"), (11, "three")] {
+            apply(&mut proxy, &spec(timeout, backend), 2).await;
+            for _ in 0..4 {
+                assert_eq!(served_by(web(), "x", "/").await, "good", "{backend}");
+            }
+        }
+
+        mark_down(&home, "three/good").await;
+        apply(&mut proxy, &spec(11, "four"), 3).await;
+        let server = served_by(web(), "x", "/").await;
+        assert!(["good", "bad"].contains(&&*server), "{server}");
+    });
+}
+
+#[test]
+fn down_raw_server_serves_immediately_at_its_new_address() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let spec = |port: u16| {
+            let config = format!(
+                "listen app\n bind :8080\n mode http\n timeout client 9s\n timeout server 9s\n timeout connect 9s\n \
+                 server one 127.0.0.1:{port} check inter 100s\n"
+            );
+            serde_json::json!({"version": 1, "haproxy_cfg": config}).to_string()
+        };
+        apply(&mut proxy, &spec(spawn_app("old").await.port()), 1).await;
+        mark_down(&home, "app/one").await;
+        apply(&mut proxy, &spec(spawn_app("new").await.port()), 2).await;
+        assert_eq!(served_by(web(), "x", "/").await, "new");
     });
 }
