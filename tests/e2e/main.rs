@@ -11,6 +11,7 @@ mod acme_client;
 mod acme_longevity;
 mod acme_names;
 mod acme_orders;
+mod acme_stand_ins;
 mod admissions;
 mod adopt;
 mod adopt_files;

@@ -1,6 +1,6 @@
 //! The fleet's ACME account key, which is the same for all CAs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -37,6 +37,8 @@ fn account_from_key(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
         registrations: BTreeMap::new(),
         issued: BTreeMap::new(),
         to_revoke: BTreeMap::new(),
+        discarded: BTreeMap::new(),
+        candidate_names: BTreeSet::new(),
         progress: AcmeProgress::default(),
     })
 }

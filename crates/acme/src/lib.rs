@@ -3,7 +3,8 @@
 //! The crate has two halves:
 //!
 //! - The [`scheduler`] decides what to do next: which names to check, which certificate to order from which CA, and
-//!   when to retry. It performs no I/O, and keeps its durable state in `hafleet_model::Secrets`.
+//!   when to retry. It performs no I/O, and keeps its durable state in `hafleet_model::Secrets`. [`remembered`]
+//!   manages the certificates that the spec no longer lists.
 //! - [`CaClient`] speaks the protocol to one CA. [`preflight`] checks beforehand whether a challenge would succeed.
 //!
 //! The ACME controller in `hafleet-controllers` runs the scheduler's tasks on the leader, and replicates the secrets.
@@ -14,6 +15,7 @@
 mod account;
 mod ca_client;
 mod caa;
+mod candidate;
 mod certificate_key;
 mod error;
 mod jws;
@@ -21,6 +23,7 @@ mod order;
 pub mod preflight;
 mod problem;
 mod registration;
+pub mod remembered;
 mod renewal_info;
 pub mod renewal_schedule;
 mod resolver;
@@ -32,6 +35,7 @@ mod validation;
 
 pub use account::{account_from_pem, new_account};
 pub use ca_client::{CaClient, CaSettings, Registration};
+pub use candidate::with_candidate;
 pub use certificate_key::generate_key;
 pub use error::{AcmeError, AcmeErrorKind, NameFailure};
 pub use order::{OrderHooks, OrderState, PlacedOrder};

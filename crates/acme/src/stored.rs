@@ -6,11 +6,11 @@ use std::fmt;
 use hafleet_identity::{Bundle, BundleCertificate};
 use hafleet_model::Secrets;
 use hafleet_model::secrets::{CertificateName, Confidential, IssuanceRecord};
-use hafleet_model::spec::{AcmeCertificate, CertificateKey, CertificateRequest, canonical_name};
+use hafleet_model::spec::{AcmeCertificate, CertificateRequest};
 
 use crate::renewal_schedule::Validity;
 
-/// The certificate that the fleet stores under the name of a spec entry.
+/// A certificate in the fleet's secrets.
 #[derive(Debug, Clone)]
 pub struct StoredCertificate {
     pub(crate) pem: Confidential,
@@ -70,11 +70,7 @@ impl StoredCertificate {
         let desired = entry.request();
         let requested = record.request.clone();
         let requested = requested.unwrap_or_else(|| self.presumed_request(&desired));
-        if !entry
-            .issuers
-            .iter()
-            .any(|issuer| issuer.directory() == record.directory)
-        {
+        if !entry.has_issuer(&record.directory) {
             Some(ReplacementReason::CaRemoved)
         } else if requested.names != desired.names {
             Some(ReplacementReason::NamesChanged)
@@ -92,21 +88,14 @@ impl StoredCertificate {
     fn presumed_request(&self, desired: &CertificateRequest) -> CertificateRequest {
         CertificateRequest {
             names: self.names(),
-            key: match self.leaf.key.starts_with("RSA") {
-                true => CertificateKey::Rsa,
-                false => CertificateKey::Ecdsa,
-            },
+            key: self.leaf.key_type(),
             profile: desired.profile.clone(),
         }
     }
 
     /// Returns the names that the certificate covers, in canonical form.
     pub(crate) fn names(&self) -> BTreeSet<String> {
-        self.leaf
-            .names
-            .iter()
-            .map(|name| canonical_name(name))
-            .collect()
+        self.leaf.canonical_names()
     }
 
     /// Returns the validity period. If the CA backdated the certificate, the period starts at the time of issuance.

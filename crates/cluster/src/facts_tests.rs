@@ -138,6 +138,7 @@ fn full_facts() -> Facts {
                 frontend: "web".into(),
                 hosts: vec!["www.example.com".into()],
             }],
+            lost: vec!["shop.example.com".into()],
         },
         data_plane: DataPlane {
             stall_reason: Some(StallReason::Stopped),

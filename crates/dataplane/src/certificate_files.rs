@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use hafleet_haproxy::certificates::{ChallengeResponder, Coverage};
 use hafleet_haproxy::{Certificates, FileError, FleetCertificate};
-use hafleet_identity::Bundle;
+use hafleet_identity::{Bundle, BundleCertificate};
 use hafleet_model::secrets::{CertificateName, Confidential};
 use hafleet_model::{Document, RevisionId, Secrets};
 use hafleet_state::{SecretStore, Vault, VaultError};
@@ -38,8 +39,16 @@ pub struct CertificateFiles {
 
 struct ParsedSecrets {
     revision_id: RevisionId,
+    parsed: Vec<ParsedCertificate>,
     certificates: Vec<FleetCertificate>,
-    acme_thumbprint: Option<String>,
+    responder: Option<ChallengeResponder>,
+}
+
+#[derive(Clone)]
+struct ParsedCertificate {
+    name: CertificateName,
+    pem: Confidential,
+    leaf: Arc<BundleCertificate>,
 }
 
 impl CertificateFiles {
@@ -74,18 +83,17 @@ impl CertificateFiles {
         let is_current = |parsed: &ParsedSecrets| parsed.revision_id == document.revision_id();
         if !cache.as_ref().is_some_and(is_current) {
             let secrets = self.secrets.read(&document)?;
-            let previous = cache.take().map(|parsed| parsed.certificates);
-            let certificates = parse_certificates(&secrets, &previous.unwrap_or_default());
+            let previous = cache.take().map(|cached| cached.parsed);
+            let parsed = parse_certificates(&secrets, &previous.unwrap_or_default());
             *cache = Some(ParsedSecrets {
                 revision_id: document.revision_id(),
-                certificates,
-                acme_thumbprint: acme_thumbprint(&secrets),
+                certificates: fleet_certificates(&secrets, &parsed),
+                parsed,
+                responder: responder(&secrets),
             });
         }
-        let account_thumbprint = cache
-            .as_ref()
-            .and_then(|parsed| parsed.acme_thumbprint.as_deref());
-        self.certificates.set_acme_thumbprint(account_thumbprint);
+        let responder = cache.as_ref().and_then(|parsed| parsed.responder.as_ref());
+        self.certificates.set_responder(responder);
         let parsed = cache.as_ref().map(|parsed| parsed.certificates.clone());
         self.certificates.store(parsed.unwrap_or_default())?;
         Ok(Some(document.revision_id()))
@@ -103,19 +111,45 @@ pub fn write_certificates(
     certificates: &Certificates,
 ) -> Result<(), CertificateSyncError> {
     let secrets = vault.read(document)?;
-    certificates.set_acme_thumbprint(acme_thumbprint(&secrets).as_deref());
-    certificates.store(parse_certificates(&secrets, &[]))?;
+    certificates.set_responder(responder(&secrets).as_ref());
+    let parsed = parse_certificates(&secrets, &[]);
+    certificates.store(fleet_certificates(&secrets, &parsed))?;
     Ok(())
 }
 
-/// Returns the thumbprint of the fleet's ACME account key, which is part of every challenge response.
-fn acme_thumbprint(secrets: &Secrets) -> Option<String> {
-    secrets.acme().map(|account| account.thumbprint.clone())
+fn responder(secrets: &Secrets) -> Option<ChallengeResponder> {
+    secrets.acme().map(|account| ChallengeResponder {
+        thumbprint: account.thumbprint.clone(),
+        candidate_names: account.candidate_names.clone(),
+    })
+}
+
+/// Combines the `parsed` certificates with their ACME issuance records in `secrets`.
+fn fleet_certificates(secrets: &Secrets, parsed: &[ParsedCertificate]) -> Vec<FleetCertificate> {
+    let certificates = parsed.iter().map(|ParsedCertificate { name, pem, leaf }| {
+        let record = secrets.acme().and_then(|account| {
+            let record = account.issued.get(name)?;
+            let is_discarded = account.discarded.contains_key(&leaf.sha256);
+            (record.sha256 == leaf.sha256 && !is_discarded).then_some(record)
+        });
+        FleetCertificate {
+            name: name.clone(),
+            pem: pem.clone(),
+            sha1: leaf.sha1.clone(),
+            coverage: Some(Coverage {
+                names: leaf.canonical_names(),
+                key: leaf.key_type(),
+                not_after: leaf.not_after.into(),
+                directory: record.map(|record| record.directory.clone()),
+            }),
+        }
+    });
+    certificates.collect()
 }
 
 /// Parses all certificates in `secrets`, sorted by name. Unchanged entries are reused from `previous`, which must also
 /// be sorted.
-fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<FleetCertificate> {
+fn parse_certificates(secrets: &Secrets, previous: &[ParsedCertificate]) -> Vec<ParsedCertificate> {
     let reuse = |name: &CertificateName, pem: &Confidential| {
         let index = previous.binary_search_by(|cached| cached.name.cmp(name));
         let cached = &previous[index.ok()?];
@@ -127,16 +161,14 @@ fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<F
         .collect()
 }
 
-/// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it.
-///
 /// Returns `None` if parsing fails, so that the other certificates can still be used. Certificates are validated before
 /// they are stored, so parsing can fail only if a different agent version did the validation.
-fn parse_certificate(name: &CertificateName, pem: &Confidential) -> Option<FleetCertificate> {
+fn parse_certificate(name: &CertificateName, pem: &Confidential) -> Option<ParsedCertificate> {
     match Bundle::read([pem.expose()]) {
-        Ok(bundle) => Some(FleetCertificate {
+        Ok(bundle) => Some(ParsedCertificate {
             name: name.clone(),
             pem: pem.clone(),
-            sha1: bundle.leaf().sha1.clone(),
+            leaf: Arc::new(bundle.leaf().clone()),
         }),
         Err(error) => {
             tracing::error!(certificate = %name, %error, "skipping a fleet certificate that cannot be parsed");

@@ -1,5 +1,7 @@
 //! Maps *fleet certificates*, the TLS certificates that the fleet replicates, to their paths on a node.
 
+mod selection;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -9,6 +11,8 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 
 use crate::render::quote_word;
 
+pub use selection::{Coverage, SelectedCertificate};
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetCertificate {
     /// The name by which binds refer to the certificate.
@@ -17,6 +21,8 @@ pub struct FleetCertificate {
     pub pem: Confidential,
     /// The SHA-1 fingerprint in hexadecimal. HAProxy identifies its loaded certificates by this value.
     pub sha1: String,
+    /// The names for which clients accept the certificate; `None` for a placeholder.
+    pub coverage: Option<Coverage>,
 }
 
 /// A fleet certificate with its path on this node. Cheap to clone.
@@ -57,40 +63,50 @@ impl InstalledCertificate {
         self.0.digest
     }
 
+    pub fn coverage(&self) -> Option<&Coverage> {
+        self.0.certificate.coverage.as_ref()
+    }
+
     pub fn has_fingerprint(&self, sha1: &str) -> bool {
         self.0.certificate.sha1.eq_ignore_ascii_case(sha1)
     }
 }
 
-/// All fleet certificates on a node, and the thumbprint of the ACME account key.
+/// The data with which a node responds to HTTP-01 challenges.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChallengeResponder {
+    /// The thumbprint of the fleet's ACME account key (RFC 8555, section 8.1).
+    pub thumbprint: String,
+    /// The names that the candidate of a rollout orders. A CA may send their challenges to a node that is no canary.
+    pub candidate_names: BTreeSet<String>,
+}
+
+/// All fleet certificates on a node, and the data for HTTP-01 challenges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InstalledCertificates {
     dir: String,
     by_name: BTreeMap<String, InstalledCertificate>,
-    thumbprint: Option<Arc<str>>,
+    responder: Option<ChallengeResponder>,
+    /// The certificates that binds serve, by the names that they list. Has only the binds for which these differ.
+    selections: BTreeMap<Vec<String>, Vec<SelectedCertificate>>,
 }
 
 impl InstalledCertificates {
     pub fn empty_in(dir: &Path) -> Self {
         Self {
             dir: dir.display().to_string(),
-            by_name: BTreeMap::new(),
-            thumbprint: None,
+            ..Self::default()
         }
     }
 
-    /// Sets the thumbprint of the fleet's ACME account key (RFC 8555, section 8.1).
     #[must_use]
-    pub fn with_acme_thumbprint(self, thumbprint: Option<&str>) -> Self {
-        Self {
-            thumbprint: thumbprint.map(Arc::from),
-            ..self
-        }
+    pub fn with_responder(self, responder: Option<ChallengeResponder>) -> Self {
+        Self { responder, ..self }
     }
 
-    /// Returns the thumbprint of the ACME account key, or `None` if the fleet has no such key yet.
-    pub fn thumbprint(&self) -> Option<&str> {
-        self.thumbprint.as_deref()
+    /// Returns `None` if the fleet has no ACME account key yet.
+    pub fn responder(&self) -> Option<&ChallengeResponder> {
+        self.responder.as_ref()
     }
 
     /// Returns a copy that holds exactly `certificates`. Unchanged certificates are not hashed again.
@@ -107,7 +123,8 @@ impl InstalledCertificates {
         Self {
             by_name: certificates.into_iter().map(install).collect(),
             dir: self.dir.clone(),
-            thumbprint: self.thumbprint.clone(),
+            responder: self.responder.clone(),
+            selections: BTreeMap::new(),
         }
     }
 
@@ -136,10 +153,11 @@ impl InstalledCertificates {
     }
 
     /// Returns whether both sets produce the same HAProxy configuration. The configuration depends on the certificates'
-    /// paths and on the ACME thumbprint, but not on the certificates' content.
+    /// paths, their selection and the challenge data, but not on the certificates' content.
     pub fn renders_same_as(&self, other: &Self) -> bool {
         self.dir == other.dir
-            && self.thumbprint == other.thumbprint
+            && self.responder == other.responder
+            && self.selections == other.selections
             && self.by_name.keys().eq(other.by_name.keys())
     }
 

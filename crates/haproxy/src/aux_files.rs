@@ -240,9 +240,11 @@ pub(crate) fn rename_in_crt_lists(
     let lists = entries.map(|entry| entry.path());
     for path in lists.filter(|path| CertificateList::is_crt_list(path)) {
         let text = files::read(&path)?.unwrap_or_default();
-        let lines = text.lines().map(|line| match line == old_path {
-            true => format!("{new_path}\n"),
-            false => format!("{line}\n"),
+        let lines = text.lines().map(|line| match line.strip_prefix(old_path) {
+            Some(filters) if filters.is_empty() || filters.starts_with(' ') => {
+                format!("{new_path}{filters}\n")
+            }
+            _ => format!("{line}\n"),
         });
         let renamed: String = lines.collect();
         if renamed != text {

@@ -596,12 +596,15 @@ pub struct CertificateWarnings {
     /// Frontends that have routes for some hosts, but no certificate for those hosts.
     #[serde(rename = "nameless")]
     pub uncovered: Vec<UncoveredHosts>,
+    /// Names in the spec's `certificates` that had a valid certificate on this node, and now have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<String>,
 }
 
 impl CertificateWarnings {
-    /// Drops the least important entry, to make the report smaller. Returns `false` if both lists were already empty.
+    /// Drops the least important entry, to make the report smaller. Returns `false` if all lists were already empty.
     pub fn drop_last(&mut self) -> bool {
-        self.uncovered.pop().is_some() || self.expiring.pop().is_some()
+        self.uncovered.pop().is_some() || self.expiring.pop().is_some() || self.lost.pop().is_some()
     }
 }
 

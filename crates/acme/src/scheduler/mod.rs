@@ -301,6 +301,8 @@ impl NameClaims {
 }
 
 #[cfg(test)]
+mod remembered_tests;
+#[cfg(test)]
 mod test_leader;
 #[cfg(test)]
 mod tests;

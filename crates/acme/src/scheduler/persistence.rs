@@ -4,14 +4,12 @@
 //! Each write replicates all certificates to all nodes, so changes are batched while other orders are running.
 
 use hafleet_model::Secrets;
-use hafleet_model::secrets::{
-    AcmeAccount, AcmeProgress, CertificateName, OrderProgress, PendingRevocation,
-};
+use hafleet_model::secrets::{AcmeAccount, AcmeProgress, CertificateName, OrderProgress};
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
 use super::certificate::ManagedCertificate;
-use crate::{AcmeError, new_account};
+use crate::{AcmeError, new_account, remembered};
 
 /// How long a routine change, such as a renewed certificate, may remain unwritten.
 const MAX_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(60);
@@ -21,9 +19,6 @@ const MAX_URGENT_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(2);
 /// blocks a missing or urgent certificate. If the CA soon deactivates the new account too, another replacement is
 /// unlikely to help.
 const KEY_REPLACEMENT_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
-
-/// The PEM delimiter that ends a certificate. The first certificate in a stored bundle is the leaf.
-const PEM_END: &str = "-----END CERTIFICATE-----";
 
 impl Scheduler {
     /// Returns whether to call [`Self::write_to`] now. Changes are written immediately, unless running tasks are likely
@@ -111,7 +106,7 @@ impl Scheduler {
             return Ok(());
         };
         for certificate in self.certificates.values() {
-            certificate.write_to(secrets, &mut account)?;
+            certificate.write_to(secrets, &mut account, now)?;
         }
         for (directory, registration) in &self.connections.unsaved_registrations {
             let stored = account.registrations.entry(directory.clone()).or_default();
@@ -160,8 +155,13 @@ impl Scheduler {
 }
 
 impl ManagedCertificate {
-    /// Stores the newly issued certificate, if any. If the old certificate is compromised, queues it for revocation.
-    fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
+    /// Stores the newly issued certificate, if any.
+    fn write_to(
+        &self,
+        secrets: &mut Secrets,
+        account: &mut AcmeAccount,
+        now: Timestamp,
+    ) -> Result<(), AcmeError> {
         // Issuance records from older hafleet versions lack the `request` field. `complete_record` has filled in that
         // field in memory. That change triggers no write of its own, so every write copies the field.
         if let (Some(in_secrets), Some(completed)) =
@@ -172,23 +172,7 @@ impl ManagedCertificate {
         let Some((bundle, record)) = &self.issued else {
             return Ok(());
         };
-        account.to_revoke.extend(self.pending_revocation());
-        account.issued.insert(self.name.clone(), record.clone());
-        let stored = secrets.put(self.name.clone(), bundle.pem().clone());
-        stored.map(drop).map_err(AcmeError::local)
-    }
-
-    /// Returns the fingerprint and revocation record of the old certificate, if its key may be compromised.
-    fn pending_revocation(&self) -> Option<(String, PendingRevocation)> {
-        let record = self.record().filter(|record| record.is_exposed)?;
-        let stored = self.stored.as_ref()?;
-        let (leaf, _) = stored.pem.expose().split_once(PEM_END)?;
-        let revocation = PendingRevocation {
-            name: self.name.to_string(),
-            directory: record.directory.clone(),
-            certificate: format!("{leaf}{PEM_END}"),
-            until: stored.leaf.not_after.as_second(),
-        };
-        Some((record.sha256.clone(), revocation))
+        let issued = (bundle.pem().clone(), record.clone());
+        remembered::supersede(secrets, account, &self.entry, issued, now).map_err(AcmeError::local)
     }
 }

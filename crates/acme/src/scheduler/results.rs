@@ -9,7 +9,7 @@
 
 use hafleet_identity::Bundle;
 use hafleet_model::secrets::{BackoffCause, IssuanceRecord, OrderBackoff, PendingOrder};
-use hafleet_model::spec::canonical_name;
+use hafleet_model::spec::covers_name;
 use jiff::{SignedDuration, Timestamp};
 
 use super::Ca;
@@ -218,15 +218,9 @@ impl ManagedCertificate {
             ));
         }
 
-        let covered: Vec<_> = leaf.names.iter().map(|name| canonical_name(name)).collect();
-        let is_covered = |name: &&String| {
-            let wildcard = name
-                .split_once('.')
-                .map(|(_, parent)| format!("*.{parent}"));
-            covered.contains(name) || wildcard.is_some_and(|wildcard| covered.contains(&wildcard))
-        };
+        let covered = leaf.canonical_names();
         let mut requested = self.progress.request.names.iter();
-        match requested.find(|name| !is_covered(name)) {
+        match requested.find(|name| !covers_name(&covered, name)) {
             Some(name) => Err(format!("it does not cover {name}")),
             None => Ok(()),
         }

@@ -14,6 +14,7 @@ use super::{CertificateStatus, OrderOutcome, OrderStep, OrderTask, Scheduler, Ta
 use crate::account::decode_key;
 use crate::certificate_key::append_key;
 use crate::preflight::PreflightOutcome;
+use crate::remembered::Remembered;
 use crate::{
     AcmeError, AcmeErrorKind, Registration, RenewalInfo, RenewalWindow, generate_key, new_account,
 };
@@ -65,7 +66,7 @@ pub(super) struct TestLeader {
     pub(super) log: Vec<LogEntry>,
     /// The number of writes to the secrets.
     pub(super) writes: usize,
-    spec: Spec,
+    pub(super) spec: Spec,
 }
 
 impl TestLeader {
@@ -137,6 +138,7 @@ impl TestLeader {
     /// Runs rounds until there is nothing left to do at the current time.
     pub(super) fn run_until_idle(&mut self) {
         for _ in 0..10_000 {
+            self.tidy();
             let tasks = self.scheduler.start_tasks(self.now);
             let is_write_due = self.scheduler.is_write_due(self.now);
             if is_write_due {
@@ -156,6 +158,24 @@ impl TestLeader {
             }
         }
         panic!("the scheduler is in a loop: {:?}", self.log.last());
+    }
+
+    /// Tidies the remembered certificates, as the leader does before it starts tasks.
+    fn tidy(&mut self) {
+        let mut issued = self.secrets.acme().unwrap().issued.keys();
+        if issued.all(|name| self.scheduler.certificates.contains_key(name)) {
+            return;
+        }
+        let before = self.secrets.clone();
+        let is_referenced =
+            |name: &CertificateName| !self.spec.certificate_users(name.as_str()).is_empty();
+        let entries = &self.spec.certificates;
+        Remembered::default()
+            .tidy(&mut self.secrets, entries, &is_referenced, self.now)
+            .unwrap();
+        if self.secrets != before {
+            self.scheduler.sync(&self.spec, &self.secrets, self.now);
+        }
     }
 
     pub(super) fn count(&self, kind: &str) -> usize {

@@ -90,7 +90,7 @@ fn only_changes_to_names_key_profile_or_ca_cause_a_new_order() {
         0
     );
     // Each of these changes causes an order: a removed name, a profile, another key type, and another CA.
-    assert_eq!(issued_after("names: [a.example], issuers: [FIRST]"), 1);
+    assert_eq!(issued_after("names: ['2001:db8::1'], issuers: [FIRST]"), 1);
     assert_eq!(
         issued_after("names: [a.example], issuers: [FIRST], profile: x"),
         1

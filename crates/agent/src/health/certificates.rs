@@ -1,6 +1,6 @@
 //! Problems with TLS certificates, node certificates and the caller's certificate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_identity::Principal;
 use hafleet_kit::abridged;
@@ -55,6 +55,7 @@ pub(super) fn add_failing_certificate_names(problems: &mut [Problem], progress: 
 impl HealthSnapshot<'_> {
     pub(super) fn certificate_problems(&self) -> Vec<Problem> {
         let mut problems = self.served_certificate_problems();
+        problems.extend(self.lost_certificate_problem());
         problems.extend(self.node_certificate_problems());
         problems.extend(self.missing_ca_problem());
         problems.extend(self.caller_certificate_problem());
@@ -100,6 +101,30 @@ impl HealthSnapshot<'_> {
                 )
             });
         expiring.chain(uncovered).collect()
+    }
+
+    /// Reports the names that had a valid certificate on some node, and now have none.
+    fn lost_certificate_problem(&self) -> Option<Problem> {
+        let (mut names, mut nodes) = (BTreeSet::new(), Vec::new());
+        for member in self.live_balancers() {
+            let lost = &member.report.certificate_warnings.lost;
+            if !lost.is_empty() {
+                names.extend(lost.iter().map(|name| truncate_text(name)));
+                nodes.push(member.report.id.to_string());
+            }
+        }
+        let names = Vec::from_iter(names);
+        Some(Problem {
+            subject: names.first()?.clone(),
+            cause: "TLS clients reject the connection until a new certificate is issued".to_owned(),
+            remedy: "hafleet certificate list".to_owned(),
+            nodes,
+            ..problem(
+                "certificate-missing",
+                Level::Critical,
+                format!("No valid certificate for {} any more", format_names(&names)),
+            )
+        })
     }
 
     fn expiring_certificate_problem(

@@ -1,11 +1,12 @@
 //! Exports the `hafleet_*` metrics of the agent and the fleet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_api::v1;
 use hafleet_api::v1::haproxy_status::Health;
 use hafleet_api::v1::node_status::Liveness;
 use hafleet_controllers::certificates::rpc::bundles;
+use hafleet_model::spec::AcmeCertificate;
 use hafleet_query::{Level, Problem};
 use hafleet_state::reconcile;
 
@@ -213,7 +214,18 @@ fn write_certificates(
         exposition.sample(&[("use", "agent"), ("name", "")], expiry.seconds);
     }
     let stored_bundles = bundles(&handles.fleet).unwrap_or_default().into_iter();
+    // An ACME certificate that the spec no longer lists is meant to expire, so it is reported only while it is served.
+    let secrets = handles.fleet.secrets.decrypt_newest().unwrap_or_default();
+    let newest = handles.fleet.specs.newest();
+    let entries = newest.iter().flat_map(|newest| &newest.spec.certificates);
+    let listed: BTreeSet<_> = entries.map(AcmeCertificate::name).collect();
     let stored_certificates: Vec<_> = stored_bundles
+        .filter(|(name, _)| {
+            let is_issued = secrets
+                .acme()
+                .is_some_and(|account| account.issued.contains_key(name));
+            !is_issued || listed.contains(name.as_str())
+        })
         .filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)))
         .map(|(name, bundle)| (name, bundle.leaf().clone()))
         .collect();

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use hafleet_acme::StoredCertificate;
+use hafleet_acme::remembered::Remembered;
 use hafleet_api::call::{RpcResult, caller};
 use hafleet_api::{access, v1};
 use hafleet_dataplane::RenderedSpec;
+use hafleet_kit::block_in_place;
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::{AcmeDirectory, Challenge, SpecPermission};
@@ -165,7 +167,13 @@ impl Changes {
     ) -> Vec<String> {
         let secrets = self.fleet.secrets.decrypt_newest().unwrap_or_default();
         let mut descriptions = Vec::new();
-        for entry in &rendered.spec.certificates {
+        let entries = &rendered.spec.certificates;
+        let remembered = block_in_place(|| Remembered::default().updated(&secrets, entries));
+        let now = SystemTime::now().try_into().unwrap_or_default();
+        for entry in entries {
+            if !remembered.adoptable_by(entry, now).is_empty() {
+                continue;
+            }
             let name = CertificateName::new(entry.name()).ok();
             let stored = name.and_then(|name| StoredCertificate::read(&secrets, &name, None));
             let reason = match stored.map(|stored| stored.replacement_reason(entry)) {

@@ -57,8 +57,10 @@ fn format_renewal_result(response: &v1::OrderCertificateResponse, revoke: bool) 
             names.join(", ")
         ),
     };
-    let revoked = match revoke && !response.ordered.is_empty() {
-        true => "\nThe current certificates will be revoked once they are replaced",
+    let revoked = match revoke {
+        true => {
+            "\nThe current certificates will be revoked once they are replaced, and remembered ones once they serve no name"
+        }
         false => "",
     };
     let unrevoked = match response.unrevoked.as_slice() {

@@ -4,7 +4,9 @@
 
 pub mod access_keys;
 pub mod acme;
+mod lost_names;
 mod restore;
 pub mod rpc;
 pub mod served;
+mod usage;
 pub mod writer;

@@ -1,12 +1,13 @@
 //! Merges the secrets of a backup into the fleet's secrets.
 //!
 //! A secret that the fleet already has is never replaced, because the backup's version may have been revoked or
-//! compromised since the backup was made.
+//! compromised since the backup was made. Nor is an ACME certificate restored that a user has revoked or removed.
 
 use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
+use hafleet_identity::Bundle;
 use hafleet_model::Secrets;
-use hafleet_model::secrets::{AcmeAccount, SecretsError};
+use hafleet_model::secrets::{AcmeAccount, Confidential, SecretsError};
 use hafleet_state::{KeyChoice, WriteResult};
 
 use super::writer::CertificateWriter;
@@ -34,7 +35,7 @@ impl CertificateWriter {
 
 fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> {
     for (name, pem) in restored.iter() {
-        if secrets.get(name).is_none() {
+        if secrets.get(name).is_none() && !is_discarded(secrets, pem) {
             secrets.put(name.clone(), pem.clone())?;
         }
     }
@@ -51,6 +52,7 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
         return secrets.put_acme(restored_account.clone()).map(drop);
     };
     merge_registrations(&mut account, restored_account);
+    account.discarded.extend(restored_account.discarded.clone());
     // Restore the issuance record of each restored certificate, so that the certificate is not ordered again.
     for (name, record) in &restored_account.issued {
         let own_record = account.issued.get(name);
@@ -61,6 +63,13 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
         }
     }
     secrets.put_acme(account).map(drop)
+}
+
+fn is_discarded(secrets: &Secrets, pem: &Confidential) -> bool {
+    secrets.acme().is_some_and(|account| {
+        let bundle = Bundle::read([pem.expose()]);
+        bundle.is_ok_and(|bundle| account.discarded.contains_key(&bundle.leaf().sha256))
+    })
 }
 
 /// Restores the account key and its registrations, unless the fleet has already registered its own key with a CA.
@@ -126,6 +135,19 @@ mod tests {
         for (text, expected) in [("a", "new"), ("b", "old")] {
             assert_eq!(secrets.get(&name(text)).unwrap().expose(), expected);
             assert_eq!(account.issued[&name(text)].sha256, expected);
+        }
+    }
+
+    #[test]
+    fn discarded_certificate_is_not_restored() {
+        let bundle = Bundle::placeholder().unwrap();
+        let mut backup = secrets_with(&bundle.leaf().sha256, &["a"], true);
+        backup.put(name("a"), bundle.pem().clone()).unwrap();
+        let mut secrets = backup.clone();
+        hafleet_acme::remembered::discard(&mut secrets, &name("a")).unwrap();
+        for restored in [backup.certificates_only(), backup] {
+            merge(&mut secrets, &restored).unwrap();
+            assert_eq!(secrets.get(&name("a")), None);
         }
     }
 

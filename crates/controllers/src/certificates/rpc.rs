@@ -10,7 +10,8 @@ use hafleet_state::{Fleet, Permits};
 use tonic::{Request, Response, Status};
 
 use super::served::LoadedCertificatesSender;
-use super::writer::{CertificateChange, CertificateUsage, CertificateWriter};
+use super::usage::CertificateUsage;
+use super::writer::{CertificateChange, CertificateWriter};
 
 /// A certificate with its chain and key, or the reason why it cannot be parsed.
 pub type ParsedBundle = Result<Bundle, String>;

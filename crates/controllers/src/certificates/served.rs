@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
 use hafleet_dataplane::{Renderer, RunningState, running_state};
+use hafleet_haproxy::certificates::{InstalledCertificates, SelectedCertificate};
 use hafleet_haproxy::runtime::ServedCertificate;
 use hafleet_identity::Bundle;
 use hafleet_kit::block_in_place;
 use hafleet_model::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
 use hafleet_model::report::{CertificateWarnings, ExpiringCertificate, UncoveredHosts};
-use hafleet_model::spec::Frontend;
+use hafleet_model::spec::{Frontend, LoadedSpec};
 use hafleet_model::{Document, DocumentKind, Secrets, Spec, with_causes};
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use jiff::Timestamp;
@@ -23,7 +24,11 @@ use jiff::tz::TimeZone;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use super::lost_names::NameHistory;
+
 pub const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 60_000);
+/// If a certificate expires within this time, which is the interval of [`SCHEDULE`], the next check runs at its expiry.
+const EXPIRY_HORIZON: Duration = Duration::from_secs(60);
 /// The number of extra checks after the secrets or the configuration change. The first check may come too early,
 /// because HAProxy loads a certificate only shortly after the fleet stores it.
 const FOLLOW_UP_CHECKS: u32 = 3;
@@ -70,7 +75,7 @@ impl LoadedCertificate {
 
     /// Returns whether `listed_name`, an entry in a bind's `certificates`, loads this certificate. The entry can name
     /// the certificate, its directory, or a multi-cert bundle (`site.pem` loads `site.pem.rsa`).
-    fn is_loaded_by(&self, listed_name: &str) -> bool {
+    pub(super) fn is_loaded_by(&self, listed_name: &str) -> bool {
         let suffix = self.name.strip_prefix(listed_name);
         suffix.is_some_and(|suffix| {
             suffix.is_empty()
@@ -165,9 +170,9 @@ fn parse_openssl_time(text: &str) -> Option<Timestamp> {
 fn find_warnings(
     served: &[LoadedCertificate],
     spec: Option<&Spec>,
+    installed: &InstalledCertificates,
     now: Timestamp,
 ) -> CertificateWarnings {
-    let truncate = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
     // A certificate with an unknown expiry passes this filter, because `None < Some`. The `filter_map` below drops it.
     let due_for_warning = served
         .iter()
@@ -177,7 +182,13 @@ fn find_warnings(
         let has_acme_entry = acme_entries
             .iter()
             .any(|entry| entry.name() == certificate.name);
-        let renews_automatically = certificate.is_managed && has_acme_entry;
+        let frontends = spec.iter().flat_map(|spec| &spec.frontends);
+        let mut binds = frontends
+            .flat_map(|frontend| &frontend.binds)
+            .filter_map(|bind| bind.tls.as_ref());
+        let is_stand_in =
+            binds.any(|tls| installed.is_stand_in(&tls.certificates, &certificate.name));
+        let renews_automatically = certificate.is_managed && (has_acme_entry || is_stand_in);
         Some(ExpiringCertificate {
             name: truncate(&certificate.name),
             is_fleet_certificate: certificate.is_managed,
@@ -188,7 +199,7 @@ fn find_warnings(
     let mut expiring: Vec<_> = expiring.collect();
     expiring.sort_by_key(|certificate| certificate.not_after_ms);
     expiring.truncate(MAX_REPORTED);
-    let uncovered = spec.map(|spec| uncovered_frontends(served, spec));
+    let uncovered = spec.map(|spec| uncovered_frontends(served, spec, installed));
     let mut uncovered = uncovered.unwrap_or_default();
     uncovered.truncate(MAX_REPORTED);
     for host in uncovered
@@ -200,19 +211,28 @@ fn find_warnings(
     CertificateWarnings {
         expiring,
         uncovered,
+        lost: Vec::new(),
     }
+}
+
+fn truncate(name: &str) -> String {
+    name.chars().take(MAX_NAME_CHARS).collect()
 }
 
 /// Returns, for each frontend, the hosts in its routes that are *uncovered*: at least one TLS bind of the frontend has
 /// no certificate for the host.
-fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<UncoveredHosts> {
+fn uncovered_frontends(
+    served: &[LoadedCertificate],
+    spec: &Spec,
+    installed: &InstalledCertificates,
+) -> Vec<UncoveredHosts> {
     // With a `template`, the user generates haproxy.cfg. That file might not contain the spec's binds and routes.
     if spec.template.is_some() {
         return Vec::new();
     }
     let mut uncovered = Vec::new();
     for frontend in &spec.frontends {
-        let hosts = uncovered_hosts(served, frontend);
+        let hosts = uncovered_hosts(served, frontend, installed);
         if !hosts.is_empty() {
             uncovered.push(UncoveredHosts {
                 frontend: frontend.name.clone(),
@@ -223,10 +243,16 @@ fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<Uncover
     uncovered
 }
 
-fn uncovered_hosts(served: &[LoadedCertificate], frontend: &Frontend) -> Vec<String> {
+fn uncovered_hosts(
+    served: &[LoadedCertificate],
+    frontend: &Frontend,
+    installed: &InstalledCertificates,
+) -> Vec<String> {
     let mut hosts = Vec::new();
     for tls in frontend.binds.iter().filter_map(|bind| bind.tls.as_ref()) {
-        let Some(certificates) = certificates_if_all_loaded(served, &tls.certificates) else {
+        let Some(certificates) =
+            certificates_if_all_loaded(served, installed.on_bind(&tls.certificates))
+        else {
             // HAProxy has not loaded this bind's certificates yet, or does not report them.
             continue;
         };
@@ -245,16 +271,18 @@ fn uncovered_hosts(served: &[LoadedCertificate], frontend: &Frontend) -> Vec<Str
     hosts
 }
 
-fn certificates_if_all_loaded<'s>(
-    served: &'s [LoadedCertificate],
-    listed_names: &[String],
-) -> Option<Vec<&'s LoadedCertificate>> {
+/// Returns the `selected` certificates, each with the host names that its SNI filter leaves.
+fn certificates_if_all_loaded(
+    served: &[LoadedCertificate],
+    selected: Vec<SelectedCertificate>,
+) -> Option<Vec<LoadedCertificate>> {
     let mut certificates = Vec::new();
-    for name in listed_names {
-        let matching = served.iter().filter(|loaded| loaded.is_loaded_by(name));
-        let matching: Vec<_> = matching.collect();
-        if matching.is_empty() {
-            return None;
+    for SelectedCertificate { name, sni_filter } in selected {
+        let matching = served.iter().filter(|loaded| loaded.is_loaded_by(&name));
+        let mut matching: Vec<_> = matching.cloned().collect();
+        let first = matching.first_mut()?;
+        if !sni_filter.is_empty() {
+            first.hostnames = sni_filter.into_iter().collect();
         }
         certificates.extend(matching);
     }
@@ -273,6 +301,7 @@ pub struct CertificateMonitor {
     /// The earliest time at which a change may trigger the next check.
     throttled_until: Instant,
     certificates: LoadedCertificatesSender,
+    names: NameHistory,
 }
 
 impl CertificateMonitor {
@@ -287,19 +316,41 @@ impl CertificateMonitor {
             follow_ups_left: FOLLOW_UP_CHECKS,
             throttled_until: Instant::now(),
             certificates,
+            names: NameHistory::default(),
         }
     }
 
     /// Returns the warnings for the `served` certificates. Expiry warnings are always included. The spec's hosts and
-    /// ACME orders are taken into account only if HAProxy runs the newest spec.
-    fn warnings(&self, served: &[LoadedCertificate]) -> CertificateWarnings {
-        let (running_revision, ..) = self.running_state;
-        let newest = self.renderer.fleet.specs.document();
-        let running = newest.filter(|newest| Some(newest.revision()) == running_revision);
-        let running_spec =
-            running.and_then(|running| self.renderer.fleet.specs.read(&running).ok());
-        let spec = running_spec.as_ref().map(|running| &running.spec);
-        find_warnings(served, spec, Timestamp::now())
+    /// ACME orders are taken into account only if HAProxy runs the newest spec or a rollout's candidate.
+    fn warnings(&mut self, served: &[LoadedCertificate]) -> CertificateWarnings {
+        let now = Timestamp::now();
+        let Some(running) = self.running_spec() else {
+            return find_warnings(served, None, &InstalledCertificates::default(), now);
+        };
+        let installed = self.renderer.inspector.certificates_for(&running.spec);
+        let lost = self
+            .names
+            .update(&running.spec, &installed, served, now.into());
+        CertificateWarnings {
+            lost: lost
+                .iter()
+                .take(MAX_REPORTED)
+                .map(|name| truncate(name))
+                .collect(),
+            ..find_warnings(served, Some(&running.spec), &installed, now)
+        }
+    }
+
+    fn running_spec(&self) -> Option<Arc<LoadedSpec>> {
+        let (running_revision, .., canary) = self.running_state;
+        let fleet = &self.renderer.fleet;
+        if canary.is_some_and(|canary| canary.is_running) {
+            let (_, candidate) = fleet.rollout()?;
+            return fleet.specs.read_text(&candidate).ok();
+        }
+        let newest = fleet.specs.document();
+        let running = newest.filter(|newest| Some(newest.revision()) == running_revision)?;
+        fleet.specs.read(&running).ok()
     }
 }
 
@@ -320,7 +371,7 @@ impl Reconcile for CertificateMonitor {
         self.running_state = running_state(&self.view.borrow_and_update());
         match query_certificates(&self.renderer).await {
             Ok(served) => {
-                let warnings = self.warnings(&served);
+                let warnings = block_in_place(|| self.warnings(&served));
                 self.cluster
                     .update_report(|report| report.certificate_warnings = warnings);
                 self.certificates.send_replace(served.into());
@@ -336,7 +387,20 @@ impl Reconcile for CertificateMonitor {
                 "HAProxy may be about to load new certificates",
             );
         }
-        Outcome::Done
+        let (loaded, now) = (self.certificates.borrow().clone(), Timestamp::now());
+        let remaining = loaded
+            .iter()
+            .filter_map(|loaded| Duration::try_from(loaded.not_after?.duration_since(now)).ok());
+        match remaining
+            .min()
+            .filter(|remaining| *remaining < EXPIRY_HORIZON)
+        {
+            Some(remaining) => Outcome::defer(
+                remaining + MIN_CHECK_INTERVAL,
+                "a certificate is about to expire",
+            ),
+            None => Outcome::Done,
+        }
     }
 }
 
@@ -375,9 +439,14 @@ mod tests {
     fn expiry_within_three_weeks_is_reported() {
         let served = [certificate("a.pem", &[]), certificate("b.pem", &[])];
         let expiring = |now| {
-            find_warnings(&served, None, at(now).unwrap())
-                .expiring
-                .len()
+            find_warnings(
+                &served,
+                None,
+                &InstalledCertificates::default(),
+                at(now).unwrap(),
+            )
+            .expiring
+            .len()
         };
         assert_eq!(expiring("Dec  9 00:00:00 2027 GMT"), 0);
         assert_eq!(expiring("Dec 11 00:00:00 2027 GMT"), 2);
@@ -402,7 +471,8 @@ backends: [{name: site, servers: [{name: s1, address: 192.0.2.1, port: 80}]}]
 ";
         let spec = load(spec).unwrap().spec;
         let uncovered = |served: &[LoadedCertificate]| {
-            let frontends = uncovered_frontends(served, &spec).into_iter();
+            let frontends =
+                uncovered_frontends(served, &spec, &InstalledCertificates::default()).into_iter();
             frontends
                 .flat_map(|frontend| frontend.hosts)
                 .collect::<Vec<_>>()

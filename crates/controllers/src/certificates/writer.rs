@@ -4,21 +4,23 @@
 use std::future::ready;
 use std::sync::Arc;
 
-use hafleet_acme::new_account;
+use hafleet_acme::{new_account, remembered};
 use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
-use hafleet_dataplane::{RenderedSpec, Renderer};
-use hafleet_haproxy::{CheckError, InstalledCertificate, ToolError};
+use hafleet_dataplane::Renderer;
+use hafleet_haproxy::{CheckError, ToolError};
 use hafleet_identity::{Bundle, Credentials, IntermediateCa};
 use hafleet_model::report::Capability;
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential, IntermediateCaKey};
-use hafleet_model::spec::{Diagnostic, Frontend};
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, Secrets, with_causes};
 use hafleet_state::Content as _;
 use hafleet_state::{
     Author, Draft, Fleet, KeyChoice, SealedBody, SealedSecrets, UpdateError, WriteResult,
 };
 use jiff::Timestamp;
+
+use super::usage::CertificateUsage;
 
 /// The length limit of a generated revision comment, enough for about 100 node names.
 const MAX_COMMENT_CHARS: usize = 1_000;
@@ -241,7 +243,7 @@ impl CertificateWriter {
     ) -> Result<bool, Failure> {
         Ok(match (change, bundle_to_put) {
             (CertificateChange::Remove { force }, _) => {
-                if !secrets.remove(name) {
+                if !discard(secrets, name)? {
                     return Err(Failure::UnknownCertificate(name.clone()));
                 }
                 let users = match force {
@@ -265,6 +267,9 @@ impl CertificateWriter {
                 ));
             }
             (CertificateChange::Put { .. }, Some(bundle)) => {
+                if secrets.get(name) != Some(bundle.pem()) {
+                    discard(secrets, name)?;
+                }
                 let result = secrets.put(name.clone(), bundle.pem().clone());
                 result.map_err(|error| Failure::invalid("pem", error.to_string()))?
             }
@@ -317,50 +322,8 @@ impl CertificateWriter {
     }
 }
 
-/// Finds the frontends that use a certificate. It searches this node's rendered configurations for the current spec
-/// and for a rollout's candidate. These configurations include discovered services.
-pub(crate) struct CertificateUsage(Vec<RenderedSpec>);
-
-impl CertificateUsage {
-    pub(crate) fn new(renderer: &Renderer) -> Self {
-        Self(renderer.all_current().collect())
-    }
-
-    /// Returns the certificate's *users*: the names of the frontends whose binds list it. If only a template or a `raw`
-    /// field refers to the certificate, returns the placeholder "template" or "raw text" instead.
-    pub(crate) fn users_of(&self, name: &CertificateName) -> Vec<String> {
-        let mut users = Vec::new();
-        for user in self.0.iter().flat_map(|rendered| users_in(rendered, name)) {
-            if !users.contains(&user) {
-                users.push(user);
-            }
-        }
-        users
-    }
-}
-
-/// Like [`CertificateUsage::users_of`], for one rendered spec.
-fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
-    let lists_certificate = |frontend: &&Frontend| {
-        let tls = frontend.binds.iter().filter_map(|bind| bind.tls.as_ref());
-        tls.flat_map(|tls| &tls.certificates)
-            .any(|certificate| certificate == name.as_str())
-    };
-    // Ignore the spec's frontends if there is a `template`. It generates all of `haproxy.cfg`, and might omit them.
-    let is_template = current.spec.template.is_some();
-    let mut users = Vec::new();
-    if !is_template {
-        let frontends = current.spec.frontends.iter().filter(lists_certificate);
-        users.extend(frontends.map(|frontend| frontend.name.clone()));
-    }
-    let mut installed = current.rendered().certificates().iter();
-    if users.is_empty()
-        && installed.any(|installed: &InstalledCertificate| installed.name() == name)
-    {
-        let text = if is_template { "template" } else { "raw text" };
-        users.push(text.to_owned());
-    }
-    users
+fn discard(secrets: &mut Secrets, name: &CertificateName) -> Result<bool, Failure> {
+    remembered::discard(secrets, name).map_err(|error| Failure::Internal(error.to_string()))
 }
 
 fn default_comment(name: &CertificateName, change: &CertificateChange) -> String {

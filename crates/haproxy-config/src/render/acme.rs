@@ -33,16 +33,15 @@ pub(super) fn thumbprint_map(spec: &Spec, certificates: &InstalledCertificates) 
     let entries = spec.certificates.iter();
     let entries = entries.filter(|entry| entry.challenge() == Challenge::Http);
     let names = entries.flat_map(|entry| &entry.names);
-    let entries: BTreeMap<_, _> =
-        certificates
-            .thumbprint()
-            .map_or_else(BTreeMap::new, |thumbprint| {
-                let exact = names.filter_map(|name| match normalize_host(name) {
-                    HostPattern::Exact(name) => Some((name, thumbprint.to_owned())),
-                    HostPattern::Suffix(_) => None,
-                });
-                exact.collect()
-            });
+    let responder = certificates.responder();
+    let entries: BTreeMap<_, _> = responder.map_or_else(BTreeMap::new, |responder| {
+        let names = names.chain(&responder.candidate_names);
+        let exact = names.filter_map(|name| match normalize_host(name) {
+            HostPattern::Exact(name) => Some((name, responder.thumbprint.clone())),
+            HostPattern::Suffix(_) => None,
+        });
+        exact.collect()
+    });
     RenderedMap {
         name: MAP_NAME.to_owned(),
         entries: entries.into_iter().collect(),

@@ -11,6 +11,7 @@ use hafleet_model::spec::ErrorPages;
 
 use super::lines::Lines;
 use super::routes::RenderedMap;
+use crate::certificates::SelectedCertificate;
 
 /// The maximum number of certificates on a `bind` line. A bind with more certificates uses a crt-list.
 pub(super) const MAX_INLINE_CERTIFICATES: usize = 16;
@@ -73,14 +74,29 @@ impl AuxFile {
     }
 
     /// Creates the crt-list for the bind `name`. The first certificate is the default for clients without SNI
-    /// (Configuration Manual, section 5.1, `crt-list`). If a path has a character that crt-lists forbid, returns that
-    /// path as the error.
-    pub(super) fn crt_list(name: &str, files: &[String]) -> Result<Self, String> {
+    /// (Configuration Manual, section 5.1, `crt-list`). `files` has the path of each `selected` certificate. If a path has
+    /// a character that crt-lists forbid, returns that path as the error.
+    pub(super) fn crt_list(
+        name: &str,
+        files: &[String],
+        selected: &[SelectedCertificate],
+    ) -> Result<Self, String> {
         let is_special = |c: char| c.is_whitespace() || c.is_control() || "[]#\\".contains(c);
         if let Some(file) = files.iter().find(|file| file.contains(is_special)) {
             return Err(file.clone());
         }
-        let text: String = files.iter().map(|file| format!("{file}\n")).collect();
+        let mut text = String::new();
+        for (file, selected) in files.iter().zip(selected) {
+            text.push_str(file);
+            // SNI filters are names from the spec's `certificates`, which validation limits to DNS names and addresses.
+            text.extend(
+                selected
+                    .sni_filter
+                    .iter()
+                    .flat_map(|name| [" ", name.as_str()]),
+            );
+            text.push('\n');
+        }
         Ok(Self::new(name, CRT_LIST_SUFFIX, text))
     }
 }

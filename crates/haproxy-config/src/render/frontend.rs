@@ -234,7 +234,8 @@ impl BindCertificates {
     }
 }
 
-/// Uses a crt-list if the certificates can change at runtime or do not fit on the `bind` line, and `crt` otherwise.
+/// Uses a crt-list if the certificates can change at runtime, have SNI filters or do not fit on the `bind` line, and
+/// `crt` otherwise.
 fn bind_certificates(
     lines: &mut Lines,
     path: &str,
@@ -244,24 +245,29 @@ fn bind_certificates(
     context: FrontendContext<'_>,
 ) -> BindCertificates {
     let dir = &context.node.certificate_dir;
-    let files = tls.certificates.iter();
-    let files: Vec<_> = files
-        .map(|file| context.certificates.resolve(file, dir))
+    let selected = context.certificates.on_bind(&tls.certificates);
+    let files: Vec<_> = selected
+        .iter()
+        .map(|selected| context.certificates.resolve(&selected.name, dir))
         .collect();
+    let has_filters = selected
+        .iter()
+        .any(|selected| !selected.sni_filter.is_empty());
     let can_change_at_runtime = context.supports_dynamic_certificates
+        && !has_filters
         && files.iter().all(|file| context.certificates.has_file(file));
     let fits_on_line = files.len() <= MAX_INLINE_CERTIFICATES;
-    if fits_on_line && !can_change_at_runtime {
+    if fits_on_line && !can_change_at_runtime && !has_filters {
         return BindCertificates::Inline(files);
     }
     let name = format!("{frontend_name}.{bind_index}");
-    match AuxFile::crt_list(&name, &files) {
+    match AuxFile::crt_list(&name, &files, &selected) {
         Ok(file) => BindCertificates::CrtList(
             file,
             can_change_at_runtime.then_some(CertificateList { name, files }),
         ),
         // A certificate's file path has characters that a crt-list cannot hold. Use `crt` arguments instead, although
-        // changing the certificates then needs a reload.
+        // changing the certificates then needs a reload, and SNI filters do not apply.
         Err(_) if fits_on_line => BindCertificates::Inline(files),
         Err(invalid_path) => {
             let message = format!(

@@ -15,6 +15,7 @@ fn certificate(name: &str, pem: &str) -> FleetCertificate {
         name: CertificateName::new(name).unwrap(),
         pem: Confidential::new(pem),
         sha1: "00".into(),
+        coverage: None,
     }
 }
 

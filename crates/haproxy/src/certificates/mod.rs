@@ -23,8 +23,10 @@ use parking_lot::{Mutex, RwLock};
 use crate::files::{self, FileError, FileFingerprint};
 use crate::render::RenderedConfig;
 
-pub(crate) use hafleet_haproxy_config::certificates::InstalledCertificates;
-pub use hafleet_haproxy_config::certificates::{FleetCertificate, InstalledCertificate};
+pub use hafleet_haproxy_config::certificates::{
+    ChallengeResponder, Coverage, FleetCertificate, InstalledCertificate, InstalledCertificates,
+    SelectedCertificate,
+};
 
 /// How long a placeholder file is kept after its last use. HAProxy may still be validating a configuration that refers
 /// to the file.
@@ -169,15 +171,14 @@ impl Certificates {
         Ok(true)
     }
 
-    /// Sets the ACME account key thumbprint with which HAProxy responds to HTTP-01 challenges. It takes effect with the
-    /// next configuration.
-    pub fn set_acme_thumbprint(&self, thumbprint: Option<&str>) {
+    /// Sets the data with which HAProxy responds to HTTP-01 challenges. It takes effect with the next configuration.
+    pub fn set_responder(&self, responder: Option<&ChallengeResponder>) {
         // The lock keeps a concurrent `store` from overwriting this change.
         let _guard = self.shared.file_state.lock();
         let installed = self.installed();
-        if installed.thumbprint() != thumbprint {
+        if installed.responder() != responder {
             let installed =
-                InstalledCertificates::clone(&installed).with_acme_thumbprint(thumbprint);
+                InstalledCertificates::clone(&installed).with_responder(responder.cloned());
             *self.shared.installed.write() = Arc::new(installed);
         }
     }
@@ -213,6 +214,7 @@ impl Certificates {
                 name,
                 pem: pem.clone(),
                 sha1: sha1.clone(),
+                coverage: None,
             })
             .collect();
         if placeholders.is_empty() {

@@ -391,6 +391,7 @@ fn rendered_with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
         name: CertificateName::new("www").unwrap(),
         pem: Confidential::new(pem),
         sha1: sha1.into(),
+        coverage: None,
     };
     let installed = InstalledCertificates::empty_in(std::path::Path::new("/data"))
         .replaced_with(vec![certificate]);

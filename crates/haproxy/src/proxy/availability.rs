@@ -122,7 +122,7 @@ impl Inspector {
         })
     }
 
-    /// Describes what the active process omits: binds, each with the reason, and servers with unresolvable names.
+    /// Describes the binds that the active process omits, each with the reason.
     pub fn omitted(&self) -> Vec<String> {
         self.live_process()
             .map_or_else(Vec::new, |current| current.omitted)
@@ -149,7 +149,9 @@ fn missing_file(path: &Path, maps_dir: Option<&Path>) -> Option<PathBuf> {
         && CertificateList::is_crt_list(relative_path)
     {
         let crt_list = fs::read_to_string(maps_dir.join(relative_path)).ok()?;
-        let mut certificates = crt_list.lines().map(Path::new);
+        // SNI filters may follow a path.
+        let paths = crt_list.lines().filter_map(|line| line.split(' ').next());
+        let mut certificates = paths.map(Path::new);
         return certificates
             .find(|certificate| is_missing(certificate))
             .map(Path::to_owned);

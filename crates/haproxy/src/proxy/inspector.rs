@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::net::{Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use hafleet_model::report::{ApplyMethod, NodeContext};
 use hafleet_model::secrets::Confidential;
@@ -205,10 +205,16 @@ impl Inspector {
         Ok(rendered)
     }
 
-    fn render_cached(&self, mut spec: Spec) -> Result<RenderedConfig, RenderError> {
+    /// Returns the fleet's certificates with the placeholders and stand-ins that `spec` needs now.
+    pub fn certificates_for(&self, spec: &Spec) -> Arc<InstalledCertificates> {
         let certificates = &self.shared.certificates;
         let installed =
             certificates.ensure_placeholders(&spec.certificates, &self.node().certificate_dir);
+        installed.selected_for(spec, SystemTime::now())
+    }
+
+    fn render_cached(&self, mut spec: Spec) -> Result<RenderedConfig, RenderError> {
+        let installed = self.certificates_for(&spec);
         if let Some(binary) = &self.shared.binary {
             drop_unsupported_settings(&mut spec, binary.version);
         }

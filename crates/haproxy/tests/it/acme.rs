@@ -1,5 +1,6 @@
 //! ACME HTTP-01 challenges, to which HAProxy responds without the agent.
 
+use hafleet_haproxy::certificates::ChallengeResponder;
 use hafleet_haproxy::render::ACME_CHALLENGE_RULES;
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::spec::load;
@@ -46,7 +47,7 @@ fn challenge_response_precedes_other_rules_and_needs_no_reload() {
         proxy
             .inspector()
             .certificates()
-            .set_acme_thumbprint(Some("THUMB-1"));
+            .set_responder(Some(&responder("THUMB-1")));
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         let key_authorization = (200, "to_k-en.THUMB-1".to_owned());
@@ -69,7 +70,7 @@ fn templates_and_haproxy_cfg_can_respond_to_challenges() {
         proxy
             .inspector()
             .certificates()
-            .set_acme_thumbprint(Some("THUMB-2"));
+            .set_responder(Some(&responder("THUMB-2")));
         let config = |rules: &str| {
             format!(
                 "defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n\
@@ -117,4 +118,11 @@ fn missing_port_80_listener_produces_warning() {
         assert!(has_warning(&text).await);
         assert!(!has_warning(&text.replace("port: 8080", "port: 80")).await);
     });
+}
+
+pub(crate) fn responder(thumbprint: &str) -> ChallengeResponder {
+    ChallengeResponder {
+        thumbprint: thumbprint.to_owned(),
+        candidate_names: [].into(),
+    }
 }

@@ -38,6 +38,7 @@ fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
         name: CertificateName::new(name).unwrap(),
         pem: Confidential::new(format!("{}{}", generated.pem(), key.serialize_pem())),
         sha1: sha1.replace(':', ""),
+        coverage: None,
     }
 }
 

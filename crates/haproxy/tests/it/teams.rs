@@ -232,7 +232,9 @@ fn accepted_part_changes_no_response_outside_its_grant() {
         }
         // Set an ACME account thumbprint, so that HAProxy itself responds to the challenge path in `PATHS`.
         let inspector = proxy.inspector();
-        inspector.certificates().set_acme_thumbprint(Some("THUMB"));
+        inspector
+            .certificates()
+            .set_responder(Some(&crate::acme::responder("THUMB")));
         // Record the baseline without any part of the team `shop`.
         apply(&mut proxy, &fixture.merge(None).unwrap(), 1).await;
         let expected = foreign_responses().await;

@@ -1,7 +1,10 @@
 //! Parsing of the certificates in a *bundle*: a certificate with its chain and private key.
 
+use std::collections::BTreeSet;
+
 use aws_lc_rs::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use data_encoding::HEXLOWER;
+use hafleet_model::spec::{CertificateKey, canonical_name};
 use jiff::Timestamp;
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
@@ -34,6 +37,21 @@ pub struct BundleCertificate {
     pub key: String,
     pub is_ca: bool,
     pub is_self_issued: bool,
+}
+
+impl BundleCertificate {
+    /// Returns [`Self::names`] in the form in which they are compared with the names in a spec.
+    pub fn canonical_names(&self) -> BTreeSet<String> {
+        self.names.iter().map(|name| canonical_name(name)).collect()
+    }
+
+    /// Returns the type of the key. Every key other than RSA counts as ECDSA.
+    pub fn key_type(&self) -> CertificateKey {
+        match self.key.starts_with("RSA") {
+            true => CertificateKey::Rsa,
+            false => CertificateKey::Ecdsa,
+        }
+    }
 }
 
 /// The fields that link a certificate to its issuer. `subject`, `issuer` and `public_key` are DER-encoded.

@@ -1,6 +1,6 @@
 //! The fleet's ACME state (RFC 8555): its account key, its CA registrations, and the issued certificates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -17,10 +17,16 @@ pub struct AcmeAccount {
     pub thumbprint: String,
     /// The registrations, by the CA's directory URL.
     pub registrations: BTreeMap<String, AcmeRegistration>,
-    /// The certificates obtained through ACME, by name. The fleet renews these.
+    /// The certificates obtained through ACME, by name. The fleet renews those that the spec lists, and remembers the
+    /// others until they expire.
     pub issued: BTreeMap<CertificateName, IssuanceRecord>,
     /// Replaced certificates that await revocation, by hexadecimal SHA-256 fingerprint.
     pub to_revoke: BTreeMap<String, PendingRevocation>,
+    /// The certificates that a user has revoked or removed, which must never be served again. Maps each fingerprint to
+    /// the certificate's expiry time, in Unix seconds.
+    pub discarded: BTreeMap<String, i64>,
+    /// The names that the candidate of a rollout orders through HTTP-01. All nodes respond to their challenges.
+    pub candidate_names: BTreeSet<String>,
     pub progress: AcmeProgress,
 }
 
@@ -101,6 +107,10 @@ struct StoredAccount<T> {
     issued: BTreeMap<String, IssuanceRecord>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     to_revoke: BTreeMap<String, PendingRevocation>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    discarded: BTreeMap<String, i64>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    candidate_names: BTreeSet<String>,
     #[serde(default)]
     progress: AcmeProgress,
 }
@@ -156,6 +166,8 @@ impl AcmeAccount {
             registrations: registrations.collect(),
             issued: issued.collect::<Option<_>>()?,
             to_revoke: acme.to_revoke,
+            discarded: acme.discarded,
+            candidate_names: acme.candidate_names,
             progress: acme.progress,
         })
     }
@@ -186,6 +198,8 @@ impl AcmeAccount {
                     .map(|(name, issued)| (name.to_string(), issued.clone()))
                     .collect(),
                 to_revoke: self.to_revoke.clone(),
+                discarded: self.discarded.clone(),
+                candidate_names: self.candidate_names.clone(),
                 progress: self.progress.clone(),
             },
         };

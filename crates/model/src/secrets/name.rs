@@ -3,8 +3,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-const MAX_LEN: usize = 128;
-
 const MAX_CHARS_IN_ERROR: usize = 80;
 
 /// The extensions of extra files that HAProxy loads next to a certificate. For example, HAProxy would mistake a
@@ -13,8 +11,8 @@ const RESERVED_EXTENSIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{found:?} is not a valid certificate name: use 1 to {MAX_LEN} characters from A-Z, a-z, 0-9, \
-     '-', '_', '.', '@' and '+', without a leading '.' or an extension that HAProxy reserves ({})", RESERVED_EXTENSIONS.join(", ")
+    "{found:?} is not a valid certificate name: use 1 to {} characters from A-Z, a-z, 0-9, \
+     '-', '_', '.', '@' and '+', without a leading '.' or an extension that HAProxy reserves ({})", CertificateName::MAX_LEN, RESERVED_EXTENSIONS.join(", ")
 )]
 pub struct CertificateNameError {
     found: String,
@@ -26,6 +24,8 @@ pub struct CertificateNameError {
 pub struct CertificateName(String);
 
 impl CertificateName {
+    pub const MAX_LEN: usize = 128;
+
     /// # Errors
     /// Fails if `text` is empty, is too long, or has an invalid character or a reserved extension.
     pub fn new(text: impl Into<String>) -> Result<Self, CertificateNameError> {
@@ -33,7 +33,7 @@ impl CertificateName {
         let is_reserved = RESERVED_EXTENSIONS
             .iter()
             .any(|extension| text.ends_with(extension));
-        let is_valid = (1..=MAX_LEN).contains(&text.len())
+        let is_valid = (1..=Self::MAX_LEN).contains(&text.len())
             && !text.starts_with('.')
             && !is_reserved
             && text

@@ -134,6 +134,8 @@ fn acme_account_round_trips_and_hides_keys() {
         registrations: [(issued.directory.clone(), registration)].into(),
         issued: [(name("www.pem"), issued)].into(),
         to_revoke: [("01".repeat(32), replaced)].into(),
+        discarded: [("01".repeat(32), 1_800_000_000)].into(),
+        candidate_names: ["new.example".to_owned()].into(),
     };
     assert_eq!(secrets.put_acme(account.clone()), Ok(true));
     assert_eq!(secrets.put_acme(account.clone()), Ok(false));

@@ -65,6 +65,18 @@ impl AcmeCertificate {
         }
     }
 
+    /// Returns whether the ACME certificate stored as `name` may serve this entry's names until the entry has its own.
+    /// A team's certificate never serves for another team, or for the admins.
+    pub fn accepts_stand_in(&self, name: &str) -> bool {
+        certificate_team(name).is_none_or(|team| certificate_team(self.name()) == Some(team))
+    }
+
+    /// Returns whether the entry lists the CA with the URL `directory`.
+    pub fn has_issuer(&self, directory: &str) -> bool {
+        let mut issuers = self.issuers.iter();
+        issuers.any(|issuer| issuer.directory() == directory)
+    }
+
     /// Returns whether one of the CAs is Let's Encrypt, by name or by directory URL.
     pub(super) fn uses_lets_encrypt(&self) -> bool {
         let mut issuers = self.issuers.iter();
@@ -96,6 +108,26 @@ pub fn canonical_name(name: &str) -> String {
         Ok(address) => address.to_string(),
         Err(_) => name.trim_end_matches('.').to_ascii_lowercase(),
     }
+}
+
+/// Returns the names under which a certificate can cover `name`: the name itself, and the wildcard for its parent
+/// domain. `name` must be in canonical form.
+pub fn covering_names(name: &str) -> impl Iterator<Item = String> {
+    let wildcard = name
+        .split_once('.')
+        .map(|(_, parent)| format!("*.{parent}"));
+    std::iter::once(name.to_owned()).chain(wildcard)
+}
+
+/// Returns whether a certificate for `names` is valid for `name`. All names must be in canonical form.
+pub fn covers_name(names: &BTreeSet<String>, name: &str) -> bool {
+    names.contains(name) || covering_names(name).any(|covering| names.contains(&covering))
+}
+
+/// Returns the team that owns the certificate `name`, or `None` for an admin's certificate. The certificates of a team
+/// are named `TEAM@HOST`.
+pub fn certificate_team(name: &str) -> Option<&str> {
+    name.split_once('@').map(|(team, _)| team)
 }
 
 /// Returns whether `name` equals `apex` or is a subdomain of it. Both must be in canonical form.

@@ -59,7 +59,8 @@ pub use backend::{
 pub use backup::BackupSettings;
 pub use certificate::{
     AcmeCertificate, AcmeDirectory, CertificateKey, CertificateRequest, Challenge, KnownIssuer,
-    OtherIssuer, WritableZone, canonical_name, is_in_zone,
+    OtherIssuer, WritableZone, canonical_name, certificate_team, covering_names, covers_name,
+    is_in_zone,
 };
 pub use diagnostic::{Diagnostic, Diagnostics};
 pub use examples::{EXAMPLES, Example};

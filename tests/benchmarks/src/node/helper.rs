@@ -240,6 +240,7 @@ fn generate_certificate(number: u32) -> Result<FleetCertificate> {
         name: CertificateName::new(format!("c{number}.pem"))?,
         sha1: bundle.leaf().sha1.clone(),
         pem: bundle.pem().clone(),
+        coverage: None,
     })
 }
 

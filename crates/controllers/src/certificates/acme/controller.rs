@@ -3,10 +3,12 @@
 //! Each iteration of the loop is a *round*. A round asks the ACME scheduler what is due, starts background tasks such
 //! as certificate orders, and stores the results of finished tasks in the secrets.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hafleet_acme::with_candidate;
 use hafleet_cluster::{Cluster, View};
 use hafleet_dns::ZoneLookup;
 use hafleet_dns::challenge::ChallengeOwner;
@@ -14,7 +16,8 @@ use hafleet_identity::Credentials;
 use hafleet_kit::block_in_place;
 use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
-use hafleet_model::{Document, DocumentKind, RevisionId, Secrets, Spec, Term, with_causes};
+use hafleet_model::spec::Challenge;
+use hafleet_model::{Digest, Document, DocumentKind, Secrets, Spec, Term, with_causes};
 use hafleet_state::{LeaderTask, Outcome, Schedule, watch_for};
 use jiff::Timestamp;
 use tokio::sync::watch;
@@ -22,7 +25,7 @@ use tokio::time::Instant;
 
 use super::requests::{AcmeHandle, RenewError, RenewRequest};
 use super::status::Statuses;
-use super::term_state::TermState;
+use super::term_state::{SpecId, TermState};
 use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
 use crate::conditions::ConditionReporter;
@@ -55,7 +58,7 @@ pub struct AcmeController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    /// Watched because the overrides record whether the fleet is on hold after a restore.
+    /// Watched because the overrides record a rollout's candidate, and whether the fleet is on hold after a restore.
     overrides: watch::Receiver<Option<Arc<Document>>>,
     had_quorum: bool,
     /// The last term in which a quorum confirmed this node as the leader.
@@ -102,7 +105,8 @@ impl AcmeController {
         &mut self,
         state: &mut TermState,
         spec: &Spec,
-        spec_id: RevisionId,
+        spec_id: SpecId,
+        candidate_names: &BTreeSet<String>,
     ) -> Result<Outcome, String> {
         let mut secrets = self.sync_scheduler(state, spec, spec_id)?;
         state.collect_results(Timestamp::now());
@@ -117,12 +121,14 @@ impl AcmeController {
         }
 
         let now = Timestamp::now();
+        // Tidy before any order starts, because an entry that adopts a remembered certificate needs no order.
+        let mut store_result = self.tidy(state, spec, &secrets, candidate_names, now).await;
+        secrets = self.sync_scheduler(state, spec, spec_id)?;
         if let Some(account) = secrets.acme() {
             state.start_tasks(spec, account, now);
         }
-        let mut store_result = Ok(());
         if state.scheduler.is_write_due(now) || state.maintenance.is_write_due() {
-            store_result = self.store_results(state, now).await;
+            store_result = store_result.and(self.store_results(state, now).await);
             secrets = self.sync_scheduler(state, spec, spec_id)?;
         }
 
@@ -147,7 +153,7 @@ impl AcmeController {
         &self,
         state: &mut TermState,
         spec: &Spec,
-        spec_id: RevisionId,
+        spec_id: SpecId,
     ) -> Result<Arc<Secrets>, String> {
         let store = &self.writer.fleet.secrets;
         let document = store.document();
@@ -157,38 +163,48 @@ impl AcmeController {
         };
         let revisions = Some((spec_id, document.map(|document| document.revision_id())));
         if state.synced != revisions {
-            block_in_place(|| state.scheduler.sync(spec, &secrets, Timestamp::now()));
-            state.synced = revisions;
+            block_in_place(|| {
+                state.scheduler.sync(spec, &secrets, Timestamp::now());
+                state.remembered = state.remembered.updated(&secrets, &spec.certificates);
+            });
+            (state.synced, state.tidied_at) = (revisions, None);
         }
         Ok(secrets)
     }
 
     /// Handles a user's request for an immediate renewal.
     async fn handle_request(&self, state: &mut TermState, spec: &Spec, request: RenewRequest) {
-        let RenewRequest {
-            names,
-            revoke,
-            author,
-            reply,
-        } = request;
-        let is_in_spec =
-            |name: &&String| spec.certificates.iter().any(|entry| entry.name() == **name);
-        let result = match names.iter().find(|name| !is_in_spec(name)) {
-            Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
+        let entries = spec.certificates.iter();
+        let entries: Vec<_> = entries
+            .filter(|entry| {
+                request
+                    .name
+                    .as_ref()
+                    .is_none_or(|name| name == entry.name())
+            })
+            .collect();
+        let result = match &request.name {
+            Some(name) if entries.is_empty() => Err(RenewError::UnknownCertificate(name.clone())),
             // Store the request in the secrets before `expedite` starts the order. If the request were stored later,
             // the scheduler could see it as a second request, and place a second order.
-            None => self.store_renewal_request(&names, revoke, author).await,
+            _ => {
+                let stored =
+                    self.store_renewal_request(&state.remembered, spec, &entries, &request);
+                stored.await.map_err(RenewError::Store)
+            }
         };
         if result.is_ok() {
-            for name in names
+            for name in entries
                 .iter()
-                .filter_map(|name| CertificateName::new(name).ok())
+                .filter_map(|entry| CertificateName::new(entry.name()).ok())
             {
-                state.scheduler.expedite(&name, revoke, Timestamp::now());
+                state
+                    .scheduler
+                    .expedite(&name, request.revoke, Timestamp::now());
             }
         }
         // The caller may have stopped waiting.
-        drop(reply.send(result));
+        drop(request.reply.send(result));
     }
 }
 
@@ -252,10 +268,33 @@ impl LeaderTask for AcmeController {
             Ok(loaded) => loaded,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
+        let candidate_text = self.writer.fleet.rollout().map(|(_, text)| text);
+        let spec_id = (
+            document.revision_id(),
+            candidate_text
+                .as_ref()
+                .map(|text| Digest::of(text.as_bytes())),
+        );
+        let candidate =
+            candidate_text.and_then(|text| self.writer.fleet.specs.read_text(&text).ok());
+        let spec = match candidate {
+            Some(candidate) => Cow::Owned(block_in_place(|| {
+                with_candidate(&loaded.spec, &candidate.spec)
+            })),
+            None => Cow::Borrowed(&loaded.spec),
+        };
+        let candidate_entries = spec
+            .certificates
+            .iter()
+            .skip(loaded.spec.certificates.len());
+        let candidate_names = candidate_entries
+            .filter(|entry| entry.challenge() == Challenge::Http)
+            .flat_map(|entry| entry.names.iter().cloned())
+            .collect();
         let state_of_term = self.term_state.take().filter(|state| state.term == term);
         // A new `TermState` deletes the challenge records of earlier leaders. A quorum must therefore confirm the term
         // first (invariant I21).
-        let needs_confirmation = !loaded.spec.certificates.is_empty();
+        let needs_confirmation = !spec.certificates.is_empty();
         if needs_confirmation && self.confirmed_term != Some(term) {
             if !self.cluster.confirm_term(term).await {
                 return Outcome::defer(CONFIRM_RETRY, "a quorum has not confirmed the term yet");
@@ -264,10 +303,10 @@ impl LeaderTask for AcmeController {
         }
         let mut state = state_of_term.unwrap_or_else(|| {
             let zones = ChallengeZones::new(Arc::clone(&self.zones), self.owner.clone());
-            TermState::new(term, &loaded.spec, zones, self.writer.clone())
+            TermState::new(term, &spec, zones, self.writer.clone())
         });
         let outcome = self
-            .run_round(&mut state, &loaded.spec, document.revision_id())
+            .run_round(&mut state, &spec, spec_id, &candidate_names)
             .await;
         self.term_state = Some(state);
         outcome.unwrap_or_else(Outcome::Failed)

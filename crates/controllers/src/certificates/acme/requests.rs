@@ -12,11 +12,21 @@ pub type AcmeHandle = Arc<TaskHandle<RenewRequest, v1::ListCertificateOrdersResp
 
 /// A request to order certificates now, even if they are not due.
 pub struct RenewRequest {
-    pub(super) names: Vec<String>,
+    /// The entry in the spec's `certificates`, or `None` for all certificates.
+    pub(super) name: Option<String>,
     /// Whether to revoke the current certificates, because their keys may be compromised.
     pub(super) revoke: bool,
     pub(super) author: String,
-    pub(super) reply: oneshot::Sender<Result<Vec<String>, RenewError>>,
+    pub(super) reply: oneshot::Sender<Result<RenewResponse, RenewError>>,
+}
+
+/// The certificates that a [`RenewRequest`] cannot take care of.
+#[derive(Default)]
+pub(crate) struct RenewResponse {
+    /// With `revoke`: the entries whose current certificate a user uploaded. The fleet replaces but cannot revoke it.
+    pub(super) unrevoked: Vec<String>,
+    /// For all certificates: those that a user has to replace, because they were uploaded or are used without an entry.
+    pub(super) unmanaged: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -30,16 +40,16 @@ pub(crate) enum RenewError {
 }
 
 impl TaskHandle<RenewRequest, v1::ListCertificateOrdersResponse> {
-    /// Requests an immediate renewal of the certificates `names`. With `revoke`, the current certificates are revoked
-    /// once replaced. Returns the names of any certificates that the fleet did not order, and therefore cannot revoke.
+    /// Requests an immediate renewal of the certificate `name`, or of all. With `revoke`, the current certificates are
+    /// revoked once replaced.
     pub(crate) async fn renew(
         &self,
-        names: Vec<String>,
+        name: Option<String>,
         revoke: bool,
         author: String,
-    ) -> Result<Vec<String>, RenewError> {
+    ) -> Result<RenewResponse, RenewError> {
         let response = self.call(|reply| RenewRequest {
-            names,
+            name,
             revoke,
             author,
             reply,

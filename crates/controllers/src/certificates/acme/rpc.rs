@@ -56,10 +56,8 @@ pub async fn order(
     {
         Err(not_managed(name))?;
     }
-    let renewal = acme.renew(ordered.clone(), request.revoke, author.clone());
-    // With `revoke`, the fleet also revokes the replaced certificates. It cannot revoke a certificate that a user
-    // uploaded, so `unrevoked` lists those certificates.
-    let unrevoked = renewal.await.map_err(|error| match error {
+    let renewal = acme.renew(requested_name, request.revoke, author.clone());
+    let response = renewal.await.map_err(|error| match error {
         RenewError::NotLeading => leader_not_ready(),
         RenewError::UnknownCertificate(name) => not_managed(&name),
         RenewError::Store(failure) => failure,
@@ -70,16 +68,10 @@ pub async fn order(
         revoke = request.revoke,
         "immediate certificate renewal requested"
     );
-    let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
-    let mut unmanaged = Vec::new();
-    if request.all {
-        let stored = secrets.iter().map(|(name, _)| name.to_string());
-        unmanaged.extend(stored.filter(|name| !ordered.contains(name)));
-    }
     Ok(Response::new(v1::OrderCertificateResponse {
-        others: unmanaged,
+        others: response.unmanaged,
         ordered,
-        unrevoked,
+        unrevoked: response.unrevoked,
     }))
 }
 

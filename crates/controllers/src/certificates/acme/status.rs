@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use hafleet_acme::remembered::Remembered;
 use hafleet_acme::scheduler::CertificateStatus;
 use hafleet_api::convert::timestamp_at;
 use hafleet_api::v1;
@@ -19,6 +20,7 @@ use crate::conditions::condition_messages;
 pub(super) struct Statuses<'a> {
     certificates: Vec<(&'a AcmeCertificate, CertificateStatus)>,
     maintenance: &'a MaintenanceQueue,
+    remembered: &'a Remembered,
     now: Timestamp,
 }
 
@@ -34,6 +36,7 @@ impl<'a> Statuses<'a> {
         Self {
             certificates: certificates.collect(),
             maintenance: &state.maintenance,
+            remembered: &state.remembered,
             now,
         }
     }
@@ -85,7 +88,9 @@ impl<'a> Statuses<'a> {
                 problem: status.message.clone(),
                 next_attempt: status.next_attempt.map(timestamp_at),
                 // The reason why a requested revocation has not happened yet, or empty.
-                unrevoked: match status.is_compromised {
+                unrevoked: match status.is_compromised
+                    || self.remembered.has_exposed_stand_in(entry)
+                {
                     true => "waiting for the replacement certificate".to_owned(),
                     false => self
                         .revocation_status(entry.name(), account)
@@ -102,10 +107,11 @@ impl<'a> Statuses<'a> {
 
     /// If a replaced certificate called `name` still has to be revoked, returns the reason for the delay.
     fn revocation_status(&self, name: &str, account: Option<&AcmeAccount>) -> Option<String> {
-        let (sha256, _) = account?
-            .to_revoke
-            .iter()
-            .find(|(_, replaced)| replaced.name == name)?;
+        let (sha256, _) = account?.to_revoke.iter().find(|(_, replaced)| {
+            // A remembered certificate has a suffix after the name of its entry.
+            let suffix = replaced.name.strip_prefix(name);
+            suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('+'))
+        })?;
         Some(match self.maintenance.revocation_error(sha256) {
             "" => "waiting for the ACME CA".to_owned(),
             error => error.to_owned(),

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_acme::preflight::PreflightOutcome;
+use hafleet_acme::remembered::Remembered;
 use hafleet_acme::scheduler::{Ca, OrderStep, OrderTask, Scheduler, Task, TaskResult};
 use hafleet_acme::{AcmeError, CaClient, CaSettings, preflight};
 use hafleet_model::secrets::{AcmeAccount, CertificateName};
 use hafleet_model::spec::{AcmeCertificate, Challenge};
-use hafleet_model::{RevisionId, Spec, Term};
+use hafleet_model::{Digest, RevisionId, Spec, Term};
 use jiff::Timestamp;
 use tokio::task::JoinSet;
 
@@ -36,12 +37,18 @@ pub(super) enum Finished {
     ZoneSweep,
 }
 
+/// The revision of the spec, and the digest of a rollout's candidate.
+pub(super) type SpecId = (RevisionId, Option<Digest>);
+
 /// State that is dropped when this node stops leading.
 pub(super) struct TermState {
     pub(super) term: Term,
     pub(super) scheduler: Scheduler,
-    /// The spec revision and the secrets revision that the scheduler last read. The secrets may not exist yet.
-    pub(super) synced: Option<(RevisionId, Option<RevisionId>)>,
+    /// The spec and the secrets revision that the scheduler last read. The secrets may not exist yet.
+    pub(super) synced: Option<(SpecId, Option<RevisionId>)>,
+    pub(super) remembered: Remembered,
+    /// When the remembered certificates were last tidied; `None` if the spec or the secrets have changed since.
+    pub(super) tidied_at: Option<Timestamp>,
     /// The jobs at a CA that are not orders, such as revocations and account key rollovers.
     pub(super) maintenance: MaintenanceQueue,
     /// Background tasks, which are aborted when this state is dropped.
@@ -84,6 +91,8 @@ impl TermState {
             term,
             scheduler: Scheduler::default(),
             synced: None,
+            remembered: Remembered::default(),
+            tidied_at: None,
             maintenance: MaintenanceQueue::default(),
             running,
             finished: Vec::new(),
@@ -238,7 +247,9 @@ impl TermState {
     /// Starts `job`. Uses the spec's settings for the job's CA, or default settings if the spec no longer lists it.
     fn spawn_maintenance(&mut self, job: MaintenanceJob, spec: &Spec, account: AcmeAccount) {
         let directory = job.directory(&account).to_owned();
-        let mut issuers = spec.certificates.iter().flat_map(|entry| &entry.issuers);
+        let team_issuers = spec.teams.iter().flat_map(|team| &team.issuers);
+        let issuers = spec.certificates.iter().flat_map(|entry| &entry.issuers);
+        let mut issuers = issuers.chain(team_issuers);
         let issuer = issuers
             .find(|issuer| issuer.directory() == directory || issuer.staging() == Some(&directory));
         let settings = CaSettings {

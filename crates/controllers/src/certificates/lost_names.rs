@@ -1,0 +1,109 @@
+//! Detects the names in the spec's `certificates` that have lost their valid certificate on this node.
+//!
+//! A name that has never had a certificate is not lost: the leader reports it once its order has failed for a while.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use hafleet_haproxy::certificates::InstalledCertificates;
+use hafleet_model::Spec;
+use hafleet_model::spec::{canonical_name, covering_names};
+
+use super::served::LoadedCertificate;
+
+/// The expiry of the certificate for each name.
+type Expiries = BTreeMap<String, SystemTime>;
+
+/// The names for which each bind has had a valid certificate since the agent started, by frontend and port.
+#[derive(Default)]
+pub(super) struct NameHistory(BTreeMap<(String, u16), Expiries>);
+
+impl NameHistory {
+    /// Records the names that the binds of `spec` serve now, and returns the lost names. `installed` must have the
+    /// selection for `spec`.
+    pub(super) fn update(
+        &mut self,
+        spec: &Spec,
+        installed: &InstalledCertificates,
+        loaded: &[LoadedCertificate],
+        now: SystemTime,
+    ) -> BTreeSet<String> {
+        let entries = spec.certificates.iter();
+        let entries: BTreeMap<_, _> = entries.map(|entry| (entry.name(), entry)).collect();
+        let mut lost = BTreeSet::new();
+        // A `template` might omit the spec's binds.
+        for frontend in spec.frontends.iter().filter(|_| spec.template.is_none()) {
+            for bind in &frontend.binds {
+                let Some(tls) = &bind.tls else { continue };
+                let served = served_names(&tls.certificates, installed, loaded);
+                let history = self
+                    .0
+                    .entry((frontend.name.clone(), bind.port))
+                    .or_default();
+                // A served certificate that has expired is reported as such, and not as lost.
+                let listed = tls
+                    .certificates
+                    .iter()
+                    .filter_map(|name| entries.get(name.as_str()));
+                let names = listed.flat_map(|entry| entry.request().names);
+                lost.extend(names.filter(|name| !covers(&served, name) && covers(history, name)));
+                history.extend(served);
+            }
+        }
+        // Forget a name when its last certificate expires, unless the name is still waiting for another.
+        let waiting: BTreeSet<_> = lost.iter().flat_map(|name| covering_names(name)).collect();
+        self.0.retain(|_, history| {
+            history.retain(|name, expiry| *expiry > now || waiting.contains(name));
+            !history.is_empty()
+        });
+        lost
+    }
+}
+
+fn covers(names: &Expiries, name: &str) -> bool {
+    covering_names(name).any(|covering| names.contains_key(&covering))
+}
+
+/// Returns the names that the bind with the certificates `listed` serves.
+///
+/// Fleet certificates are taken from `installed` rather than from HAProxy, which loads them a moment later. A
+/// certificate that moves to another name would otherwise appear to be lost in between.
+fn served_names(
+    listed: &[String],
+    installed: &InstalledCertificates,
+    loaded: &[LoadedCertificate],
+) -> Expiries {
+    let mut served = Expiries::new();
+    let mut add = |name: String, not_after: SystemTime| {
+        let expiry = served.entry(name).or_insert(not_after);
+        *expiry = not_after.max(*expiry);
+    };
+    for selected in installed.on_bind(listed) {
+        let Some(certificate) = selected
+            .name
+            .parse()
+            .ok()
+            .and_then(|name| installed.get(&name))
+        else {
+            for file in loaded
+                .iter()
+                .filter(|file| file.is_loaded_by(&selected.name))
+            {
+                for (name, not_after) in file.hostnames.iter().zip(file.not_after.iter().cycle()) {
+                    add(canonical_name(name), (*not_after).into());
+                }
+            }
+            continue;
+        };
+        if let Some(coverage) = certificate.coverage() {
+            let names = match selected.sni_filter.is_empty() {
+                true => coverage.names.clone(),
+                false => selected.sni_filter,
+            };
+            for name in names {
+                add(name, coverage.not_after);
+            }
+        }
+    }
+    served
+}
