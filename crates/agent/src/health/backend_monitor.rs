@@ -33,6 +33,10 @@ const MAX_PER_BACKEND_QUERIES: usize = 8;
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 const NO_SERVERS_CAUSE: &str = "The backend has no servers";
+/// The status of a server that has no address.
+const UNRESOLVED_STATUS: &str = "MAINT (resolution)";
+const UNRESOLVED_CAUSE: &str =
+    "Host name does not resolve; check its DNS record and the node's name servers";
 const MAX_CAUSE_CHARS: usize = 160;
 const PROXY_ID_COLUMN: &str = "iid";
 
@@ -299,7 +303,11 @@ fn server_statuses<'a>(
     last_resorts: Option<&[Arc<str>]>,
 ) -> Vec<ServerStatus<'a>> {
     let statuses = servers.iter().map(|&row| {
-        let mut state = ServerState::from_row(row);
+        let mut state = match row.status() {
+            // HAProxy shows this failure as maintenance, but no operator has requested it.
+            UNRESOLVED_STATUS => ServerState::Down,
+            _ => ServerState::from_row(row),
+        };
         let is_last_resort =
             last_resorts.is_some_and(|names| names.iter().any(|name| **name == *row.service()));
         if is_last_resort && matches!(state, ServerState::Draining) {
@@ -374,6 +382,7 @@ fn backend_failure(
         up: saturating_u32(up),
         expected: saturating_u32(expected),
         cause: match down.first() {
+            Some(server) if server.row.status() == UNRESOLVED_STATUS => UNRESOLVED_CAUSE.to_owned(),
             Some(server) => last_check_result(server.row),
             None if is_empty => NO_SERVERS_CAUSE.to_owned(),
             // No health check has failed: all servers are draining or in maintenance.
@@ -515,6 +524,16 @@ mod tests {
             needs_servers,
             now_ms,
         )
+    }
+
+    #[test]
+    fn unresolved_server_is_down_and_not_in_maintenance() {
+        let page = STATS_CSV.replace("dead,s1,DOWN", "dead,s1,MAINT (resolution)");
+        let page = Statistics::parse(&page).unwrap();
+        let statuses = server_statuses(&servers(&page, "dead"), None);
+        let failure = backend_failure(page.backend("dead").unwrap(), &statuses, true, 0).unwrap();
+        assert_eq!(failure.down, ["s1"]);
+        assert_eq!(failure.cause, UNRESOLVED_CAUSE);
     }
 
     #[test]

@@ -49,7 +49,7 @@ impl Proxy {
     pub async fn plan(&mut self, rendered: &RenderedConfig) -> Result<Plan, ApplyError> {
         let plan = self.plan_from_runtime_state(rendered).await?;
         let plan = self.revert_file_drift(plan, rendered).await;
-        Ok(plan.map_err(PlanError)?)
+        Ok(self.reload_for_resolved_host(plan.map_err(PlanError)?, rendered))
     }
 
     /// Plans from the state that HAProxy reports. Unlike [`Self::plan`], does not look for drift in the map and list

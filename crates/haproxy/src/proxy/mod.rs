@@ -42,6 +42,7 @@ mod server_state;
 mod service;
 mod settings;
 mod traffic;
+mod unresolved_servers;
 mod verify;
 
 use std::time::{Duration, Instant};
@@ -86,6 +87,7 @@ use old_processes::OldProcesses;
 use pending_removals::PendingRemovals;
 use pending_servers::PendingServers;
 use restore::RestartBackoff;
+use unresolved_servers::UnresolvedServers;
 
 /// How long to wait for a previous agent to release the directory lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -122,6 +124,8 @@ pub struct Proxy {
     pending_removals: PendingRemovals,
     /// New servers that have not passed a health check yet.
     pending_servers: PendingServers,
+    /// Servers whose host names did not resolve when the active process started.
+    unresolved_servers: UnresolvedServers,
     /// Whether the active process is known to match the applied configuration. Only an apply without a reload sets it.
     is_in_sync: bool,
     /// The changes made outside hafleet that the last apply reverted.
@@ -198,6 +202,7 @@ impl Proxy {
             was_applied: adopted.was_applied,
             pending_removals: PendingRemovals::default(),
             pending_servers: PendingServers::default(),
+            unresolved_servers: UnresolvedServers::default(),
             is_in_sync: false,
             drift: Vec::new(),
             file_reads: FileReads::default(),
@@ -265,7 +270,8 @@ impl Proxy {
     /// Reports HAProxy's health: whether it responds on its runtime socket and still holds its listening sockets.
     ///
     /// This also does periodic maintenance: it advances slow starts, marks new servers as up once they pass a check,
-    /// and terminates old processes that have exceeded `hard-stop-after`. It never restarts HAProxy.
+    /// retries unresolved host names, and terminates old processes that have exceeded `hard-stop-after`. It never
+    /// restarts HAProxy.
     pub async fn observe(&mut self) -> DataPlane {
         self.inspector.old_stats().release_drained().await;
         self.old.reap();
@@ -306,6 +312,7 @@ impl Proxy {
         match serving_check.await {
             Ok(info) => {
                 report.health = DataPlaneHealth::Up;
+                self.poll_unresolved_servers(&current);
                 self.report_versions(&mut report, current.process, info.version)
                     .await;
             }

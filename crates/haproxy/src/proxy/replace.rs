@@ -50,6 +50,8 @@ pub(super) struct NextProcess<'a> {
     pub(super) text: String,
     /// The binds that must be omitted for now, for example because another program uses their port.
     pub(super) unavailable: UnavailableBinds,
+    /// Whether the process starts even if the host name of a server does not resolve. Ignored for a service.
+    pub(super) allows_unresolved_servers: bool,
 }
 
 impl NextProcess<'_> {
@@ -89,7 +91,12 @@ impl Proxy {
         revision: Revision,
     ) -> Result<Option<String>, ApplyError> {
         self.stopwatch.start("check with HAProxy");
-        self.inspector.check_cached(rendered).await?;
+        let allows_unresolved_servers =
+            self.host_to_reload_for(rendered).is_some() && self.unresolved_servers.start_reload();
+        // HAProxy already runs the configuration in that case, although validation would reject it.
+        if !allows_unresolved_servers {
+            self.inspector.check_cached(rendered).await?;
+        }
         let conflicts = self.conflicting_listeners(rendered)?;
         self.stopwatch.start("prepare the handover");
         self.process_number += 1;
@@ -105,6 +112,7 @@ impl Proxy {
             revision,
             process_number: self.process_number,
             unavailable: omitted_binds(&text, &conflicts),
+            allows_unresolved_servers,
             text,
             socket,
         })
@@ -211,11 +219,7 @@ impl Proxy {
             .map(|(_, old)| old.socket.clone());
         self.stopwatch.start("start the new process");
         let process = self
-            .start(
-                next.rendered,
-                next.process_number,
-                take_sockets_from.as_deref(),
-            )
+            .start(next, next.process_number, take_sockets_from.as_deref())
             .await?;
         self.stopwatch.start("wait until it serves");
         self.verify_or_abort(next, process).await?;
@@ -279,7 +283,7 @@ impl Proxy {
         }
         self.retire(old.process, old.process_number);
         self.stopwatch.start("start the new process");
-        let started = self.start(next.rendered, next.process_number, None).await;
+        let started = self.start(next, next.process_number, None).await;
         if started.is_err() {
             self.restart_previous(next, old).await;
         }
@@ -305,10 +309,10 @@ impl Proxy {
 
     /// Restarts HAProxy with the configuration of `old`, after `old` has closed its sockets. The restarted process
     /// keeps the process number of `old`, because that number is part of the runtime socket's path in the
-    /// configuration. `next` is used only to map errors to spec paths.
+    /// configuration.
     async fn restart_previous(&mut self, next: &NextProcess<'_>, old: &ActiveProcess) {
         self.restore_file();
-        let launched = self.start(next.rendered, old.process_number, None);
+        let launched = self.start(next, old.process_number, None);
         let current = match launched.await {
             Ok(process) => Some(old.clone().with_process(process)),
             Err(error) => {
@@ -353,11 +357,10 @@ impl Proxy {
         self.inspector.supervised_processes()
     }
 
-    /// Starts process `process_number` from the configuration file. On success, the process is listening. `rendered`
-    /// is used to map errors to spec paths.
+    /// Starts process `process_number` from the configuration file. On success, the process is listening.
     async fn start(
         &self,
-        rendered: &RenderedConfig,
+        next: &NextProcess<'_>,
         process_number: u64,
         take_sockets_from: Option<&Path>,
     ) -> Result<ProcessId, StartError> {
@@ -368,10 +371,10 @@ impl Proxy {
             config: &config,
             pid_file: &pid_file,
             take_sockets_from,
-            allows_unresolved_servers: false,
+            allows_unresolved_servers: next.allows_unresolved_servers,
             timeout: self.inspector.settings().start_timeout,
         });
-        let to_error = |output: String| StartError::from_stderr(&output, &config, rendered);
+        let to_error = |output: String| StartError::from_stderr(&output, &config, next.rendered);
         attempted.await?.map_err(to_error)
     }
 

@@ -137,8 +137,8 @@ impl Proxy {
         Ok(Some(RestoreOutcome::new(restored, started_at)))
     }
 
-    /// Reloads HAProxy with its complete configuration once the parts omitted at startup are available. Returns `None`
-    /// if there is nothing to do.
+    /// Reloads HAProxy with its complete configuration once the parts omitted at startup are available, or a host name
+    /// resolves that did not resolve then. Returns `None` if there is nothing to do.
     ///
     /// Like [`Self::execute`], this method is not cancel-safe.
     ///
@@ -147,7 +147,9 @@ impl Proxy {
     pub async fn restore_omitted(&mut self) -> Result<Option<RestoreOutcome>, ApplyError> {
         let started_at = Instant::now();
         let running = self.inspector.live_process();
-        let is_partial = running.is_some_and(|running| !running.omitted.is_empty());
+        let has_resolved_host = self.newly_resolved_host().is_some();
+        let is_partial =
+            running.is_some_and(|running| !running.omitted.is_empty() || has_resolved_host);
         if !is_partial || !self.restarts.is_ready(started_at) {
             return Ok(None);
         }
@@ -293,13 +295,9 @@ impl Proxy {
                     if startup_text != text {
                         files.overwrite_config(text)?;
                     }
-                    let mut omitted = unavailable.messages();
-                    if allows_unresolved_servers {
-                        omitted.push("servers whose names cannot be resolved".to_owned());
-                    }
                     return Ok(StartedProcess {
                         process,
-                        omitted,
+                        omitted: unavailable.messages(),
                         startup_text,
                     });
                 }
@@ -309,7 +307,8 @@ impl Proxy {
             if has_more_to_omit {
                 continue;
             }
-            // As a last resort, retry once while tolerating server names that do not resolve.
+            // As a last resort, retry once while tolerating server names that do not resolve. The module
+            // `unresolved_servers` then retries those names.
             if allows_unresolved_servers || !stderr.contains("could not resolve address") {
                 break;
             }
@@ -403,6 +402,7 @@ impl Proxy {
             socket: self.inspector.files().socket(process_number),
             text: text.clone(),
             unavailable: UnavailableBinds::default(),
+            allows_unresolved_servers: self.unresolved_servers.start_reload(),
         };
         self.hand_over(next).await?;
         let current = self.inspector.live_process();

@@ -9,6 +9,7 @@ pub use hafleet_haproxy_config::render::AdminState;
 const ADMIN_FORCED_MAINT: u32 = 0x01;
 const ADMIN_DISABLED_IN_CONFIG: u32 = 0x04;
 const ADMIN_FORCED_DRAIN: u32 = 0x08;
+const ADMIN_UNRESOLVED: u32 = 0x20;
 // Bits of `srv_check_state`.
 const CHECK_CONFIGURED: u32 = 0x02;
 const CHECK_ENABLED: u32 = 0x04;
@@ -63,6 +64,11 @@ impl ServerState {
 
     pub(crate) fn is_disabled_in_config(&self) -> bool {
         self.admin_state & ADMIN_DISABLED_IN_CONFIG != 0
+    }
+
+    /// Returns whether the server is in maintenance because its host name did not resolve.
+    pub(crate) fn is_unresolved(&self) -> bool {
+        self.admin_state & ADMIN_UNRESOLVED != 0
     }
 
     /// Returns whether a health check is configured and has not been turned off with `disable health`.

@@ -51,6 +51,7 @@ mod spellings;
 mod strip_prefix;
 mod takeover;
 mod teams;
+mod unresolved_servers;
 mod validation;
 mod web;
 mod window;
