@@ -72,6 +72,7 @@ mod python_client;
 mod queries;
 mod queries_standalone;
 mod quorum_loss;
+mod rejected_specs;
 mod released;
 mod revocation;
 mod rollout_faults;

@@ -4,7 +4,8 @@
 //! executes the plan. A round that the timer starts usually only checks HAProxy's health.
 //!
 //! If the latest endpoints cause an apply to fail, they are marked as *rejected*, and the same round tries again with
-//! earlier endpoints.
+//! earlier endpoints. If the spec causes it to fail, the loop reports that, and applies the other documents to the spec
+//! that HAProxy runs (see `fallback`).
 //!
 //! A *substitute* is a spec that runs instead of the fleet's spec. It is either a rollout's candidate or a *local
 //! configuration*, which an operator has set for this node only.
@@ -18,7 +19,7 @@ use hafleet_cluster::Cluster;
 use hafleet_haproxy::{
     ApplyError, ApplyOutcome, Inspector, Plan, ProcessId, Proxy, RestoreOutcome,
 };
-use hafleet_kit::{Stopwatch, block_in_place};
+use hafleet_kit::{Backoff, Stopwatch, block_in_place};
 use hafleet_model::report::{ApplyMethod, ApplyState, DataPlane, DataPlaneHealth, EndpointsState};
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, with_causes};
 use hafleet_state::{
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 
 use crate::canary::SpecSubstitute;
 use crate::composer::{ComposeError, Composer};
+use crate::fallback::{AttemptInputs, Fallback};
 use crate::local_config::{LocalConfig, LocalConfigStore};
 use crate::local_node::{LocalNode, ProxyObservation};
 use crate::metrics::ApplyMetrics;
@@ -36,9 +38,13 @@ use crate::reloads::{Reload, ReloadLimiter, ReloadLog};
 use crate::report::{reported_apply_state, shorten};
 use crate::resolver::HostAddresses;
 use crate::shared_limits::SharedLimits;
+use crate::source_wait::SourceWait;
 
-/// The interval between HAProxy health checks, and the backoff for retrying a rejected spec.
+/// The interval between HAProxy health checks, and the backoff after a failed round.
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(15_000, 300_000);
+
+/// The backoff for retrying a rejected spec. Meanwhile, rounds apply the running spec and do not fail.
+const RETRY_BACKOFF: Backoff = Backoff::new(SCHEDULE.initial_backoff, SCHEDULE.max_backoff);
 
 /// The interval between checks for *drift*: changes that were made to HAProxy outside hafleet. Each check is a full
 /// comparison with HAProxy's running state.
@@ -51,8 +57,17 @@ const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 const UNASSIGNED_RELOAD_ID: u64 = 0;
 
 enum ApplyAttempt {
-    Finished(Outcome),
+    Finished(ApplyResult),
     RetryWithEarlierEndpoints,
+}
+
+enum ApplyResult {
+    Applied(ApplyOutcome),
+    Deferred {
+        until: Instant,
+        reason: &'static str,
+    },
+    Failed(String),
 }
 
 /// Drives the local HAProxy toward the desired configuration.
@@ -79,7 +94,9 @@ pub struct DataPlaneLoop {
     key_missing_since: Option<Instant>,
     /// Combines the documents, and renders them as the desired HAProxy configuration.
     composer: Composer,
-    /// The result of the last apply, as reported through gossip.
+    source_wait: SourceWait,
+    fallback: Fallback,
+    /// The result of the last apply of the desired spec, as reported through gossip.
     apply_state: ApplyState,
     endpoints_state: EndpointsState,
     reload_limiter: ReloadLimiter,
@@ -152,6 +169,8 @@ impl DataPlaneLoop {
             shared_limits: composer.renderer().shared_limits.clone(),
             key_missing_since: None,
             composer,
+            source_wait: SourceWait::default(),
+            fallback: Fallback::new(local.running_spec_path, RETRY_BACKOFF),
             apply_state,
             endpoints_state: EndpointsState::default(),
             reload_limiter,
@@ -171,9 +190,71 @@ impl DataPlaneLoop {
         }
     }
 
+    /// Applies and reports the desired spec, `document`, unless it was rejected and no retry is due.
+    async fn apply_desired(&mut self, document: &Arc<Document>, skip_drift_check: bool) -> Outcome {
+        let inputs = AttemptInputs {
+            spec: document.header().clone(),
+            secrets: self.secrets.borrow().as_deref().map(Document::revision_id),
+            received_keys: *self.keys.borrow(),
+            reload_requests: *self.reload_requests.borrow(),
+        };
+        self.fallback.observe(&inputs);
+        let previous_error = self.fallback.error().map(str::to_owned);
+        if let Some(error) = &previous_error
+            && !self.fallback.is_retry_due()
+        {
+            return Outcome::Failed(error.clone());
+        }
+        let revision = document.revision();
+        let is_new = self.apply_state.running() != Some(revision);
+        let is_fleet_spec = revision != Revision::LOCAL;
+        self.pending_trace = (is_new && is_fleet_spec).then(|| document.header().clone());
+        match self.apply_document(document, skip_drift_check).await {
+            ApplyResult::Applied(applied) => {
+                self.fallback.record_applied(document);
+                self.report_applied(revision, &applied);
+                self.finish_apply()
+            }
+            // A rejection stands until a retry succeeds.
+            ApplyResult::Deferred { until, reason } => {
+                previous_error.map_or(Outcome::Deferred { until, reason }, Outcome::Failed)
+            }
+            ApplyResult::Failed(reason) => {
+                let (error, running) = (shorten(&reason), self.proxy.applied_revision());
+                self.report_failure(revision, &error);
+                self.fallback
+                    .record_failure(inputs, &error, running, &self.cluster);
+                Outcome::Failed(error)
+            }
+        }
+    }
+
+    /// Applies the other documents to `running`, the spec that HAProxy runs. The node keeps reporting its rejection of
+    /// the desired spec.
+    async fn apply_fallback(&mut self, running: &Document, skip_drift_check: bool) -> Outcome {
+        self.pending_trace = None;
+        match self.apply_document(running, skip_drift_check).await {
+            ApplyResult::Applied(applied) => {
+                if applied.change != ApplyMethod::Nothing {
+                    self.log_applied(running.revision(), &applied);
+                }
+                // HAProxy may have been down when the rejection was reported.
+                if let ApplyState::Failed {
+                    revision, error, ..
+                } = self.apply_state.clone()
+                {
+                    self.report_failure(revision, &error);
+                }
+                self.finish_apply()
+            }
+            ApplyResult::Deferred { until, reason } => Outcome::Deferred { until, reason },
+            ApplyResult::Failed(reason) => Outcome::Failed(shorten(&reason)),
+        }
+    }
+
     /// Applies the spec in `document`, with the latest endpoints that were not rejected. If `skip_drift_check` is set,
     /// the planner assumes that HAProxy has no drift, and avoids querying HAProxy where possible.
-    async fn apply_document(&mut self, document: &Document, skip_drift_check: bool) -> Outcome {
+    async fn apply_document(&mut self, document: &Document, skip_drift_check: bool) -> ApplyResult {
         if !skip_drift_check {
             self.last_drift_check = Some(Instant::now());
         }
@@ -181,12 +262,9 @@ impl DataPlaneLoop {
         self.restart_if_stopped().await;
         // If an operator drained or disabled servers before the agent took over HAProxy, keep them in that state.
         self.proxy.sync_manual_states().await;
-        let is_new = self.apply_state.running() != Some(document.revision());
-        let is_fleet_spec = document.revision() != Revision::LOCAL;
-        self.pending_trace = (is_new && is_fleet_spec).then(|| document.header().clone());
         loop {
             match self.try_apply_document(document, skip_drift_check).await {
-                ApplyAttempt::Finished(outcome) => return outcome,
+                ApplyAttempt::Finished(result) => return result,
                 ApplyAttempt::RetryWithEarlierEndpoints => {}
             }
         }
@@ -252,17 +330,21 @@ impl DataPlaneLoop {
     ) -> ApplyAttempt {
         let revision = document.revision();
         self.stopwatch.start("read the spec");
+        if let Some(until) = self.servers_awaited_until(document) {
+            let reason = "waiting for the servers of new discovery sources";
+            return ApplyAttempt::Finished(ApplyResult::Deferred { until, reason });
+        }
         self.composer.prepare(document).await;
         match block_in_place(|| self.composer.compose(document)) {
             Ok(()) => self.key_missing_since = None,
             Err(ComposeError::Rejected(reason)) => {
-                return ApplyAttempt::Finished(self.record_failure(revision, &reason));
+                return ApplyAttempt::Finished(ApplyResult::Failed(reason));
             }
             Err(ComposeError::KeyMissing(reason)) => {
-                return ApplyAttempt::Finished(self.wait_for_key(revision, &reason));
+                return ApplyAttempt::Finished(self.wait_for_key(reason));
             }
         }
-        if self.apply_state.running() != Some(revision) {
+        if self.fallback.error().is_none() && self.apply_state.running() != Some(revision) {
             self.publish_apply_state(ApplyState::Applying { revision });
         }
         self.stopwatch.start("compare with what runs");
@@ -280,7 +362,7 @@ impl DataPlaneLoop {
             }
             Ok(plan) => plan,
             Err(error) => {
-                return ApplyAttempt::Finished(self.record_failure(revision, &with_causes(&error)));
+                return ApplyAttempt::Finished(ApplyResult::Failed(with_causes(&error)));
             }
         };
         if let Some(until) = self.reload_deferred_until(document)
@@ -288,12 +370,26 @@ impl DataPlaneLoop {
         {
             self.stopwatch
                 .start("wait: the last reload was a moment ago");
-            return ApplyAttempt::Finished(Outcome::Deferred {
+            return ApplyAttempt::Finished(ApplyResult::Deferred {
                 until,
                 reason: "waiting for the minimum interval between reloads",
             });
         }
         self.execute_plan(revision, plan).await
+    }
+
+    /// Returns the time until which a new spec waits for the servers of its sources, or `None` if it need not wait.
+    fn servers_awaited_until(&mut self, document: &Document) -> Option<Instant> {
+        // All candidates and local configurations have the same revision, so it does not show whether one is new.
+        let revision = document.revision();
+        if revision != Revision::LOCAL && self.proxy.applied_revision() == Some(revision) {
+            return None;
+        }
+        let fleet = &self.composer.renderer().fleet;
+        let loaded = fleet.specs.read(document).ok()?;
+        let endpoints = fleet.endpoints.newest().readable.endpoints;
+        self.source_wait
+            .deadline(&loaded.spec, &endpoints, Instant::now())
     }
 
     /// Returns the earliest time for a reload that applies `document`, or `None` if it may start now.
@@ -367,14 +463,15 @@ impl DataPlaneLoop {
                 if applied.change >= ApplyMethod::Reload {
                     self.check_health().await;
                 }
-                ApplyAttempt::Finished(self.record_success(revision, &applied))
+                self.composer.mark_applied();
+                ApplyAttempt::Finished(ApplyResult::Applied(applied))
             }
             Err(error) => {
                 let reason = with_causes(&error);
                 let are_endpoints_at_fault = self.composer.reject_endpoints(&error, &reason).await;
                 match are_endpoints_at_fault {
                     true => ApplyAttempt::RetryWithEarlierEndpoints,
-                    false => ApplyAttempt::Finished(self.record_failure(revision, &reason)),
+                    false => ApplyAttempt::Finished(ApplyResult::Failed(reason)),
                 }
             }
         }
@@ -382,23 +479,21 @@ impl DataPlaneLoop {
 
     /// Handles an apply that lacks the key to decrypt the secrets. A newly joined node may not have received that key
     /// yet, so the apply is deferred for up to `KEY_TIMEOUT` before it fails.
-    fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
+    fn wait_for_key(&mut self, reason: String) -> ApplyResult {
         let since = *self.key_missing_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_TIMEOUT {
-            return self.record_failure(revision, reason);
+            return ApplyResult::Failed(reason);
         }
-        Outcome::Deferred {
+        ApplyResult::Deferred {
             // The extra millisecond ensures that the next round finds the timeout exceeded.
             until: since + KEY_TIMEOUT + Duration::from_millis(1),
             reason: "waiting for the certificate encryption key from other nodes",
         }
     }
 
-    /// Records a successful apply. If the apply had to fall back to older endpoints, returns `Failed`, so that the loop
-    /// tries the latest endpoints again.
-    fn record_success(&mut self, revision: Revision, applied: &ApplyOutcome) -> Outcome {
-        self.composer.mark_applied();
-        self.report_applied(revision, applied);
+    /// Gossips the endpoints of a successful apply. If the apply had to fall back to older endpoints, returns `Failed`,
+    /// so that the loop tries the latest endpoints again.
+    fn finish_apply(&mut self) -> Outcome {
         match self.publish_endpoints() {
             Some(error) => Outcome::Failed(format!("endpoints {error}")),
             None => Outcome::Done,
@@ -414,34 +509,36 @@ impl DataPlaneLoop {
         if change == ApplyMethod::Nothing && is_same_revision {
             return;
         }
+        self.log_applied(revision, applied);
+        self.publish_apply_state(ApplyState::Applied { revision, change });
+    }
+
+    fn log_applied(&self, revision: Revision, applied: &ApplyOutcome) {
         tracing::info!(
             %revision,
             endpoints = ?self.composer.endpoints().0.and_then(EndpointsRevision::revision),
-            change = change.as_str(),
+            change = applied.change.as_str(),
             reason = applied.plan.reason,
             handover = applied.handover,
             took = ?applied.duration,
             pid = applied.pid,
             "applied"
         );
-        self.publish_apply_state(ApplyState::Applied { revision, change });
     }
 
-    fn record_failure(&mut self, revision: Revision, reason: &str) -> Outcome {
+    fn report_failure(&mut self, revision: Revision, error: &str) {
         self.publish_endpoints();
-        let error = shorten(reason);
         if let Some(header) = self.pending_trace.take() {
             let steps = self.stopwatch.take();
             self.traces
-                .record(&header, Work::Apply, &steps, Some(&error));
+                .record(&header, Work::Apply, &steps, Some(error));
         }
         let running = self.proxy.applied_revision();
         self.publish_apply_state(ApplyState::Failed {
             revision,
-            error: error.clone(),
+            error: error.to_owned(),
             running,
         });
-        Outcome::Failed(error)
     }
 
     fn publish_apply_state(&mut self, state: ApplyState) {
@@ -601,11 +698,20 @@ impl Reconcile for DataPlaneLoop {
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
         // Report HAProxy's health first, because a restart or an apply may be slow or fail.
         let has_health_changed = std::mem::take(&mut self.has_health_changed);
+        if has_health_changed {
+            // HAProxy itself may have caused the rejection.
+            self.fallback.retry_now();
+        } else if activation == Activation::Change {
+            self.fallback.reset_backoff();
+        }
         if activation == Activation::Timer || has_health_changed {
             let is_up = self.check_health().await.health == DataPlaneHealth::Up;
-            if is_up && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL) {
-                // HAProxy is healthy, and no drift check is due. If an input has just changed too, its watch channel is
-                // still marked as changed and starts the next round.
+            let is_apply_due = !is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL)
+                || self.fallback.is_retry_due()
+                || self.proxy.newly_resolved_host().is_some();
+            if is_up && !is_apply_due {
+                // If an input has just changed too, its watch channel is still marked as changed and starts the next
+                // round.
                 return Outcome::Done;
             }
         }
@@ -631,10 +737,13 @@ impl Reconcile for DataPlaneLoop {
         let is_input_change = activation == Activation::Change && !has_health_changed;
         let skip_drift_check =
             is_input_change && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL);
-        let outcome = self.apply_document(&document, skip_drift_check).await;
+        let mut outcome = self.apply_desired(&document, skip_drift_check).await;
         self.publish_substitute(substitute.as_ref(), &outcome);
         if let Some(SpecSubstitute::Local(_)) = substitute {
             self.record_local_config_outcome(&document, &outcome);
+        }
+        if let Some(running) = self.fallback.spec() {
+            outcome = self.apply_fallback(&running, skip_drift_check).await;
         }
         if matches!(outcome, Outcome::Failed(_)) {
             // Keep the previous configuration serving, as completely as possible.

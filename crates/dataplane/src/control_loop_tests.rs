@@ -4,20 +4,28 @@
 //! HAProxy's health.
 
 use futures_util::FutureExt as _;
-use hafleet_model::NodeId;
+use hafleet_model::overrides::{AdminState, Provenance, ServerOverride};
+use hafleet_model::rollout::{Rollout, SpecPatch};
+use hafleet_model::{NodeId, Overrides};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::fixture::Node;
+use crate::fixture::{Node, cluster};
 use crate::renderer::Renderer;
 
-/// Creates the control loop of a one-node fleet with a minimal spec. Also returns the node's directory.
+/// Creates the control loop of a one-node fleet with a minimal spec. Also returns the node's directory, in which
+/// the UNIX socket `web` leads to the servers `one` and `two`. Each server responds with its name.
 async fn control_loop() -> (DataPlaneLoop, TempDir) {
     let node = Node::start().await;
     let path = node.directory.path().to_owned();
     let text = format!(
-        "defaults\n  timeout client 5s\nfrontend web\n  bind unix@{}/web\n",
-        path.display()
+        "defaults\n  mode http\n  timeout client 5s\n  timeout server 5s\n  timeout connect 5s\n\
+         listen web\n  bind unix@{path}/web\n  http-send-name-header x-server\n  \
+         server one unix@{path}/app\n  server two unix@{path}/app\n\
+         frontend app\n  bind unix@{path}/app\n  \
+         http-request return status 200 content-type text/plain lf-string %[req.hdr(x-server)]\n",
+        path = path.display()
     );
     let spec = hafleet_model::spec::wrap_haproxy_cfg(&text, &hafleet_model::Spec::default());
     node.write(DocumentKind::Spec, &spec).await;
@@ -81,4 +89,105 @@ async fn change_coinciding_with_timer_is_not_lost() {
     // Stop HAProxy before asserting, so that a failure leaves no process behind.
     control_loop.proxy.stop(Duration::from_secs(5)).await;
     assert_eq!((start_outcome, is_change_detected), (Outcome::Done, true));
+}
+
+/// Sends two requests, and returns the names of the servers that respond.
+async fn responding_servers(directory: &TempDir) -> [String; 2] {
+    let request = async || {
+        let path = directory.path().join("web");
+        let mut stream = tokio::net::UnixStream::connect(path).await.ok()?;
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.ok()?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.ok()?;
+        Some(response.lines().last()?.to_owned())
+    };
+    [request().await, request().await].map(Option::unwrap_or_default)
+}
+
+/// Returns overrides that drain `server`, and make the node a canary for the result of `patch`.
+fn canary_overrides(patch: SpecPatch, server: &str) -> String {
+    let provenance = Provenance {
+        author: "ada".into(),
+        comment: String::new(),
+        since_ms: 0,
+        until_ms: None,
+    };
+    let drain = ServerOverride {
+        state: Some(AdminState::Drain),
+        weight: None,
+        provenance: provenance.clone(),
+    };
+    let rollout = Rollout {
+        submitted_digest: patch.result,
+        patches: vec![patch],
+        nodes: [NodeId::new("n1").unwrap()].into(),
+        plan: None,
+        provenance,
+    };
+    let overrides = Overrides {
+        servers: [(server.parse().unwrap(), drain)].into(),
+        rollout: Some(Arc::new(rollout)),
+        ..Overrides::default()
+    };
+    overrides.body()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn canary_that_rejects_its_candidate_follows_drains() {
+    let (mut control_loop, directory) = control_loop().await;
+    control_loop.reconcile(Activation::Start).await;
+    let spec = control_loop.spec.borrow().clone().unwrap();
+    let edit = |keyword| {
+        SpecPatch::between(
+            spec.body(),
+            &spec.body().replace("timeout client 5s", keyword),
+        )
+    };
+
+    // The node runs the second candidate, which is not in the store, when it rejects the third.
+    let mut results = Vec::new();
+    for (keyword, drained, restarts) in [
+        ("unknown", "web/one", false),
+        ("unknown", "web/two", false),
+        ("timeout client 6s", "web/one", false),
+        ("unknown", "web/two", false),
+        ("unknown", "web/one", true),
+    ] {
+        if restarts {
+            let path = directory.path().join("running-spec.json");
+            control_loop.fallback = Fallback::new(path, RETRY_BACKOFF);
+        }
+        let overrides = canary_overrides(edit(keyword), drained);
+        cluster::write(&control_loop.cluster, DocumentKind::Overrides, &overrides).await;
+        while let Outcome::Deferred { until, .. } = control_loop.reconcile(Activation::Change).await
+        {
+            tokio::time::sleep_until(until).await;
+        }
+        let servers = responding_servers(&directory).await.join(" ");
+        results.push((servers, control_loop.fallback.error().is_some()));
+    }
+    let mut view = control_loop.cluster.view();
+    let reported = view.wait_for(|view| {
+        let candidate = view
+            .local_member()
+            .and_then(|member| member.report.local_config.as_ref());
+        candidate.is_some_and(|candidate| candidate.error.is_some())
+    });
+    let is_reported = tokio::time::timeout(Duration::from_secs(30), reported)
+        .await
+        .is_ok();
+
+    control_loop.proxy.stop(Duration::from_secs(5)).await;
+    let expected = [
+        ("two two", true),
+        ("one one", true),
+        ("two two", false),
+        ("one one", true),
+        ("two two", true),
+    ];
+    assert_eq!(
+        results,
+        expected.map(|(servers, is_rejected)| (servers.to_owned(), is_rejected))
+    );
+    assert!(is_reported);
 }

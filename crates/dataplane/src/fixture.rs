@@ -1,7 +1,7 @@
 //! A fleet of one node with a real HAProxy, for tests. `hafleet-changes` includes this file.
 
 #[path = "../../state/src/fixture.rs"]
-mod cluster;
+pub(crate) mod cluster;
 
 use hafleet_cluster::Cluster;
 use hafleet_haproxy::{Proxy, Sandbox, Settings};

@@ -18,6 +18,7 @@ mod canary;
 mod certificate_files;
 mod composer;
 pub mod control_loop;
+mod fallback;
 mod local_config;
 mod local_node;
 mod lockout;
@@ -32,6 +33,7 @@ pub mod rpc;
 mod server_overrides;
 mod shared_limits;
 mod sign_in_checks;
+mod source_wait;
 mod vip_checks;
 
 pub use address_lists::ListsCache;

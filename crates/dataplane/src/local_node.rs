@@ -1,6 +1,6 @@
 //! The state that the control loop shares with RPC handlers and metrics.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use hafleet_haproxy::{NodeTraffic, OldProcess, RuntimeError};
 use hafleet_model::Revision;
@@ -22,6 +22,8 @@ pub struct LocalNode {
     pub reloads: ReloadLog,
     pub metrics: ApplyMetrics,
     pub observation: watch::Sender<ProxyObservation>,
+    /// The file that holds the running spec while this node rejects a newer one.
+    pub(crate) running_spec_path: PathBuf,
 }
 
 impl LocalNode {
@@ -33,6 +35,7 @@ impl LocalNode {
             reloads: ReloadLog::open(data_dir.join("haproxy").join("reloads.json")),
             metrics: ApplyMetrics::default(),
             observation: watch::Sender::default(),
+            running_spec_path: data_dir.join("running-spec.json"),
         }
     }
 

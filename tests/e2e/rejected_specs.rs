@@ -1,0 +1,126 @@
+//! A node that rejects the newest spec still follows the other documents, with the spec that it runs.
+
+use std::fs;
+use std::net::SocketAddr;
+
+use hafleet_api::v1::apply_status::State;
+use hafleet_tests::certificate::{TestCertificate, served_common_name};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::request::{RESPONSE_TIMEOUT, RequestError, http_get_from};
+use hafleet_tests::server_list::ServerListFile;
+use hafleet_tests::{Fleet, wait_until};
+
+fn generate_certificate(fleet: &Fleet, name: &str) -> TestCertificate {
+    TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1")
+}
+
+/// Uploads a certificate for `name` as the fleet's `www.pem`.
+fn upload_certificate(fleet: &Fleet, name: &str) {
+    let certificate = generate_certificate(fleet, name);
+    let [key, chain, leaf] =
+        ["key.pem", "chain.pem", "cert.pem"].map(|file| certificate.path(file));
+    let args = ["certificate", "put", "www.pem", &key, &chain, &leaf];
+    fleet.client().run(&args).expect_code(0);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn node_that_rejects_specs_follows_discovery_drains_blocks_and_certificates() {
+    let fleet = Fleet::builder().start();
+    let number = fleet.wait_follower();
+    let (node, client) = (fleet.node(number), fleet.client());
+    let _servers = fleet.start_servers(9001..=9004);
+    let list = ServerListFile::new(fleet.scratch());
+    let discover = |ports: &[u16]| {
+        list.write(
+            ports
+                .iter()
+                .map(|port| SocketAddr::from((fleet.outside_address(), *port))),
+        );
+    };
+    let spec_with = |certificates: &str, server_timeout: &str| {
+        let bind =
+            format!("{{ address: node, port: 8443, tls: {{ certificates: [{certificates}] }} }}");
+        let spec = list
+            .spec(&["shrink_confirm: 1"])
+            .replace("binds: [", &format!("binds: [{bind}, "));
+        format!("{spec}    timeouts: {{ server: {server_timeout} }}\n")
+    };
+    discover(&[9001]);
+    upload_certificate(&fleet, "first");
+    let running = fleet.apply_and_wait(1, &spec_with("www.pem", "10s"));
+    fleet.wait_routes_to_names(&[number], &["s9001"]);
+
+    // Only `node` lacks the file `local.pem`, and therefore rejects each spec that uses it.
+    let local = generate_certificate(&fleet, "local").pem();
+    let provide_file = |number| {
+        let path = fleet
+            .node(number)
+            .settings()
+            .home
+            .join("certificates/local.pem");
+        fs::write(path, &local).expect("certificate should be writable");
+    };
+    fleet
+        .all_except(&[number])
+        .into_iter()
+        .for_each(provide_file);
+
+    let wait_rejected = |revision: &str| {
+        fleet.wait_apply_status(number, |apply| {
+            apply.state() == State::Failed
+                && apply.revision == revision
+                && apply.running_revision == running
+        });
+    };
+    wait_rejected(&fleet.apply(1, &spec_with("www.pem, local.pem", "12s")));
+    let rejected = fleet.apply(1, &spec_with("www.pem, local.pem", "13s"));
+    wait_rejected(&rejected);
+    discover(&[9002]);
+    fleet.wait_routes_to_names(&[number], &["s9002"]);
+
+    fleet.kill_agent(number);
+    fleet.restart_agent(number);
+    wait_rejected(&rejected);
+    let count_attempts = || {
+        node.log_tail(usize::MAX)
+            .matches("failed to apply the spec;")
+            .count()
+    };
+    let (attempts, started_at) = (count_attempts(), std::time::Instant::now());
+    discover(&[9003, 9004]);
+    fleet.wait_routes_to_names(&[number], &["s9003", "s9004"]);
+    client.run(&["server", "drain", "app/s9003"]);
+    fleet.wait_routes_to_names(&[number], &["s9004"]);
+    let attacker = fleet.add_external_host(1);
+    client.run(&[
+        "block",
+        &Fleet::external_address(1).to_string(),
+        "--for",
+        "1h",
+    ]);
+    wait_until("the client is blocked", FLEET_TIMEOUT, || {
+        let response = http_get_from(&attacker, node.traffic_address(), RESPONSE_TIMEOUT);
+        response.err() == Some(RequestError::Status(403))
+    });
+    // These changes retry the rejected spec at most every 15 s.
+    let retries = u64::try_from(count_attempts() - attempts).expect("a small count");
+    assert!(
+        retries <= 1 + started_at.elapsed().as_secs() / 15,
+        "{retries}"
+    );
+
+    upload_certificate(&fleet, "renewed");
+    let tls_address = SocketAddr::from((node.address(), 8443));
+    wait_until("the renewed certificate is served", FLEET_TIMEOUT, || {
+        served_common_name(&client, fleet.outside(), tls_address).as_deref() == Some("renewed")
+    });
+    wait_rejected(&rejected);
+
+    provide_file(number);
+    fleet
+        .client_for(number)
+        .run(&["node", "reload", node.id()])
+        .expect_code(0);
+    fleet.wait_applied(&[number], &rejected);
+}
