@@ -1,0 +1,76 @@
+//! Delays a new spec briefly if it arrives before the servers of its new discovery sources.
+//!
+//! The leader stores those servers first. But a node that catches up may receive the documents in any order, and would
+//! route requests to an empty backend meanwhile.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hafleet_haproxy::elb;
+use hafleet_model::endpoints::SourceId;
+use hafleet_model::{Endpoints, Spec};
+use tokio::time::Instant;
+
+/// The longest delay. It allows for fetching the endpoints, and for the leader to merge a fork of them.
+const TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Debug, Default)]
+pub(crate) struct SourceWait {
+    /// The unknown sources that have already delayed a spec for the full time. They do not delay another.
+    given_up: BTreeSet<SourceId>,
+    deadline: Option<Instant>,
+}
+
+impl SourceWait {
+    /// Returns the time until which `spec` must wait for newer `endpoints`, or `None` if it can be applied now.
+    pub(crate) fn deadline(
+        &mut self,
+        spec: &Spec,
+        endpoints: &Endpoints,
+        now: Instant,
+    ) -> Option<Instant> {
+        let unknown = unknown_sources(spec, endpoints);
+        let deadline = *self.deadline.get_or_insert(now + TIMEOUT);
+        if now < deadline && !unknown.is_subset(&self.given_up) {
+            return Some(deadline);
+        }
+        (self.given_up, self.deadline) = (unknown, None);
+        None
+    }
+}
+
+/// Returns the sources without a record of those backends that would have no server.
+fn unknown_sources(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SourceId> {
+    let spec = elb::expanded(spec);
+    let backends = spec.backends.iter();
+    let empty = backends.filter(|backend| {
+        backend.servers.is_empty() && endpoints.servers_of(&spec, backend).is_empty()
+    });
+    let ids = empty.flat_map(|backend| SourceId::of_backend(&spec, backend));
+    ids.filter(|id| !endpoints.sources.contains_key(id))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_model::endpoints::SourceRecord;
+    use hafleet_model::spec;
+
+    use super::*;
+
+    #[test]
+    fn unknown_source_delays_one_spec_for_a_limited_time() {
+        let text = "version: 1\nbackends: [{name: app, sources: [{file: {path: /one}}]}]";
+        let spec = spec::load(text).unwrap().spec;
+        let (mut endpoints, now) = (Endpoints::default(), Instant::now());
+        let mut wait = SourceWait::default();
+        assert_eq!(wait.deadline(&spec, &endpoints, now), Some(now + TIMEOUT));
+        assert_eq!(wait.deadline(&spec, &endpoints, now + TIMEOUT), None);
+        assert_eq!(wait.deadline(&spec, &endpoints, now + TIMEOUT), None);
+
+        // A source that is known to list no servers causes no delay.
+        let id = SourceId::of_backend(&spec, &spec.backends[0]).remove(0);
+        endpoints.sources.insert(id, SourceRecord::default());
+        assert_eq!(SourceWait::default().deadline(&spec, &endpoints, now), None);
+    }
+}
