@@ -22,12 +22,12 @@ pub(crate) struct AddressPolicy<'a> {
 }
 
 impl<'a> AddressPolicy<'a> {
-    pub(crate) fn new(
+    pub(crate) fn new<'e>(
         agents: &'a AgentPorts,
-        current: &[Endpoint],
+        current: impl Iterator<Item = &'e Endpoint>,
         team: Option<ServerPolicy>,
     ) -> Self {
-        let socket_addrs = current.iter().map(Endpoint::socket_addr);
+        let socket_addrs = current.map(Endpoint::socket_addr);
         let on_loopback = socket_addrs
             .filter(|socket_addr| agents.check(*socket_addr) == AddressVerdict::Loopback);
         Self {

@@ -15,7 +15,7 @@ use hafleet_model::spec::ServerPolicy;
 
 use crate::address_policy::{AddressPolicy, loopback_message};
 use crate::bindings::{DiscoveredBackend, Origin};
-use crate::checks::is_passing;
+use crate::checks::{CheckState, is_passing};
 use crate::evaluation::{BackendState, BackendStatus, Evaluation, Inputs};
 use crate::guard::{DeferralReason, DeferredRemoval, Observation, RemovalGuard, SourceProgress};
 use crate::keep_healthy::KeptServers;
@@ -64,7 +64,10 @@ impl BackendEvaluator {
         let definition = backend.definition;
         let team =
             definition.and_then(|definition| ServerPolicy::for_backend(backend.spec, definition));
-        let policy = AddressPolicy::new(inputs.agents, &stored, team);
+        let current = stored
+            .iter()
+            .chain(inputs.previous.for_backend(backend.name));
+        let policy = AddressPolicy::new(inputs.agents, current, team);
         let context = ListingContext {
             in_use: policy.usable(&stored),
             backend,
@@ -209,6 +212,10 @@ impl BackendEvaluator {
         let passing = listed.iter().filter(|server| {
             server.weight > 0 && (!has_check || is_passing(checks, server.socket_addr()))
         });
+        let failing = checks
+            .into_iter()
+            .flatten()
+            .filter(|(_, state)| **state == CheckState::Failing);
         // Only its own source can confirm a server's removal. Without one, all of the backend's sources must.
         let progress_of = |listing: &Listing<'_>| inputs.states.progress(&listing.binding.query);
         let progress = |address: &SocketAddr| match origins.get(address) {
@@ -227,6 +234,7 @@ impl BackendEvaluator {
             current: &current.collect(),
             desired: &desired,
             passing: &addresses(passing),
+            failing: &failing.map(|(address, _)| *address).collect(),
             progress: &progress,
             limits: inputs.guard_limits(),
             now: inputs.now,
@@ -243,12 +251,10 @@ impl BackendEvaluator {
             evaluation.awaited_checks.insert(backend.label.clone());
         }
 
-        let is_removed = |address: &SocketAddr| {
-            let is_deferred = deferred
-                .as_ref()
-                .is_some_and(|deferred| deferred.items.contains(address));
-            guarded.contains(address) && !desired.contains(address) && !is_deferred
-        };
+        let mut staying = desired;
+        staying.extend(deferred.iter().flat_map(|deferred| &deferred.items));
+        let is_removed =
+            |address: &SocketAddr| guarded.contains(address) && !staying.contains(address);
         let removed = context
             .in_use
             .iter()
@@ -256,7 +262,9 @@ impl BackendEvaluator {
         let removed = removed
             .filter(|_| !self.is_approved)
             .filter_map(|server| Some((server, origins.get(&server.socket_addr())?.binding)));
-        let kept = self.kept.update(context, removed.collect(), evaluation);
+        let kept = self
+            .kept
+            .update(context, removed.collect(), &staying, evaluation);
         match deferred {
             Some(mut deferred) => {
                 deferred.items.extend(kept);

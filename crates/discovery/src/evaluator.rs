@@ -150,6 +150,7 @@ impl Evaluator {
             desired: &names(listed),
             // A new service never takes over the requests of another.
             passing: &BTreeSet::new(),
+            failing: &BTreeSet::new(),
             progress: &|_| inputs.states.progress(query),
             limits: inputs.guard_limits(),
             now: inputs.now,

@@ -104,6 +104,18 @@ fn old_servers_leave_once_enough_new_ones_pass_their_checks() {
 }
 
 #[test]
+fn withdrawn_wrong_servers_do_not_delay_the_real_replacement() {
+    let mut leader = Leader::new(CHECKED);
+    leader.list(&[1, 2, 3]);
+    leader.list(&[8, 9]);
+    leader.set_checks(&[1, 2, 3], &[8, 9]);
+    leader.receive_file("/one", ok_response(&[4, 5]));
+    assert_eq!(leader.evaluate_servers(), "s1 s2 s3 s4 s5");
+    leader.set_checks(&[1, 2, 3, 4, 5], &[]);
+    assert_eq!(leader.evaluate_servers(), "s4 s5");
+}
+
+#[test]
 fn new_servers_without_a_check_replace_old_ones_at_once() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1, 2, 3], &[]);

@@ -56,6 +56,8 @@ pub(crate) struct Observation<'a, K> {
     pub(crate) desired: &'a BTreeSet<K>,
     /// The `desired` items that are known to be able to serve.
     pub(crate) passing: &'a BTreeSet<K>,
+    /// The items that are known to be unable to serve.
+    pub(crate) failing: &'a BTreeSet<K>,
     /// Returns the progress of an item's source.
     pub(crate) progress: &'a dyn Fn(&K) -> SourceProgress,
     pub(crate) limits: GuardLimits,
@@ -231,6 +233,12 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             self.baseline.clear();
         }
         self.baseline.extend(seen.current.iter().cloned());
+        // A failing newcomer was never of any use, so its removal is no loss.
+        for key in seen.failing.difference(seen.desired) {
+            if self.newcomers.contains_key(key) {
+                self.baseline.remove(key);
+            }
+        }
 
         // During a deferral, a newcomer must not become part of the previous size merely by waiting.
         let is_deferring = !self.absences.is_empty();
@@ -249,7 +257,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
     /// Updates the absence of each missing item, and forgets those of all other items.
     fn count_polls(&mut self, seen: &Observation<'_, K>) {
         let mut previous = std::mem::take(&mut self.absences);
-        for key in seen.current.difference(seen.desired) {
+        let missing = seen.current.difference(seen.desired);
+        for key in missing.filter(|key| self.baseline.contains(key)) {
             let progress = (seen.progress)(key);
             let mut absence = previous.remove(key).unwrap_or(Absence {
                 polls: 1,

@@ -50,6 +50,7 @@ impl Fixture {
             current: &self.current,
             desired: &desired,
             passing: &passing.collect(),
+            failing: &BTreeSet::new(),
             progress: &|_| self.progress,
             limits: limits(),
             now: self.now,

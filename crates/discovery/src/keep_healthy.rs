@@ -5,14 +5,14 @@
 //! that passes the same check. A server from such a source is therefore kept only while it is known to exist.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use hafleet_aws::InstanceQuery;
 use hafleet_model::endpoints::{Endpoint, sanitize_name};
 use hafleet_model::spec::{Source, TimeSpan};
 use tokio::time::Instant;
 
-use crate::bindings::SourceBinding;
+use crate::bindings::{DiscoveredBackend, SourceBinding};
 use crate::checks::CheckState;
 use crate::evaluation::Evaluation;
 use crate::listing::ListingContext;
@@ -30,11 +30,12 @@ impl KeptServers {
     }
 
     /// Returns the addresses of the servers to keep. `removed` holds the servers that would otherwise leave the backend
-    /// now, each with its source.
+    /// now, each with its source. `staying` holds the addresses of its other discovered servers.
     pub(crate) fn update(
         &mut self,
         context: &ListingContext<'_>,
         mut removed: Vec<(&Endpoint, &SourceBinding<'_>)>,
+        staying: &BTreeSet<SocketAddr>,
         evaluation: &mut Evaluation,
     ) -> BTreeSet<SocketAddr> {
         let ListingContext {
@@ -52,14 +53,11 @@ impl KeptServers {
         // Without check results, the servers stay until the caller has fetched some.
         let checks = inputs.checks.get(&backend.label);
         if let Some(checks) = checks {
-            let leaving: BTreeSet<_> = removed
-                .iter()
-                .map(|(server, _)| server.socket_addr())
-                .collect();
-            let mut others = checks
-                .iter()
-                .filter(|(address, _)| !leaving.contains(address));
-            let is_other_up = others.any(|(_, state)| *state == CheckState::Passing);
+            // A slow node may still report a server that has already left, so count only those that stay.
+            let is_other_up = checks.iter().any(|(address, state)| {
+                *state == CheckState::Passing
+                    && (staying.contains(address) || is_static(backend, *address))
+            });
             removed.retain(|(server, _)| {
                 !is_other_up && checks.get(&server.socket_addr()) > Some(&CheckState::Failing)
             });
@@ -83,6 +81,18 @@ impl KeptServers {
         self.0 = kept.collect();
         self.0.keys().copied().collect()
     }
+}
+
+/// Returns whether `address` belongs to a static server. If that server has a host name, only its port is compared.
+fn is_static(backend: &DiscoveredBackend<'_>, address: SocketAddr) -> bool {
+    let mut servers = backend
+        .definition
+        .iter()
+        .flat_map(|definition| &definition.servers);
+    servers.any(|server| {
+        let ip = server.address.parse::<IpAddr>().ok();
+        server.port == address.port() && ip.is_none_or(|ip| ip == address.ip())
+    })
 }
 
 /// Returns whether `server`, which `binding` no longer lists, may still own its address.
