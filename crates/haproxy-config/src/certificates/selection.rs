@@ -161,9 +161,19 @@ impl<'a> Selector<'a> {
     fn stand_ins(
         &self,
         entry: &AcmeCertificate,
-        missing: Vec<String>,
+        mut missing: Vec<String>,
         on_bind: &BTreeSet<&str>,
     ) -> Vec<SelectedCertificate> {
+        // A wildcard without a stand-in may have replaced single names, whose certificates are still valid.
+        let mut wildcards: BTreeSet<_> = missing.iter().cloned().collect();
+        wildcards
+            .retain(|name| name.starts_with("*.") && self.stand_in(entry, name, on_bind).is_none());
+        if !wildcards.is_empty() {
+            let known = self.by_covered_name.get_or_init(|| self.index()).keys();
+            let covered = known.filter(|name| covers_name(&wildcards, name));
+            missing.extend(covered.map(|name| (*name).to_owned()));
+        }
+
         let mut chosen: BTreeMap<&str, (&Coverage, BTreeSet<String>)> = BTreeMap::new();
         for name in missing {
             if let Some((stand_in, coverage)) = self.stand_in(entry, &name, on_bind) {
@@ -204,14 +214,15 @@ impl<'a> Selector<'a> {
             let directory = coverage.directory.as_deref();
             let is_allowed = directory.is_some() && entry.accepts_stand_in(candidate);
             let rank = (
+                // Clients may not trust another CA, such as a staging CA, so its certificate is the last resort.
+                is_serving || directory.is_some_and(|directory| entry.has_issuer(directory)),
                 coverage.key == entry.key,
                 is_serving,
-                directory.is_some_and(|directory| entry.has_issuer(directory)),
                 coverage.not_after,
             );
             (is_serving || is_allowed).then_some((rank, (candidate, coverage)))
         });
-        let ((_, is_serving, ..), best) = ranked.max_by_key(|(rank, _)| *rank)?;
+        let ((_, _, is_serving, _), best) = ranked.max_by_key(|(rank, _)| *rank)?;
         (!is_serving).then_some(best)
     }
 

@@ -10,12 +10,12 @@ use crate::certificates::FleetCertificate;
 /// hosts `a.test` and `b.test`.
 ///
 /// Each item of `stored` has a certificate's name, the names that it covers, and optionally the words `expired`, `rsa`
-/// and `uploaded`. An entry without a certificate gets a placeholder.
+/// and `uploaded` or `staging`. An entry without a certificate gets a placeholder.
 fn select(entries: &[(&str, &str)], stored: &[&str]) -> String {
     let listed: Vec<_> = entries.iter().map(|(name, _)| (*name).to_owned()).collect();
     let entries = entries
         .iter()
-        .map(|(name, names)| format!("- {{name: '{name}', names: [{names}]}}\n"));
+        .map(|(name, names)| format!("- {{name: '{name}', names: [{names}], challenge: dns, zone: test, issuers: [{{name: ca, directory: 'https://ca.test/'}}]}}\n"));
     let text = format!(
         "version: 1
 frontends: [{{name: web, binds: [{{port: 80}}, {{port: 443, tls: {{certificates: {listed:?}}}}}], default_backend: app}}]
@@ -37,7 +37,10 @@ certificates:
                 CertificateKey::Ecdsa
             },
             not_after: now + Duration::from_secs((!words.contains(&"expired")).into()),
-            directory: (!words.contains(&"uploaded")).then(String::new),
+            directory: (!words.contains(&"uploaded")).then(|| match words.contains(&"staging") {
+                true => "https://staging.test/".to_owned(),
+                false => "https://ca.test/".to_owned(),
+            }),
         };
         FleetCertificate {
             name: words[0].parse().unwrap(),
@@ -95,6 +98,31 @@ fn name_that_the_bind_serves_needs_a_stand_in_only_for_its_key_type() {
     assert_eq!(
         select(&entries, &["other a.test rsa", "old a.test"]),
         "other old"
+    );
+}
+
+#[test]
+fn certificate_of_another_ca_never_replaces_one_that_serves() {
+    let entries = [("other", "a.test"), ("new", "a.test")];
+    assert_eq!(
+        select(
+            &entries,
+            &["other a.test rsa uploaded", "old a.test staging"]
+        ),
+        "other new"
+    );
+}
+
+#[test]
+fn certificates_of_single_names_stand_in_for_a_wildcard() {
+    let wildcard = [("new", "'*.a.test'")];
+    assert_eq!(
+        select(&wildcard, &["old www.a.test b.test"]),
+        "old(www.a.test)"
+    );
+    assert_eq!(
+        select(&wildcard, &["old www.a.test", "wide *.a.test"]),
+        "wide"
     );
 }
 
