@@ -74,8 +74,19 @@ fn node_that_rejects_specs_follows_discovery_drains_blocks_and_certificates() {
         });
     };
     wait_rejected(&fleet.apply(1, &spec_with("www.pem, local.pem", "12s")));
-    let rejected = fleet.apply(1, &spec_with("www.pem, local.pem", "13s"));
+    // The next spec uses neither the source nor the certificate of the spec that `node` runs.
+    let rejected = fleet.apply(
+        1,
+        &spec_with("local.pem", "13s").replace("servers.json", "other.json"),
+    );
     wait_rejected(&rejected);
+    wait_until("the leader knows of the rejection", FLEET_TIMEOUT, || {
+        fleet
+            .sources(number)
+            .is_ok_and(|list| list.sources.len() == 2)
+    });
+    let removal = client.run(&["certificate", "remove", "www.pem", "--yes"]);
+    assert_ne!(removal.code, Some(0), "{removal}");
     discover(&[9002]);
     fleet.wait_routes_to_names(&[number], &["s9002"]);
 

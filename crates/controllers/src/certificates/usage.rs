@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use hafleet_dataplane::{RenderedSpec, Renderer};
+use hafleet_dataplane::{RenderedSpec, Renderer, SpecOrigin};
 use hafleet_haproxy::certificates::InstalledCertificates;
 use hafleet_model::secrets::CertificateName;
+use hafleet_state::outdated_specs;
 
-/// This node's rendered configurations for the current spec and for a rollout's candidate. These configurations include
-/// discovered services.
+/// This node's rendered configurations for the current spec, a rollout's candidate, and the specs of nodes that have
+/// rejected a newer one. These configurations include discovered services.
 pub(crate) struct CertificateUsage {
     configurations: Vec<Configuration>,
     /// Whether every spec could be rendered.
@@ -21,15 +22,25 @@ struct Configuration {
 
 impl CertificateUsage {
     pub(crate) fn new(renderer: &Renderer) -> Self {
-        let spec_count = 1 + usize::from(renderer.fleet.rollout().is_some());
-        let configurations = renderer.all_current().map(|current| Configuration {
+        let fleet = &renderer.fleet;
+        let mut specs: Vec<_> = renderer.all_current().collect();
+        let is_complete = specs.len() > usize::from(fleet.rollout().is_some());
+        specs.extend(
+            outdated_specs(&fleet.view())
+                .into_iter()
+                .filter_map(|revision| {
+                    let document = fleet.revision(Some(revision)).ok()?;
+                    fleet.specs.register_files(document.attachments());
+                    renderer.read(document.body(), SpecOrigin::Stored).ok()
+                }),
+        );
+        let configurations = specs.into_iter().map(|current| Configuration {
             certificates: renderer.inspector.certificates_for(&current.spec),
             current,
         });
-        let configurations: Vec<_> = configurations.collect();
         Self {
-            is_complete: configurations.len() >= spec_count,
-            configurations,
+            configurations: configurations.collect(),
+            is_complete,
         }
     }
 

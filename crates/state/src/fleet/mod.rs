@@ -3,12 +3,14 @@
 mod capabilities;
 mod members;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use hafleet_api::Failure;
-use hafleet_cluster::{Cluster, StoreError};
+use hafleet_cluster::{Cluster, StoreError, View};
 use hafleet_model::overrides::Provenance;
+use hafleet_model::report::ApplyState;
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Document, DocumentKind, FleetName, Header, NodeId, Revision, with_causes};
 
@@ -158,6 +160,18 @@ impl Fleet {
         });
         dismissed.collect()
     }
+}
+
+/// Returns the revisions that live nodes keep running because they cannot apply a newer spec. The leader must keep
+/// providing their servers and certificates. Only the newest few are returned, because each must be parsed.
+pub fn outdated_specs(view: &View) -> BTreeSet<Revision> {
+    const LIMIT: usize = 4;
+    let running = view.live().filter_map(|member| match member.report.apply {
+        ApplyState::Failed { running, .. } => running,
+        _ => None,
+    });
+    let running: BTreeSet<_> = running.collect();
+    running.into_iter().rev().take(LIMIT).collect()
 }
 
 pub fn store_failure(error: &StoreError) -> Failure {
