@@ -48,7 +48,7 @@ fn switch_rollback_and_rename_keep_the_servers_of_a_failed_source() {
     rollback
         .expect_code(0)
         .expect_stderr(&["backend blue: a new source fails"]);
-    fleet.assert_routes_to(1, &blue);
+    fleet.wait_routes_to(&[1], &blue);
     fleet.restart_agent(1);
     fleet.wait_leader();
     fleet.apply_and_wait(1, &spec("renamed", &blue_list, &[]));

@@ -2,7 +2,7 @@
 //!
 //! 1. Each source contributes its [listing](crate::listing), without [forbidden addresses](crate::address_policy).
 //! 2. If Kubernetes has no ready server, [unready or terminating ones](crate::pods) are used.
-//! 3. Until a new source responds, the backend keeps the servers of the sources that the spec has removed.
+//! 3. The servers of sources that the spec has removed stay until all new sources have responded, and have servers.
 //! 4. The [guard](crate::guard) defers a large removal, unless enough new servers pass their health checks.
 //! 5. [`keep_healthy`](crate::keep_healthy) keeps removed servers while no other server is up.
 
@@ -17,7 +17,7 @@ use crate::address_policy::{AddressPolicy, loopback_message};
 use crate::bindings::{DiscoveredBackend, Origin};
 use crate::checks::{CheckState, is_passing};
 use crate::evaluation::{BackendState, BackendStatus, Evaluation, Inputs};
-use crate::guard::{DeferralReason, DeferredRemoval, Observation, RemovalGuard, SourceProgress};
+use crate::guard::{DeferralReason, DeferredRemoval, Observation, RemovalGuard};
 use crate::keep_healthy::KeptServers;
 use crate::listing::{Knowledge, Listing, ListingContext, addresses};
 use crate::mapping::keep_names;
@@ -151,32 +151,34 @@ impl BackendEvaluator {
                 origins.entry(server.socket_addr()).or_insert(listing);
             }
         }
-        let all_responded = listings.iter().all(Listing::has_responded);
-        let (mut guarded, mut staying) = (BTreeSet::new(), BTreeSet::new());
-        for server in in_use {
-            let address = server.socket_addr();
-            let has_answer = |listing: &Listing<'_>| {
-                listing.has_responded() && listing.binding.has_discovered(server)
-            };
-            let is_guarded = match origins.get(&address) {
-                Some(listing) => !listing.was_remembered,
-                // The spec has removed the server's source. If the new sources have no servers, the guard decides.
-                None if all_responded => listed.is_empty(),
-                None => {
-                    staying.extend((!listings.iter().any(has_answer)).then_some(address));
-                    false
-                }
-            };
-            // A drained Kubernetes pod receives no new traffic, so its removal needs no confirmation.
-            if is_guarded && !pods::is_drained(server) {
-                guarded.insert(address);
-            }
-        }
+        // A drained Kubernetes pod receives no new traffic, so it is never kept.
+        let serving = in_use.iter().filter(|server| !pods::is_drained(server));
+        let (recorded, mut orphans): (Vec<_>, Vec<_>) =
+            serving.partition(|server| origins.contains_key(&server.socket_addr()));
+        orphans.retain(|server| !listed_addresses.contains(&server.socket_addr()));
+        let mut guarded = addresses(recorded);
+        guarded.retain(|address| {
+            origins
+                .get(address)
+                .is_some_and(|listing| !listing.was_remembered)
+        });
+        let mut deferred = self.defer_removals(context, &origins, &guarded, &listed, evaluation);
 
-        let deferred =
-            self.defer_removals(context, listings, &origins, &guarded, &listed, evaluation);
+        // An *orphan* is a server whose source the spec has removed (rule 3).
+        let mut staying = BTreeSet::new();
+        if !listings.iter().all(Listing::has_responded) {
+            let is_answered = |server: &Endpoint| {
+                let mut responded = listings.iter().filter(|listing| listing.has_responded());
+                responded.any(|listing| listing.binding.has_discovered(server))
+            };
+            staying = addresses(orphans.into_iter().filter(|server| !is_answered(server)));
+        } else if !orphans.is_empty()
+            && !self.is_approved
+            && !has_replacement(context, listings, &listed, evaluation)
+        {
+            deferred = also_keep(deferred, addresses(orphans), DeferralReason::NoReplacement);
+        }
         staying.extend(deferred.iter().flat_map(|deferred| &deferred.items));
-        staying.retain(|address| !listed_addresses.contains(address));
         let staying = in_use
             .iter()
             .filter(|server| staying.contains(&server.socket_addr()));
@@ -198,7 +200,6 @@ impl BackendEvaluator {
     fn defer_removals(
         &mut self,
         context: &ListingContext<'_>,
-        listings: &[Listing<'_>],
         origins: &BTreeMap<SocketAddr, &Listing<'_>>,
         guarded: &BTreeSet<SocketAddr>,
         listed: &[Endpoint],
@@ -216,11 +217,14 @@ impl BackendEvaluator {
             .into_iter()
             .flatten()
             .filter(|(_, state)| **state == CheckState::Failing);
-        // Only its own source can confirm a server's removal. Without one, all of the backend's sources must.
-        let progress_of = |listing: &Listing<'_>| inputs.states.progress(&listing.binding.query);
-        let progress = |address: &SocketAddr| match origins.get(address) {
-            Some(listing) => progress_of(listing),
-            None => SourceProgress::slowest(listings.iter().map(progress_of)),
+        // Only its own source can confirm a server's removal. A leader without a quorum may be cut off with a wrong
+        // view of that source, and its endpoints may win later, so it leaves the decision to the health checks.
+        let progress = |address: &SocketAddr| {
+            let listing = origins.get(address);
+            let progress = listing.map(|listing| inputs.states.progress(&listing.binding.query));
+            let mut progress = progress.unwrap_or_default();
+            progress.has_failed |= has_check && !inputs.has_quorum;
+            progress
         };
         let desired = addresses(listed);
         // The guard has already released the servers that `keep_healthy` keeps.
@@ -265,20 +269,49 @@ impl BackendEvaluator {
         let kept = self
             .kept
             .update(context, removed.collect(), &staying, evaluation);
-        match deferred {
-            Some(mut deferred) => {
-                deferred.items.extend(kept);
-                Some(deferred)
-            }
-            None => (!kept.is_empty()).then(|| DeferredRemoval {
-                reason: DeferralReason::NoOtherServer,
-                items: kept,
-                newcomers: BTreeSet::new(),
-                polls: 0,
-                required_polls: 0,
-            }),
-        }
+        also_keep(deferred, kept, DeferralReason::NoOtherServer)
     }
+}
+
+/// Returns whether the backend has servers that can take over from those of the sources that the spec has removed.
+fn has_replacement(
+    context: &ListingContext<'_>,
+    listings: &[Listing<'_>],
+    listed: &[Endpoint],
+    evaluation: &mut Evaluation,
+) -> bool {
+    let ListingContext {
+        backend, inputs, ..
+    } = context;
+    if backend.has_active_static_server() {
+        return true;
+    }
+    // Remembered servers may have been replaced long ago.
+    if backend.health_check().is_some() && listings.iter().any(Listing::is_remembered) {
+        evaluation.awaited_checks.insert(backend.label.clone());
+        let checks = inputs.checks.get(&backend.label);
+        return listed
+            .iter()
+            .any(|server| is_passing(checks, server.socket_addr()));
+    }
+    !listed.is_empty()
+}
+
+/// Adds `kept` to the servers whose removal is `deferred`. No poll confirms the removal of these servers.
+fn also_keep(
+    deferred: Option<DeferredRemoval<SocketAddr>>,
+    kept: BTreeSet<SocketAddr>,
+    reason: DeferralReason,
+) -> Option<DeferredRemoval<SocketAddr>> {
+    let mut deferred = deferred.unwrap_or(DeferredRemoval {
+        reason,
+        items: BTreeSet::new(),
+        newcomers: BTreeSet::new(),
+        polls: 0,
+        required_polls: 0,
+    });
+    deferred.items.extend(kept);
+    (!deferred.items.is_empty()).then_some(deferred)
 }
 
 /// Replaces the addresses in `deferred` with the names of the `servers` at those addresses.

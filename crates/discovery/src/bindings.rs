@@ -2,10 +2,11 @@
 //! defined either in a spec or as a [service](crate::services) in etcd.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use hafleet_model::Spec;
 use hafleet_model::endpoints::{Endpoint, Service, SourceId, skipped_services};
-use hafleet_model::spec::{Backend, DnsSource, HealthCheck, Source};
+use hafleet_model::spec::{Backend, DnsSource, HealthCheck, Server, Source};
 
 use crate::query::Query;
 
@@ -63,6 +64,19 @@ impl DiscoveredBackend<'_> {
 
     pub(crate) fn health_check(&self) -> Option<&HealthCheck> {
         self.definition?.health_check.as_ref()
+    }
+
+    /// Returns the static servers that get requests while other servers are up.
+    pub(crate) fn active_static_servers(&self) -> impl Iterator<Item = &Arc<Server>> {
+        let servers = self
+            .definition
+            .iter()
+            .flat_map(|definition| &definition.servers);
+        servers.filter(|server| server.weight > 0 && !server.backup)
+    }
+
+    pub(crate) fn has_active_static_server(&self) -> bool {
+        self.active_static_servers().next().is_some()
     }
 
     /// Returns whether the endpoints list this backend's servers under its name. Otherwise, nodes compose that list

@@ -14,23 +14,28 @@ pub type BackendChecks = BTreeMap<SocketAddr, CheckState>;
 pub enum CheckState {
     /// The server has failed its last check, or is out of service.
     Failing,
-    /// The server is in service, but this HAProxy process has not checked it yet.
-    Untested,
+    /// The server has not failed, but this HAProxy process has not checked it yet, or its weight is 0.
+    Unproven,
     /// The server is in service, and has passed its last check or has no check.
     Passing,
 }
 
 impl CheckState {
-    /// Interprets the columns `status` and `check_status` of HAProxy's statistics (Management Guide, section 9.1).
-    pub fn from_statistics(status: &str, check_status: &str) -> Self {
+    /// Interprets three columns of HAProxy's statistics (Management Guide, section 9.1).
+    pub fn from_statistics(status: &str, check_status: &str, weight: u64) -> Self {
+        let passing = if weight > 0 {
+            Self::Passing
+        } else {
+            Self::Unproven
+        };
         // HAProxy prefixes the result with `* ` while the next check is running.
         match (
             status.starts_with("UP"),
             check_status.trim_start_matches("* "),
         ) {
-            (true, "L4OK" | "L6OK" | "L7OK" | "PROCOK") => Self::Passing,
-            (true, "INI" | "UNK" | "") => Self::Untested,
-            _ if status == "no check" => Self::Passing,
+            (true, "L4OK" | "L6OK" | "L7OK" | "PROCOK") => passing,
+            (true, "INI" | "UNK" | "") => Self::Unproven,
+            _ if status == "no check" => passing,
             _ => Self::Failing,
         }
     }

@@ -45,6 +45,7 @@ pub struct Engine {
     specs: Specs,
     agents: AgentPorts,
     checks: Checks,
+    has_quorum: bool,
     evaluator: Evaluator,
     states: SourceStates,
     running: BTreeMap<Query, RunningSource>,
@@ -74,6 +75,7 @@ impl Engine {
             specs: Specs::default(),
             agents: AgentPorts::default(),
             checks: Checks::new(),
+            has_quorum: true,
             seen: None,
             states: SourceStates::default(),
             running: BTreeMap::new(),
@@ -102,6 +104,11 @@ impl Engine {
     /// Sets the agents' listening addresses. A discovered server that points at one of these addresses is rejected.
     pub fn set_agents(&mut self, agents: AgentPorts) {
         self.agents = agents;
+    }
+
+    /// Sets whether this leader has a quorum. Without one, polls confirm no removal in a backend with a health check.
+    pub fn set_quorum(&mut self, has_quorum: bool) {
+        self.has_quorum = has_quorum;
     }
 
     /// Records the result that `node` got from its local Docker daemon.
@@ -170,6 +177,7 @@ impl Engine {
             previous: current,
             agents: &self.agents,
             checks: &self.checks,
+            has_quorum: self.has_quorum,
             now: Instant::now(),
             now_ms,
         });

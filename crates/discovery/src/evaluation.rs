@@ -23,6 +23,7 @@ pub(crate) struct Inputs<'a> {
     /// The addresses at which the fleet's agents listen.
     pub(crate) agents: &'a AgentPorts,
     pub(crate) checks: &'a Checks,
+    pub(crate) has_quorum: bool,
     pub(crate) now: Instant,
     /// The Unix time, which only determines how long unused sources are remembered.
     pub(crate) now_ms: i64,

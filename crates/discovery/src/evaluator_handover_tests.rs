@@ -73,7 +73,12 @@ fn rollback_uses_remembered_servers_only_until_the_source_responds() {
 
         leader.spec = load(CHECKED);
         leader.receive_file("/one", failure());
-        assert_eq!(leader.evaluate_servers(), "s1 s2 s3");
+        // The remembered servers may be gone, so `s7` stays until one of them passes its check.
+        leader.set_checks(&[7], &[1, 2, 3]);
+        for _ in 0..2 {
+            assert_eq!(leader.evaluate_servers(), "s1 s2 s3 s7");
+        }
+        leader.set_checks(&[1, 7], &[2, 3]);
         assert_eq!(leader.evaluate_servers(), "s1 s2 s3");
         assert_eq!(leader.list(response), expected);
     }
@@ -165,6 +170,18 @@ fn failing_source_does_not_stop_another_from_confirming_a_removal() {
 }
 
 #[test]
+fn leader_without_a_quorum_confirms_no_mass_removal() {
+    let mut leader = Leader::new(CHECKED);
+    leader.list(&[1, 2]);
+    leader.has_quorum = false;
+    for _ in 0..5 {
+        assert_eq!(leader.list(&[]), "s1 s2");
+    }
+    leader.set_checks(&[1, 2, 7], &[]);
+    assert_eq!(leader.list(&[7]), "s7");
+}
+
+#[test]
 fn unready_pods_that_were_in_service_stay_while_none_is_ready() {
     let mut leader = Leader::new(PODS);
     leader.receive_pods([&[(1, READY), (2, READY), (3, UNREADY)], &[]]);
@@ -244,6 +261,18 @@ fn keep_healthy_drops_a_server_for_good_after_one_failed_check() {
     assert_eq!(leader.evaluate_servers(), "s2 s7");
     leader.set_checks(&[1, 2], &[7]);
     assert_eq!(leader.evaluate_servers(), "s2 s7");
+}
+
+#[test]
+fn keep_healthy_outranks_a_backup_and_survives_a_switch_to_an_empty_source() {
+    let backup = "servers: [{name: sorry, address: 192.0.2.9, port: 80, backup: true}], sources:";
+    let text = keeping_healthy(&CHECKED.replace("sources:", backup));
+    let mut leader = Leader::new(&text);
+    leader.list(&[1]);
+    leader.set_checks(&[1, 9], &[]);
+    assert_eq!(leader.list(&[]), "s1");
+    leader.spec = load(&text.replace("/one", "/two"));
+    assert_eq!(leader.list(&[]), "s1");
 }
 
 #[test]

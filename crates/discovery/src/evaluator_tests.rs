@@ -75,6 +75,7 @@ struct Leader {
     other_specs: Vec<Spec>,
     agents: AgentPorts,
     checks: Checks,
+    has_quorum: bool,
     evaluator: Evaluator,
     states: SourceStates,
     document: Endpoints,
@@ -88,6 +89,7 @@ impl Leader {
             other_specs: Vec::new(),
             agents: AgentPorts::default(),
             checks: Checks::new(),
+            has_quorum: true,
             evaluator: Evaluator::new("shop", "lb1".parse().unwrap()),
             states: SourceStates::default(),
             document: Endpoints::default(),
@@ -129,6 +131,7 @@ impl Leader {
             previous: &self.document,
             agents: &self.agents,
             checks: &self.checks,
+            has_quorum: self.has_quorum,
             now: self.now,
             now_ms: 0,
         });
@@ -302,7 +305,7 @@ fn old_servers_are_kept_until_new_sources_respond() {
 }
 
 #[test]
-fn removal_is_deferred_if_new_sources_report_no_servers() {
+fn old_servers_stay_until_approved_if_new_sources_report_no_servers() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
     let new_spec = SPEC.replace("/one", "/three").replace("/two", "/four");
@@ -313,11 +316,12 @@ fn removal_is_deferred_if_new_sources_report_no_servers() {
         leader.receive_file("/four", ok_response(&[]));
         leader.evaluate()
     };
-    let (servers, state) = poll();
-    assert_eq!((servers.as_str(), is_deferred(&state)), ("s1 s2", true));
-    // By default, the third poll confirms a removal.
-    poll();
-    assert_eq!(poll(), (String::new(), BackendState::InSync));
+    for _ in 0..5 {
+        let (servers, state) = poll();
+        assert_eq!((servers.as_str(), is_deferred(&state)), ("s1 s2", true));
+    }
+    leader.evaluator.approve("app");
+    assert_eq!(leader.evaluate(), (String::new(), BackendState::InSync));
 }
 
 #[test]

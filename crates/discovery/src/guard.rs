@@ -72,17 +72,6 @@ pub(crate) struct SourceProgress {
     pub(crate) has_failed: bool,
 }
 
-impl SourceProgress {
-    /// Combines sources that must all confirm a removal.
-    pub(crate) fn slowest(sources: impl Iterator<Item = Self>) -> Self {
-        let slowest = sources.reduce(|a, b| Self {
-            count: a.count.min(b.count),
-            has_failed: a.has_failed || b.has_failed,
-        });
-        slowest.unwrap_or_default()
-    }
-}
-
 /// A removal that awaits confirmation by further polls, passing newcomers, or approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeferredRemoval<K: Ord> {
@@ -110,6 +99,8 @@ pub enum DeferralReason {
     Flapping,
     /// The removal is confirmed, but `keep_healthy` applies because no other server is up.
     NoOtherServer,
+    /// The spec has removed the items' source, but the remaining sources have no usable server.
+    NoReplacement,
 }
 
 /// The polls from which a kept item has been missing.

@@ -83,13 +83,9 @@ impl KeptServers {
     }
 }
 
-/// Returns whether `address` belongs to a static server. If that server has a host name, only its port is compared.
+/// Returns whether `address` belongs to an active static server. For a host name, only the port is compared.
 fn is_static(backend: &DiscoveredBackend<'_>, address: SocketAddr) -> bool {
-    let mut servers = backend
-        .definition
-        .iter()
-        .flat_map(|definition| &definition.servers);
-    servers.any(|server| {
+    backend.active_static_servers().any(|server| {
         let ip = server.address.parse::<IpAddr>().ok();
         server.port == address.port() && ip.is_none_or(|ip| ip == address.ip())
     })

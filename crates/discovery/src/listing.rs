@@ -173,6 +173,11 @@ impl Listing<'_> {
         matches!(self.knowledge, Knowledge::Response | Knowledge::Record)
     }
 
+    /// Returns whether `servers` are remembered from an earlier use of the source.
+    pub(crate) fn is_remembered(&self) -> bool {
+        self.was_remembered && self.knowledge == Knowledge::Record
+    }
+
     /// Returns the source's new record, or `None` if it has never responded. `in_use` holds the addresses of the
     /// backend's new servers, and `newcomers` those that are replacing deferred servers.
     pub(crate) fn into_record(
@@ -187,13 +192,14 @@ impl Listing<'_> {
             |server: &Endpoint| !self.was_remembered && in_use.contains(&server.socket_addr());
         let listed = self.servers.iter().map(Endpoint::socket_addr);
         Some(SourceRecord {
+            is_remembered: self.is_remembered(),
             newcomers: listed
                 .filter(|address| newcomers.contains(address))
                 .collect(),
             // `SourceRecord::extend` removes the servers that are still listed.
             deferred: self.recorded.into_iter().filter(is_deferred).collect(),
             servers: self.servers,
-            is_remembered: self.was_remembered && self.knowledge == Knowledge::Record,
+
             ..SourceRecord::default()
         })
     }

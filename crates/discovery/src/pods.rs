@@ -77,7 +77,18 @@ impl PodFallback {
 
         let check = context.backend.health_check();
         let has_http_check = check.is_some_and(|check| check.check_type == HealthCheckType::Http);
-        let mut listed = listings.iter().flat_map(|listing| &listing.servers);
+        // A cluster that is unreachable now says nothing about the readiness of its servers.
+        let is_working = |listing: &&Listing<'_>| {
+            !context
+                .inputs
+                .states
+                .progress(&listing.binding.query)
+                .has_failed
+        };
+        let mut listed = listings
+            .iter()
+            .filter(is_working)
+            .flat_map(|listing| &listing.servers);
         let has_ready = listed.any(|server| server.weight > 0 && is_from_kubernetes(server));
         let mut kept = BTreeSet::new();
         if has_http_check && !has_ready {
@@ -106,15 +117,11 @@ fn fall_back_to_terminating(
     } = context;
     let is_ready =
         |server: &Endpoint| server.weight > 0 && !unready.contains(&server.socket_addr());
-    let mut static_servers = backend
-        .definition
-        .iter()
-        .flat_map(|backend| &backend.servers);
     if listings
         .iter()
         .flat_map(|listing| &listing.servers)
         .any(is_ready)
-        || static_servers.any(|server| server.weight > 0 && !server.backup)
+        || backend.has_active_static_server()
     {
         return;
     }

@@ -7,6 +7,7 @@ use futures_util::future::{BoxFuture, join_all};
 use hafleet_changes::NodeStatistics;
 use hafleet_controllers::discovery::checks::CheckReader;
 use hafleet_discovery::checks::{CheckState, Checks};
+use hafleet_model::report::Capability;
 use hafleet_query::statistics::Columns;
 use hafleet_query::{PartialResultRequest, RowKind, Selection};
 
@@ -18,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl CheckReader for QueryApi {
     fn read<'a>(&'a self, backends: &'a BTreeSet<String>) -> BoxFuture<'a, Checks> {
-        let columns = ["addr", "status", "check_status"].map(str::to_owned);
+        let columns = ["addr", "status", "check_status", "weight"].map(str::to_owned);
         let request = PartialResultRequest {
             table: Some(Selection {
                 kinds: [RowKind::Server].into(),
@@ -29,9 +30,10 @@ impl CheckReader for QueryApi {
         };
         Box::pin(async move {
             let view = self.fleet.view();
-            let serving = view
-                .live()
-                .filter(|member| member.report.data_plane.pid.is_some());
+            // Older agents do not apply a server's overrides to its new address, which would pass although it is drained.
+            let serving = view.live().filter(|member| {
+                member.report.data_plane.pid.is_some() && member.report.supports(Capability::Spec05)
+            });
             let queries = serving
                 .take(NODES)
                 .map(|member| self.query(&member.report.id, &request, TIMEOUT));
@@ -47,7 +49,8 @@ impl CheckReader for QueryApi {
                         continue;
                     };
                     let check_status = row.field("check_status").unwrap_or_default();
-                    let state = CheckState::from_statistics(row.status(), check_status);
+                    let weight = row.number("weight").unwrap_or_default();
+                    let state = CheckState::from_statistics(row.status(), check_status, weight);
                     let backend = checks.entry(row.proxy().to_owned()).or_default();
                     let best = backend.entry(address).or_insert(state);
                     *best = state.max(*best);

@@ -13,15 +13,15 @@ use hafleet_cluster::View;
 use hafleet_dataplane::agent_ports;
 use hafleet_discovery::{Engine, Evaluation, SourceFactory};
 use hafleet_haproxy::elb::instances::{InvalidInstance, invalid_instances};
-use hafleet_model::report::{ApplyState, NodeCondition};
+use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{
     AgentPorts, Digest, Document, DocumentKind, Endpoints, Header, NodeId, Revision, Term,
 };
 use hafleet_state::{
-    Fleet, LeaderTask, Outcome, Schedule, now_ms, revert_services_missing_certs, wait_until,
-    watch_for,
+    Fleet, LeaderTask, Outcome, Schedule, now_ms, outdated_specs, revert_services_missing_certs,
+    wait_until, watch_for,
 };
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -213,6 +213,7 @@ impl DiscoveryController {
             term_state.engine.set_agents(agents.clone());
         }
         let engine = &mut term_state.engine;
+        engine.set_quorum(self.fleet.view().has_quorum());
         let awaited = engine.evaluation().awaited_checks.clone();
         engine.set_checks(self.checks.get(awaited).await);
         let mut evaluation = engine.evaluate(current, now_ms()).clone();
@@ -346,7 +347,6 @@ struct MembershipSnapshot {
     members: BTreeSet<NodeId>,
     /// The ports on which the members' agents listen.
     agents: AgentPorts,
-    /// The revisions that live nodes run because they cannot apply a newer spec.
     outdated_specs: BTreeSet<Revision>,
     /// Changes when this node receives endpoints from a losing fork, which the leader must merge.
     endpoint_conflicts: Option<Digest>,
@@ -355,15 +355,11 @@ struct MembershipSnapshot {
 impl MembershipSnapshot {
     fn from_view(view: &View) -> Self {
         let members = view.members.iter().map(|member| member.report.id.clone());
-        let outdated_specs = view.live().filter_map(|member| match member.report.apply {
-            ApplyState::Failed { running, .. } => running,
-            _ => None,
-        });
         let conflicts = view.local_member().map(|member| &member.conflict_digests);
         Self {
             members: members.collect(),
             agents: agent_ports(view),
-            outdated_specs: outdated_specs.collect(),
+            outdated_specs: outdated_specs(view),
             endpoint_conflicts: conflicts
                 .and_then(|digests| digests.get(&DocumentKind::Endpoints).copied()),
         }

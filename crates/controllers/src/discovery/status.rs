@@ -18,9 +18,6 @@ use tokio::time::Instant;
 
 use super::container_messages::encode_skipped;
 
-const KEEP_HEALTHY: &str =
-    "removed servers keep serving because no other server is up (`keep_healthy`)";
-
 /// Builds the response that `hafleet source list` displays. The callers fill in `leader` and `endpoints`.
 pub(super) fn list_response(status: Status) -> v1::ListSourcesResponse {
     let clock = Clock::now();
@@ -111,17 +108,26 @@ fn backend_message((name, status): (String, BackendStatus)) -> v1::BackendStatus
     }
 }
 
-fn deferred_removal_message(deferred: DeferredRemoval<String>) -> v1::HeldBack {
-    let reason = match deferred.reason {
+fn describe_reason(reason: DeferralReason) -> String {
+    match reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
         DeferralReason::Shrink { removed, total } => {
             format!("{removed} of {total} servers would be removed at once")
         }
         DeferralReason::Flapping => "servers are flapping".to_owned(),
-        DeferralReason::NoOtherServer => KEEP_HEALTHY.to_owned(),
-    };
+        DeferralReason::NoOtherServer => {
+            "removed servers keep serving because no other server is up (`keep_healthy`)".to_owned()
+        }
+        DeferralReason::NoReplacement => {
+            "the previous servers keep serving because the new sources have no usable server"
+                .to_owned()
+        }
+    }
+}
+
+fn deferred_removal_message(deferred: DeferredRemoval<String>) -> v1::HeldBack {
     v1::HeldBack {
-        reason,
+        reason: describe_reason(deferred.reason),
         going: deferred.items.into_iter().collect(),
         seen: deferred.polls,
         needed: deferred.required_polls,
@@ -153,24 +159,16 @@ fn describe_failing_sources(status: &Status) -> Option<String> {
 }
 
 fn describe_deferred_removals(status: &Status) -> Option<String> {
-    let mut backends = Vec::new();
-    let mut removals = 0_usize;
-    let mut keeps_healthy = false;
-    for (name, backend) in &status.backends {
-        if let BackendState::Deferred(removal) = &backend.state {
-            backends.push(name.as_str());
-            keeps_healthy |= removal.reason == DeferralReason::NoOtherServer;
-            removals += removal.items.len();
-        }
-    }
-    if backends.is_empty() {
-        return None;
-    }
-    let names = abridged(backends, 1);
-    Some(match keeps_healthy {
-        true => format!("{names}: {KEEP_HEALTHY}"),
-        false => format!("{names}: {removals} would be removed at once"),
-    })
+    let deferred = status
+        .backends
+        .iter()
+        .filter_map(|(name, backend)| match &backend.state {
+            BackendState::Deferred(removal) => Some((name.as_str(), removal.reason)),
+            _ => None,
+        });
+    let (names, reasons): (Vec<_>, Vec<_>) = deferred.unzip();
+    let first_reason = describe_reason(*reasons.first()?);
+    Some(format!("{}: {first_reason}", abridged(names, 1)))
 }
 
 /// Returns the conditions for servers whose address was rejected or is a loopback address, each with its message. This

@@ -18,9 +18,6 @@ use crate::fitness::rule::JobFault;
 /// The kinds of source that a node accesses with its own credentials. Access can therefore differ between nodes.
 const KINDS_WITH_CREDENTIALS: [&str; 2] = ["ec2", kubernetes::KIND];
 
-/// The maximum number of outdated specs whose sources are read for the nodes that still run them.
-const MAX_OUTDATED_SPECS: usize = 4;
-
 /// The specs that nodes run instead of the fleet's spec, or are about to run.
 #[derive(Default)]
 pub(super) struct OtherSpecs {
@@ -43,8 +40,7 @@ impl OtherSpecs {
     fn load(&self, fleet: &Fleet) -> Vec<Spec> {
         let candidate = self.candidate.iter();
         let candidate = candidate.filter_map(|text| fleet.specs.read_text(text).ok());
-        let outdated = self.outdated.iter().rev().take(MAX_OUTDATED_SPECS);
-        let outdated = outdated.filter_map(|revision| {
+        let outdated = self.outdated.iter().filter_map(|revision| {
             let document = fleet.revision(Some(*revision)).ok()?;
             fleet.specs.read(&document).ok()
         });

@@ -189,7 +189,8 @@ impl Endpoints {
             .iter()
             .map(|server| (server.socket_addr(), &server.name))
             .collect();
-        let mut servers = match records.len() < sources.len() {
+        let answered = records.iter().filter(|record| !record.is_remembered);
+        let mut servers = match answered.count() < sources.len() {
             true => previous.to_vec(),
             false => Vec::new(),
         };

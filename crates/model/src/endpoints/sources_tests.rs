@@ -69,9 +69,10 @@ fn servers_are_found_by_source_under_any_backend_name() {
     let endpoints = write(&first_write(&[1]), "lb1", 0, "b", &[2]);
     assert_eq!(names(&endpoints, "app", "b"), "s2");
     assert_eq!(names(&endpoints, "renamed", "b"), "s2");
-    assert_eq!(names(&endpoints, "app", "a"), "s1");
+    assert_eq!(names(&endpoints, "renamed", "a"), "s1");
     assert_eq!(names(&endpoints, "renamed", "ab"), "s1 s2");
-    // The source `/c` has never responded, so `app` keeps its previous servers.
+    // `/a` is only remembered, and `/c` has never responded, so `app` keeps its previous servers.
+    assert_eq!(names(&endpoints, "app", "a"), "s1 s2");
     assert_eq!(names(&endpoints, "app", "c"), "s2");
     assert_eq!(names(&endpoints, "app", "ac"), "s1 s2");
     assert_eq!(names(&endpoints, "renamed", "c"), "");
