@@ -1,7 +1,9 @@
 //! Resolves the seeds, the `host:port` peer addresses in `agent.toml`. Lookups repeat, because DNS records can change.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,16 +11,19 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The interval between lookups once all seeds have addresses.
+/// The interval between lookups once a seed has addresses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval between lookups while a seed has no address.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a lookup may take before it is reported as failed.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+type LookupResult = io::Result<Vec<SocketAddr>>;
 
 #[derive(Debug)]
 pub(crate) struct Seeds {
-    names: Vec<String>,
-    addresses: Mutex<HashMap<String, Vec<SocketAddr>>>,
+    resolved: Mutex<ResolvedSeeds>,
 }
 
 /// A snapshot of each seed's addresses. An unresolved seed has an empty list.
@@ -60,97 +65,131 @@ impl ResolvedSeeds {
 }
 
 impl Seeds {
-    /// Spawns a task that resolves `names` (`host:port`) and notifies `changed` after each round.
+    /// Spawns a task for each of `names` (`host:port`), so that a slow lookup delays no other seed. Notifies `changed`
+    /// after each successful lookup.
     pub(crate) fn start(
         names: Vec<String>,
-        changed: Arc<Notify>,
-        stop: CancellationToken,
+        changed: &Arc<Notify>,
+        stop: &CancellationToken,
     ) -> Arc<Self> {
+        Self::start_with(names, changed, stop, |name| async move {
+            Ok(tokio::net::lookup_host(name).await?.collect())
+        })
+    }
+
+    fn start_with<F: Future<Output = LookupResult> + Send + 'static>(
+        names: Vec<String>,
+        changed: &Arc<Notify>,
+        stop: &CancellationToken,
+        lookup: impl Fn(String) -> F + Clone + Send + 'static,
+    ) -> Arc<Self> {
+        let unresolved = ResolvedSeeds::new(names.into_iter().map(|name| (name, Vec::new())));
         let seeds = Arc::new(Self {
-            names,
-            addresses: Mutex::default(),
+            resolved: Mutex::new(unresolved.clone()),
         });
-        if !seeds.names.is_empty() {
-            tokio::spawn(Arc::clone(&seeds).resolve_loop(changed, stop));
+        for name in unresolved.seeds.into_keys() {
+            let task = Arc::clone(&seeds).resolve_loop(name, Arc::clone(changed), lookup.clone());
+            tokio::spawn(stop.clone().run_until_cancelled_owned(task));
         }
         seeds
     }
 
     pub(crate) fn resolved(&self) -> ResolvedSeeds {
-        let addresses = self.addresses.lock();
-        let addresses_of = |name: &String| addresses.get(name).cloned().unwrap_or_default();
-        ResolvedSeeds {
-            seeds: self
-                .names
-                .iter()
-                .map(|name| (name.clone(), addresses_of(name)))
-                .collect(),
-        }
+        self.resolved.lock().clone()
     }
 
-    async fn resolve_loop(self: Arc<Self>, changed: Arc<Notify>, stop: CancellationToken) {
-        let mut warned_at = HashMap::new();
+    /// Resolves one seed repeatedly. On failure, the seed keeps its previous addresses, which are a better guess than no
+    /// address.
+    async fn resolve_loop<F: Future<Output = LookupResult>>(
+        self: Arc<Self>,
+        name: String,
+        changed: Arc<Notify>,
+        lookup: impl Fn(String) -> F,
+    ) {
+        let mut warned_at = None;
+        let mut interval = RETRY_INTERVAL;
         loop {
-            for name in &self.names {
-                self.resolve(name, &mut warned_at).await;
-            }
-            changed.notify_one();
-            let are_all_resolved = self.resolved().all_match(|_| true);
-            let interval = if are_all_resolved {
-                REFRESH_INTERVAL
-            } else {
-                RETRY_INTERVAL
+            let mut pending = pin!(lookup(name.clone()));
+            let result = match tokio::time::timeout(LOOKUP_TIMEOUT, &mut pending).await {
+                Ok(result) => result,
+                Err(_) => {
+                    warn_of_failure(&name, &io::ErrorKind::TimedOut.into(), &mut warned_at);
+                    // The system resolver cannot be cancelled, so each further lookup would block another thread.
+                    pending.await
+                }
             };
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(interval) => {}
+            match result {
+                Ok(addresses) => {
+                    self.resolved.lock().seeds.insert(name.clone(), addresses);
+                    changed.notify_one();
+                    interval = REFRESH_INTERVAL;
+                    warned_at = None;
+                }
+                Err(error) => warn_of_failure(&name, &error, &mut warned_at),
             }
+            tokio::time::sleep(interval).await;
         }
     }
+}
 
-    /// Resolves one seed. On failure, the seed keeps its previous addresses, which are a better guess than no address.
-    async fn resolve(&self, name: &str, warned_at: &mut HashMap<String, Instant>) {
-        match tokio::net::lookup_host(name).await {
-            Ok(resolved) => {
-                let resolved: Vec<_> = resolved.collect();
-                let mut addresses = self.addresses.lock();
-                addresses.insert(name.to_owned(), resolved);
-                warned_at.remove(name);
-            }
-            Err(error) => {
-                let has_warned_recently = warned_at
-                    .get(name)
-                    .is_some_and(|time| time.elapsed() < WARNING_INTERVAL);
-                if !has_warned_recently {
-                    tracing::warn!(seed = name, %error, "failed to resolve a seed; will keep retrying");
-                    warned_at.insert(name.to_owned(), Instant::now());
-                }
-            }
-        }
+/// Logs a failed lookup, at most once per [`WARNING_INTERVAL`].
+fn warn_of_failure(seed: &str, error: &io::Error, warned_at: &mut Option<Instant>) {
+    if warned_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+        tracing::warn!(seed, %error, "failed to resolve a seed; will keep retrying");
+        *warned_at = Some(Instant::now());
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::time::{sleep, timeout};
+
     use super::*;
 
     #[test]
     fn unresolved_seed_never_matches() {
         let known: SocketAddr = "10.0.0.1:1".parse().unwrap();
         let other: SocketAddr = "10.0.0.2:1".parse().unwrap();
-        let seeds = Seeds {
-            names: ["matching", "unresolved", "other", "other"]
-                .map(String::from)
-                .into(),
-            addresses: Mutex::new(HashMap::from([
-                ("matching".to_owned(), vec![other, known]),
-                ("other".to_owned(), vec![other]),
-            ])),
-        };
+        let seeds = ResolvedSeeds::new([
+            ("matching".to_owned(), vec![other, known]),
+            ("unresolved".to_owned(), Vec::new()),
+            ("other".to_owned(), vec![other]),
+        ]);
         assert_eq!(
-            seeds.resolved().unmatched(|address| address == known),
+            seeds.unmatched(|address| address == known),
             ["other", "unresolved"]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_lookup_delays_no_other_seed_and_is_not_repeated() {
+        const HANG: Duration = Duration::from_secs(600);
+        let hung_lookups = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&hung_lookups);
+        let lookup = move |name: String| {
+            let counter = Arc::clone(&counter);
+            async move {
+                if name == "hung" {
+                    counter.fetch_add(1, Ordering::Relaxed);
+                    sleep(HANG).await;
+                }
+                Ok(vec!["192.0.2.1:7440".parse().unwrap()])
+            }
+        };
+        let names = ["hung", "hung", "quick"].map(String::from).into();
+        let changed = Arc::new(Notify::new());
+        let seeds = Seeds::start_with(names, &changed, &CancellationToken::new(), lookup);
+        let unresolved = || seeds.resolved().unmatched(|_| true);
+
+        let notified = timeout(Duration::from_millis(1), changed.notified());
+        notified.await.unwrap();
+        assert_eq!(unresolved(), ["hung"]);
+
+        // The late result is used.
+        sleep(HANG + RETRY_INTERVAL).await;
+        assert_eq!(unresolved(), [""; 0]);
+        assert_eq!(hung_lookups.load(Ordering::Relaxed), 1);
     }
 }

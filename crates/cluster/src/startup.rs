@@ -167,11 +167,7 @@ impl Components {
         let (view_sender, view) = watch::channel(Arc::new(first_view));
 
         let chitchat = self.start_gossip(&config, inbox_receiver.frames).await?;
-        let seeds = Seeds::start(
-            config.seeds.clone(),
-            Arc::clone(&self.wake_driver),
-            self.stop.clone(),
-        );
+        let seeds = Seeds::start(config.seeds.clone(), &self.wake_driver, &self.stop);
         tokio::spawn(self.build_repairer(&config, view.clone()).run());
         tokio::spawn(self.build_conflict_gatherer(&config, view.clone()).run());
 

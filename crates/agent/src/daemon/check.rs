@@ -2,7 +2,9 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use hafleet_gateways::lb_agent::read_token;
 use hafleet_haproxy::{Binary, is_in_use};
 use hafleet_model::with_causes;
@@ -12,6 +14,9 @@ use super::log;
 use super::settings::{create_directories, haproxy_settings, listen};
 use crate::config::Config;
 use crate::trust::{joins, node_certificate};
+
+/// Long enough for the system resolver to reach its third name server, at its default of 5 s per server.
+const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns a message for each problem that would prevent an agent from starting with `config`.
 pub async fn check(config: &Config) -> Vec<String> {
@@ -79,11 +84,15 @@ pub async fn check(config: &Config) -> Vec<String> {
     }
 
     add_problem(bind_error(config, config.listen()));
-    for seed in &config.seeds {
-        let unresolved = tokio::net::lookup_host(seed).await.err();
-        add_problem(unresolved.map(|error| format!("seeds: {seed} cannot be resolved: {error}")));
-    }
+    let seed_errors = join_all(config.seeds.iter().map(|seed| seed_error(seed))).await;
+    problems.extend(seed_errors.into_iter().flatten());
     problems
+}
+
+async fn seed_error(seed: &str) -> Option<String> {
+    let lookup = tokio::time::timeout(SEED_LOOKUP_TIMEOUT, tokio::net::lookup_host(seed)).await;
+    let error = lookup.map_or_else(|_| Some(io::ErrorKind::TimedOut.into()), Result::err)?;
+    Some(format!("seeds: {seed} cannot be resolved: {error}"))
 }
 
 /// Tries to bind `address` and returns the error, if any. "Address in use" is ignored while an agent is running with
