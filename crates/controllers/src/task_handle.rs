@@ -1,8 +1,11 @@
 //! The channel between RPC handlers and a leader task.
 
 use hafleet_api::Failure;
+use hafleet_state::Fleet;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
+
+use crate::fitness::spec_error;
 
 /// A leader task's queue of pending requests (`R`) and its latest status (`S`).
 pub struct TaskHandle<R, S> {
@@ -65,9 +68,13 @@ impl<R, S> TaskHandle<R, S> {
     }
 }
 
-/// Returns the retryable error for a new leader whose tasks have not started yet.
-pub(crate) fn leader_not_ready() -> Failure {
+/// Returns the retryable error for a leader whose tasks have not started yet, or cannot start.
+pub(crate) fn leader_not_ready(fleet: &Fleet) -> Failure {
+    let reason = match fleet.view().local_member().and_then(spec_error) {
+        Some(_) => "the leader cannot parse the spec (see `hafleet explain spec-unreadable`)",
+        None => "the new leader is not ready yet",
+    };
     Failure::NoLeader {
-        reason: "the new leader is not ready yet".to_owned(),
+        reason: reason.to_owned(),
     }
 }

@@ -252,6 +252,9 @@ pub enum NodeCondition {
     /// Frontends have path rules, but the node's HAProxy lacks PCRE, so they reject ambiguous paths.
     #[serde(rename = "pcre")]
     PcreMissing,
+    /// The agent cannot parse its newest stored spec, usually after a downgrade.
+    #[serde(rename = "spec")]
+    SpecUnreadable,
     /// A condition that only a newer agent version knows.
     #[serde(other)]
     Other,

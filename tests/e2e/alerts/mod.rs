@@ -46,13 +46,14 @@ const SCENARIOS: &[&[Scenario]] = &[
 
 /// The IDs of problems that have no scenario here.
 ///
-/// Most need a special HAProxy or special clients, so other end-to-end tests trigger them. Four have only unit tests,
+/// Most need a special HAProxy or special clients, so other end-to-end tests trigger them. Five have only unit tests,
 /// for one of these reasons:
 ///
 /// - The problem takes at least ten minutes to appear.
 /// - It clears too quickly to observe.
 /// - It cannot occur while the problem with the ID `rollout` is active.
-const TESTED_ELSEWHERE: [&str; 21] = [
+/// - It needs a spec from a later release.
+const TESTED_ELSEWHERE: [&str; 22] = [
     "address-not-served",
     "address-nowhere",
     "address-twice",
@@ -71,6 +72,7 @@ const TESTED_ELSEWHERE: [&str; 21] = [
     "restore-on-hold",
     "rollout-taken-back",
     "rollout-waits",
+    "spec-unreadable",
     "vip-unresponsive",
     "vrrp-id-conflict",
     "your-certificate-ends",

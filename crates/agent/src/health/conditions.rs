@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_cluster::Member;
+use hafleet_cluster::{Member, View};
 use hafleet_model::report::NodeCondition;
 use hafleet_query::{Level, Problem};
 
-use super::problems::{format_names, problem, truncate_text};
+use super::problems::{format_names, node_ids, problem, truncate_text};
 
 /// Describes a fault in a feature that the spec configures, such as DNS. `detail` has the form `subject: reason`.
 fn spec_condition_problem(condition: NodeCondition, detail: &str) -> Problem {
@@ -151,6 +151,35 @@ fn unenforced_blocks_problem(nodes: Vec<String>) -> Option<Problem> {
         cause: "The HAProxy configuration has no rule that rejects blocked clients".to_owned(),
         remedy: "add the rule that `hafleet block list` shows to each frontend".to_owned(),
         ..problem("blocks-not-enforced", Level::Warning, symptom)
+    })
+}
+
+/// Reports the live nodes that cannot parse the stored spec. The problem is critical if the leader is one of them.
+pub(super) fn unreadable_spec_problem(view: &View) -> Option<Problem> {
+    let errors = view.live().filter_map(|member| {
+        let conditions = &member.report.conditions;
+        Some((member, conditions.get(&NodeCondition::SpecUnreadable)?))
+    });
+    let (members, errors): (Vec<_>, Vec<_>) = errors.unzip();
+    let cause = truncate_text(errors.first()?);
+    let leader = view.leadership.leader.as_ref();
+    let includes_leader = members
+        .iter()
+        .any(|member| Some(&member.report.id) == leader);
+    let (level, effect) = match includes_leader {
+        true => (
+            Level::Critical,
+            "discovery, DNS and Elastic IP failover, and certificate renewal have stopped",
+        ),
+        false => (Level::Warning, "spec changes do not apply there"),
+    };
+    let nodes = node_ids(&members);
+    let symptom = format!("{} cannot parse the spec: {effect}", format_names(&nodes));
+    Some(Problem {
+        nodes,
+        cause,
+        remedy: "upgrade hafleet on these nodes, or apply a spec that they can parse".to_owned(),
+        ..problem("spec-unreadable", level, symptom)
     })
 }
 
@@ -311,6 +340,8 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     });
                     continue;
                 }
+                // The severity depends on the leader, so `unreadable_spec_problem` reports this condition.
+                NodeCondition::SpecUnreadable => continue,
                 // A newer agent has reported a condition that this version does not know.
                 NodeCondition::Other => continue,
             };

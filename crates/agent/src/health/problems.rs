@@ -18,7 +18,7 @@ use jiff::Timestamp;
 
 use super::backends;
 use super::change_history::BackendChange;
-use super::conditions::condition_problems;
+use super::conditions::{condition_problems, unreadable_spec_problem};
 
 pub(super) const HOUR_MS: i64 = 3_600_000;
 const MAX_LISTED_NAMES: usize = 4;
@@ -236,6 +236,7 @@ impl<'a> HealthSnapshot<'a> {
         let mut problems = self.clock_skew_problems();
         problems.extend(self.telemetry_problems());
         problems.extend(condition_problems(self.live_members()));
+        problems.extend(unreadable_spec_problem(self.view));
         problems.extend(self.leader_eligibility_problem());
         problems.extend(self.version_skew_problem());
         problems.extend(self.conflict_problem());

@@ -691,6 +691,29 @@ fn unknown_users_and_plaintext_key_uploads_are_reported() {
 }
 
 #[test]
+fn unreadable_spec_is_critical_only_on_the_leader() {
+    let (mut view, spec) = fleet();
+    for (index, level, symptom) in [
+        (
+            1,
+            Level::Warning,
+            "lb2 cannot parse the spec: spec changes do not apply there",
+        ),
+        (
+            0,
+            Level::Critical,
+            "lb1, lb2 cannot parse the spec: discovery, DNS and Elastic IP failover, and certificate renewal have stopped",
+        ),
+    ] {
+        Arc::make_mut(&mut view.members[index].report).conditions =
+            [(NodeCondition::SpecUnreadable, "unknown field".to_owned())].into();
+        let problems = detect(&view, &spec, &Overrides::default());
+        assert_eq!(summaries(&problems), [("spec-unreadable", level, symptom)]);
+        assert_eq!(problems[0].cause, "unknown field");
+    }
+}
+
+#[test]
 fn dns_and_discovery_failures_on_the_leader_are_reported() {
     let (mut view, spec) = fleet();
     let details = [

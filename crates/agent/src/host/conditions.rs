@@ -132,13 +132,19 @@ impl HostMonitor {
                     .map(|address| address.to_string()),
             ),
         ];
-        let newest = self.specs.newest();
+        let document = self.specs.document();
+        let parsed = document.map(|document| self.specs.read(&document));
+        let (newest, parse_error) = match parsed.transpose() {
+            Ok(newest) => (newest, None),
+            Err(diagnostics) => (None, diagnostics.0.first().map(ToString::to_string)),
+        };
         let spec = newest.as_ref().map(|newest| &newest.spec);
         let address_list_checks = block_in_place(|| self.lists.conditions(spec));
         host_checks
             .into_iter()
             .chain(address_list_checks)
             .chain([(NodeCondition::PcreMissing, self.frontend_needing_pcre(spec))])
+            .chain([(NodeCondition::SpecUnreadable, parse_error)])
             .filter_map(|(kind, detail)| Some((kind, detail?)))
             .chain(self.config_conditions.clone())
             .collect()
@@ -275,6 +281,9 @@ fn log_new_condition(kind: NodeCondition, detail: &str) {
         }
         NodeCondition::PcreMissing => {
             tracing::warn!("HAProxy lacks PCRE, so frontend {detail} rejects ambiguous paths");
+        }
+        NodeCondition::SpecUnreadable => {
+            tracing::warn!("cannot parse the stored spec: {detail}");
         }
         NodeCondition::PortInUse => {
             tracing::warn!("continuing without a port: {detail}");

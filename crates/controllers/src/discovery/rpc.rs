@@ -22,7 +22,7 @@ pub async fn list(
     _: Request<v1::ListSourcesRequest>,
 ) -> RpcResult<v1::ListSourcesResponse> {
     fleet.require_leader()?;
-    let sources = discovery.status().ok_or_else(leader_not_ready)?;
+    let sources = discovery.status().ok_or_else(|| leader_not_ready(fleet))?;
     let newest = fleet.endpoints.document();
     Ok(Response::new(v1::ListSourcesResponse {
         endpoints: newest.map(|document| document.header().clone().into()),
@@ -49,7 +49,7 @@ pub async fn confirm(
         Failure::TimedOut(message.to_owned())
     };
     let confirmed = confirmed.map_err(timed_out)?.map_err(|error| match error {
-        ApprovalError::NotLeader => leader_not_ready(),
+        ApprovalError::NotLeader => leader_not_ready(fleet),
         ApprovalError::UnknownBackend { known } => Failure::without_sources(&backend, &known),
         ApprovalError::Changed { removals } => Failure::invalid("expected", format!(
                 "the held removals have changed: {removals} servers of {backend} would now be removed; \

@@ -21,7 +21,7 @@ pub async fn list(
     _: Request<v1::ListDnsRequest>,
 ) -> RpcResult<v1::ListDnsResponse> {
     fleet.require_leader()?;
-    let status = dns.status().ok_or_else(leader_not_ready)?;
+    let status = dns.status().ok_or_else(|| leader_not_ready(fleet))?;
     Ok(Response::new(status))
 }
 
@@ -32,7 +32,7 @@ pub async fn plan(
 ) -> RpcResult<v1::PlanDnsResponse> {
     fleet.require_leader()?;
     fleet.require_no_hold()?;
-    let plan = await_request(dns.plan()).await?;
+    let plan = await_request(fleet, dns.plan()).await?;
     Ok(Response::new(plan_response(plan)))
 }
 
@@ -46,7 +46,7 @@ pub async fn adopt(
     let name: String = required("name", &request.get_ref().name)?;
     fleet.require_leader()?;
     fleet.require_no_hold()?;
-    await_request(dns.adopt(name.clone())).await?;
+    await_request(fleet, dns.adopt(name.clone())).await?;
     tracing::info!(name, author, "adopted a DNS name");
     Ok(Response::new(v1::AdoptDnsResponse {}))
 }
@@ -60,7 +60,7 @@ pub async fn release(
     audit_context(&request).set_subject(request.get_ref().names.join(", "));
     fleet.require_leader()?;
     fleet.require_no_hold()?;
-    let names = await_request(dns.release(request.into_inner().names)).await?;
+    let names = await_request(fleet, dns.release(request.into_inner().names)).await?;
     tracing::info!(?names, author, "released DNS names");
     Ok(Response::new(v1::ReleaseDnsResponse { names }))
 }
@@ -71,10 +71,11 @@ pub async fn take_over(fleet: &Fleet, dns: &DnsHandle) -> Result<Vec<String>, Fa
     if spec.is_none_or(|loaded| loaded.spec.dns.records.is_empty()) {
         return Ok(Vec::new());
     }
-    await_request(dns.take_over()).await
+    await_request(fleet, dns.take_over()).await
 }
 
 async fn await_request<T>(
+    fleet: &Fleet,
     request: impl Future<Output = Result<T, DnsRequestError>>,
 ) -> Result<T, Failure> {
     let timed_out = |_| {
@@ -85,7 +86,7 @@ async fn await_request<T>(
     result
         .map_err(timed_out)?
         .map_err(|request_error| match request_error {
-            DnsRequestError::NotLeader => leader_not_ready(),
+            DnsRequestError::NotLeader => leader_not_ready(fleet),
             DnsRequestError::NothingPublished => {
                 Failure::invalid("name", "the spec has no DNS records")
             }

@@ -7,7 +7,8 @@
 //! If a job still fails after a grace period, the leader steps down. The node then stays unfit for a backoff period.
 //! An impaired leader is better than none, so the leader does not step down if no other node can do better.
 //!
-//! Independently of these jobs, a node never leads if its binary lacks a feature that the spec needs.
+//! Independently of these jobs, a node never leads if its binary lacks a feature that the spec needs. A node that
+//! cannot parse the spec leads only if no node that can parse it is available.
 
 pub mod features;
 pub mod resources;
@@ -20,8 +21,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_cluster::{Cluster, Liveness, Role, View};
+use hafleet_cluster::{Cluster, Liveness, Member, Role, View};
 use hafleet_identity::Credentials;
+use hafleet_model::DocumentKind;
 use hafleet_model::report::NodeCondition;
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule};
 use jiff::Timestamp;
@@ -143,14 +145,40 @@ impl FitnessLoop {
     }
 }
 
+/// Returns the peers that are directly reachable and fit to lead.
+fn fit_peers(view: &View) -> impl Iterator<Item = &Member> {
+    let peers = view.live_peers();
+    peers.filter(|peer| peer.liveness == Liveness::Live && peer.report.unfit_reason.is_none())
+}
+
+/// Returns why `member` cannot parse its spec. Agents up to 0.4.0 never report this, and are assumed to parse it.
+pub(crate) fn spec_error(member: &Member) -> Option<&String> {
+    member.report.conditions.get(&NodeCondition::SpecUnreadable)
+}
+
 fn leadership_state(view: &View) -> rule::LeadershipState {
-    let others = view.members.iter().filter(|member| !member.is_self);
-    let mut fit = others
-        .filter(|member| member.liveness == Liveness::Live && member.report.unfit_reason.is_none());
+    // A node that can parse the spec never yields to a peer that cannot. Otherwise each would yield to the other.
+    let accepts_any_peer = view.local_member().and_then(spec_error).is_some();
     rule::LeadershipState {
         is_leader: matches!(view.leadership.role, Role::Leader(_)),
-        is_another_fit: fit.next().is_some(),
+        is_another_fit: fit_peers(view).any(|peer| accepts_any_peer || spec_error(peer).is_none()),
     }
+}
+
+/// Returns a reason not to lead if this node cannot parse the spec, but an established, fit peer can. Without such a
+/// peer, this node stays eligible, because only a leader can replace the spec.
+fn unreadable_spec_reason(view: &View) -> Option<String> {
+    let local = view.local_member()?;
+    let error = spec_error(local)?;
+    let revision = |member: &Member| {
+        let revisions = &member.report.stored_revisions;
+        revisions.get(&DocumentKind::Spec).copied()
+    };
+    // A peer with an older revision has not tried to parse this one yet.
+    let can_parse = |peer: &Member| spec_error(peer).is_none() && revision(peer) >= revision(local);
+    fit_peers(view)
+        .any(|peer| !peer.report.is_new && can_parse(peer))
+        .then(|| format!("it cannot parse the spec: {error}"))
 }
 
 /// Returns the disk write failure in this node's own report, if there is one. Does not access the disk.
@@ -270,7 +298,9 @@ impl Reconcile for FitnessLoop {
         });
         let now = Instant::now();
         let failed_job_reason = self.rule.decide(now, leadership, &faults);
-        let unfit_reason = self.features.unfit_reason().or(failed_job_reason);
+        let unfit_reason = (self.features.unfit_reason())
+            .or_else(|| unreadable_spec_reason(&view))
+            .or(failed_job_reason);
         if unfit_reason != self.reported_unfit_reason {
             match &unfit_reason {
                 Some(reason) => tracing::warn!(reason, "this node is unfit to lead"),

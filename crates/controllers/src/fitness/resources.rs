@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hafleet_aws::InstanceQuery;
-use hafleet_cluster::{Liveness, View};
+use hafleet_cluster::View;
 use hafleet_discovery::Query;
 use hafleet_discovery::kubernetes::KubernetesQuery;
 use hafleet_haproxy::elb;
@@ -144,11 +144,8 @@ fn probes(loaded: &LoadedSpec, fleet_name: &FleetName) -> Vec<(Resource, Probe)>
 /// older agent does not report `resource_access`, and is assumed to have access.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
-    let peers = view.live_peers();
-    peers
-        .filter(|peer| peer.liveness == Liveness::Live && peer.report.unfit_reason.is_none())
-        .any(|peer| {
-            let access = peer.report.resource_access.as_ref();
-            access.is_none_or(|access| access.get(&key) == Some(&true))
-        })
+    super::fit_peers(view).any(|peer| {
+        let access = peer.report.resource_access.as_ref();
+        access.is_none_or(|access| access.get(&key) == Some(&true))
+    })
 }

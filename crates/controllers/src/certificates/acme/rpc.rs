@@ -58,7 +58,7 @@ pub async fn order(
     }
     let renewal = acme.renew(requested_name, request.revoke, author.clone());
     let response = renewal.await.map_err(|error| match error {
-        RenewError::NotLeading => leader_not_ready(),
+        RenewError::NotLeading => leader_not_ready(fleet),
         RenewError::UnknownCertificate(name) => not_managed(&name),
         RenewError::Store(failure) => failure,
     })?;
