@@ -8,6 +8,7 @@
 //! Each member is either *new* or *admitted*. A node starts as new. It becomes admitted when it founds a fleet together
 //! with most of its seeds, or when a leader admits it.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
@@ -193,25 +194,38 @@ impl View {
     ///
     /// 1. There is no [`SeedShortfall`].
     /// 2. The selected members are a majority of all members.
-    /// 3. They include at least half of the admitted members.
+    /// 3. They include a majority of the admitted members, or exactly half of them with the *tie-breaker*, which is the
+    ///    admitted member with the lowest ID.
     ///
-    /// Condition 3 matters if new nodes join the minority side of a partition. The majority side does not know of the
-    /// new nodes, and keeps its quorum. The new nodes must therefore not give the minority side a quorum too.
+    /// Condition 3 matters if new nodes join during a partition. Neither side knows of the other side's new nodes, so
+    /// both sides may meet condition 2. Only one side can meet condition 3.
     fn is_quorum(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
         let selected = self.counted().filter(|member| is_selected(member)).count();
-        let (selected_admitted, admitted) = self.count_admitted(is_selected);
-        self.seed_shortfall.is_none()
-            && selected * 2 > self.known_count()
-            && selected_admitted * 2 >= admitted
+        let (selected_admitted, admitted) = self.count_admitted(&is_selected);
+        let has_enough_admitted = match (selected_admitted * 2).cmp(&admitted) {
+            Ordering::Greater => true,
+            // A fleet that is still forming has no admitted members.
+            Ordering::Equal => self.tie_breaker().is_none_or(is_selected),
+            Ordering::Less => false,
+        };
+        self.seed_shortfall.is_none() && selected * 2 > self.known_count() && has_enough_admitted
     }
 
-    /// Counts the admitted members, as `(selected, total)`. A dead member counts as admitted even if its last report
-    /// says that it is new, because that report may be outdated.
-    fn count_admitted(&self, is_selected: impl Fn(&Member) -> bool) -> (usize, usize) {
+    /// Returns the admitted members. A dead member counts as admitted even if its last report says that it is new,
+    /// because that report may be outdated.
+    fn admitted(&self) -> impl Iterator<Item = &Member> {
         let is_joining = |member: &Member| member.report.is_new && member.liveness.is_live();
-        let admitted = || self.counted().filter(|member| !is_joining(member));
-        let selected = admitted().filter(|member| is_selected(member));
-        (selected.count(), admitted().count())
+        self.counted().filter(move |member| !is_joining(member))
+    }
+
+    fn tie_breaker(&self) -> Option<&Member> {
+        self.admitted().min_by_key(|member| &member.report.id)
+    }
+
+    /// Counts the admitted members, as `(selected, total)`.
+    fn count_admitted(&self, is_selected: impl Fn(&Member) -> bool) -> (usize, usize) {
+        let selected = self.admitted().filter(|member| is_selected(member));
+        (selected.count(), self.admitted().count())
     }
 
     /// Returns whether `nodes` includes every member that counts for the quorum. Returns `false` while seeds are
@@ -618,6 +632,49 @@ mod tests {
         assert!(view.forms_quorum(&[id("a"), id("b")]));
         assert!(!view.forms_quorum(&[id("a"), id("c"), id("a")]));
         assert!(view.has_quorum());
+    }
+
+    /// Returns a view of live admitted members, live new nodes and dead members, with one letter per node.
+    fn view_of(admitted: &str, new: &str, dead: &str) -> View {
+        let names = admitted.chars().chain(new.chars()).chain(dead.chars());
+        let members = names.map(|name| {
+            let mut peer = observation(LinkState::Connected);
+            peer.has_left = dead.contains(name);
+            let report = Arc::make_mut(&mut peer.report);
+            report.id = NodeId::new(name.to_string()).unwrap();
+            report.is_new = new.contains(name);
+            peer.into_member(true)
+        });
+        let local_id = NodeId::new("a").unwrap();
+        View {
+            members: members.collect(),
+            unreached_seeds: Vec::new(),
+            seed_shortfall: None,
+            leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &local_id, Term(1)),
+        }
+    }
+
+    #[test]
+    fn half_of_the_admitted_members_needs_the_tie_breaker() {
+        for (admitted, new, dead, has_quorum) in [
+            // The two sides of a two-node fleet. The ID of a new node is irrelevant.
+            ("b", "x", "c", true),
+            ("c", "a", "b", false),
+            // The two sides of a four-node fleet.
+            ("ad", "x", "bc", true),
+            ("bc", "y", "ad", false),
+            // The tie-breaker does not replace a majority, and a majority does not need it.
+            ("a", "", "b", false),
+            ("bcd", "", "a", true),
+            // The tie-breaker was replaced under the same name.
+            ("b", "a", "", true),
+            // The fleet is still forming.
+            ("", "ab", "", true),
+        ] {
+            let view = view_of(admitted, new, dead);
+            assert_eq!(view.has_quorum(), has_quorum, "{admitted}/{new}/{dead}");
+        }
+        assert_eq!(view_of("c", "a", "b").quorum_counts(), (1, 2));
     }
 
     #[test]

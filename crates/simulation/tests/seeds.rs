@@ -161,3 +161,42 @@ fn joining_nodes_do_not_give_a_minority_a_quorum() {
     };
     assert_eq!((report.violation, report.write_counts), (None, expected));
 }
+
+/// Nodes 0 and 1 form a fleet and commit a spec. They are then partitioned, just as node 2 joins node 0 and node 3 joins
+/// node 1. Each side has two of the three nodes that it knows, but only the side of node 0, the tie-breaker, may commit.
+#[test]
+fn only_one_half_of_an_even_fleet_commits() {
+    let isolate = |nodes: u16| Action::Partition {
+        from: nodes,
+        to: !nodes,
+        is_bidirectional: true,
+    };
+    let write = |node| Action::Write {
+        node,
+        kind: DocumentKind::Spec,
+        is_forced: false,
+    };
+    let plan = Plan {
+        nodes: 4,
+        late_join_at: None,
+        last_node: LastNode::Founder,
+        actions: vec![
+            (0, isolate(1 << 2)),
+            (0, isolate(1 << 3)),
+            (20_000, write(0)),
+            (25_000, Action::Heal),
+            (25_000, isolate((1 << 0) | (1 << 2))),
+            (55_000, write(0)),
+            (56_000, write(1)),
+        ],
+        faults_end_at: 60_000,
+        ends_at: 60_000 + RECOVERY_PERIOD,
+        ..Plan::from_seed(0)
+    };
+    let report = run(&plan);
+    let expected = WriteCounts {
+        acknowledged: 2,
+        committed: 2,
+    };
+    assert_eq!((report.violation, report.write_counts), (None, expected));
+}

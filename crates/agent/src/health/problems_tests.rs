@@ -450,6 +450,22 @@ fn dead_node_and_lost_quorum_are_one_problem_each() {
 }
 
 #[test]
+fn lost_tie_breaker_is_reported_although_most_nodes_are_live() {
+    let (mut view, spec) = fleet();
+    view.members[0].liveness = Liveness::Dead {
+        reason: "no heartbeats received".into(),
+    };
+    Arc::make_mut(&mut view.members[2].report).is_new = true;
+    let problems = detect(&view, &spec, &Overrides::default());
+    let symptom = "No quorum: 1 of 2 known nodes are live, 2 required; changes are blocked";
+    assert_eq!(
+        summaries(&problems),
+        [("no-majority", Level::Warning, symptom)]
+    );
+    assert!(problems[0].remedy.contains("--force-without-majority"));
+}
+
+#[test]
 fn remedy_is_to_rejoin_if_peers_reject_this_node() {
     let (mut view, spec) = fleet();
     for member in &mut view.members[1..] {

@@ -76,7 +76,10 @@ fn write_membership(
         .filter(|node| node.liveness() == Liveness::Live)
         .count();
     let dead = members().count() - live;
-    let has_quorum = live >= usize::try_from(status.majority).unwrap_or(usize::MAX);
+    // A majority of live nodes is no quorum if too many of them are new. The problem list reflects that.
+    let mut problems = status.problems.iter();
+    let has_quorum = live >= usize::try_from(status.majority).unwrap_or(usize::MAX)
+        && !problems.any(|problem| problem.id == "no-majority");
     exposition
         .metric(&catalog::IS_LEADER)
         .sample(&[], u8::from(leadership.leader == status.node_id));

@@ -59,13 +59,8 @@ fn removals(name: &str, reason: RemovalReason, generation: u64) -> BTreeMap<Node
     [(id(name), removal)].into()
 }
 
-fn plan_change(
-    members: Vec<Member>,
-    removed: &BTreeMap<NodeId, Removal>,
-    terminated: &[&str],
-    now_ms: i64,
-) -> Option<MembershipChange> {
-    let view = View {
+fn view_of(members: Vec<Member>) -> View {
+    View {
         members,
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
@@ -74,9 +69,17 @@ fn plan_change(
             leader: Some(id("a")),
             term: Term(1),
         },
-    };
+    }
+}
+
+fn plan_change(
+    members: Vec<Member>,
+    removed: &BTreeMap<NodeId, Removal>,
+    terminated: &[&str],
+    now_ms: i64,
+) -> Option<MembershipChange> {
     let terminated = terminated.iter().map(|name| id(name)).collect();
-    next_change(&view, removed, &terminated, RETENTION, now_ms)
+    next_change(&view_of(members), removed, &terminated, RETENTION, now_ms)
 }
 
 #[test]
@@ -136,6 +139,24 @@ fn dead_node_is_removed_after_retention_period_or_instance_termination() {
     // Live nodes are never removed, even if their EC2 instances are reported as terminated and much time has passed.
     let live = vec![live_member("a"), live_member("b")];
     assert_eq!(plan_change(live, &no_removals, &["a", "b"], i64::MAX), None);
+}
+
+#[test]
+fn terminated_tie_breaker_is_removed_once_a_replacement_has_joined() {
+    let mut replacement = live_member("c");
+    std::sync::Arc::make_mut(&mut replacement.report).is_new = true;
+    let view = view_of(vec![dead_member("a"), live_member("b"), replacement]);
+    assert!(view.lacks_established_quorum());
+    assert_eq!(removal_restoring_quorum(&view, &BTreeSet::new()), None);
+    let removal = MembershipChange::Remove {
+        node: id("a"),
+        generation: 5,
+        reason: RemovalReason::Terminated,
+    };
+    assert_eq!(
+        removal_restoring_quorum(&view, &[id("a")].into()),
+        Some(removal)
+    );
 }
 
 #[test]
