@@ -101,7 +101,7 @@ fn node_that_rejects_specs_follows_discovery_drains_blocks_and_certificates() {
     let (attempts, started_at) = (count_attempts(), std::time::Instant::now());
     discover(&[9003, 9004]);
     fleet.wait_routes_to_names(&[number], &["s9003", "s9004"]);
-    client.run(&["server", "drain", "app/s9003"]);
+    client.run(&["server", "drain", "app/s9003"]).expect_code(0);
     fleet.wait_routes_to_names(&[number], &["s9004"]);
     let attacker = fleet.add_external_host(1);
     client.run(&[

@@ -17,7 +17,7 @@ use hafleet_model::spec::{
     SpecPermission, Team,
 };
 use hafleet_model::{Endpoints, Spec, with_causes};
-use hafleet_state::Features;
+use hafleet_state::{Features, outdated_specs};
 
 use crate::lockout::LockoutGuard;
 use crate::renderer::Renderer;
@@ -190,6 +190,16 @@ impl Renderer {
         let candidate = self.fleet.rollout();
         let candidate = candidate.and_then(|(_, text)| self.read(&text, SpecOrigin::Stored).ok());
         self.current().into_iter().chain(candidate)
+    }
+
+    /// Returns the specs of the nodes that have rejected a newer one, omitting those that this node cannot render.
+    pub fn outdated(&self) -> impl Iterator<Item = RenderedSpec> {
+        let revisions = outdated_specs(&self.fleet.view()).into_iter();
+        revisions.filter_map(|revision| {
+            let document = self.fleet.revision(Some(revision)).ok()?;
+            self.fleet.specs.register_files(document.attachments());
+            self.read(document.body(), SpecOrigin::Stored).ok()
+        })
     }
 
     /// Renders `loaded`, including the discovered endpoints unless they conflict with it. In the result,

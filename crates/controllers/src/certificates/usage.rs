@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use hafleet_dataplane::{RenderedSpec, Renderer, SpecOrigin};
+use hafleet_dataplane::{RenderedSpec, Renderer};
 use hafleet_haproxy::certificates::InstalledCertificates;
 use hafleet_model::secrets::CertificateName;
-use hafleet_state::outdated_specs;
 
 /// This node's rendered configurations for the current spec, a rollout's candidate, and the specs of nodes that have
 /// rejected a newer one. These configurations include discovered services.
@@ -22,18 +21,9 @@ struct Configuration {
 
 impl CertificateUsage {
     pub(crate) fn new(renderer: &Renderer) -> Self {
-        let fleet = &renderer.fleet;
         let mut specs: Vec<_> = renderer.all_current().collect();
-        let is_complete = specs.len() > usize::from(fleet.rollout().is_some());
-        specs.extend(
-            outdated_specs(&fleet.view())
-                .into_iter()
-                .filter_map(|revision| {
-                    let document = fleet.revision(Some(revision)).ok()?;
-                    fleet.specs.register_files(document.attachments());
-                    renderer.read(document.body(), SpecOrigin::Stored).ok()
-                }),
-        );
+        let is_complete = specs.len() > usize::from(renderer.fleet.rollout().is_some());
+        specs.extend(renderer.outdated());
         let configurations = specs.into_iter().map(|current| Configuration {
             certificates: renderer.inspector.certificates_for(&current.spec),
             current,

@@ -319,8 +319,8 @@ async fn was_disabled_before_adoption<A: Admin>(
     details.any(|detail| detail.taken_out.contains(&server))
 }
 
-/// Returns the servers of the fleet's spec (including discovered servers), of a rollout's candidate spec, and of this
-/// node's local configuration.
+/// Returns the servers of the fleet's spec (including discovered servers), of a rollout's candidate spec, of the specs
+/// that rejecting nodes still run, and of this node's local configuration.
 fn known_servers(local: &LocalNode) -> KnownServers {
     let local_config = local.local_config.current();
     let local_config = local_config.and_then(|local_config| {
@@ -330,7 +330,11 @@ fn known_servers(local: &LocalNode) -> KnownServers {
             .ok()
     });
     let mut known = KnownServers::default();
-    for config in local.renderer.all_current().chain(local_config) {
+    let fleet_specs = local
+        .renderer
+        .all_current()
+        .chain(local.renderer.outdated());
+    for config in fleet_specs.chain(local_config) {
         known.merge(KnownServers::from_rendered(config.rendered()));
     }
     known
