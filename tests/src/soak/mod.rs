@@ -177,7 +177,8 @@ fn wait_ready(world: &World) {
     // A standing warning would hide a `status` that misses an outage.
     if let Err(reason) = wait_calm(world, Level::Warning) {
         let timeline = timeline::render(&world.log.record());
-        panic!("the fleet did not start to serve: {reason}\n{timeline}");
+        let status = world.fleet().client().run(&["status"]);
+        panic!("the fleet did not start to serve: {reason}\n{timeline}\n{status}");
     }
 }
 
