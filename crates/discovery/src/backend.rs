@@ -25,7 +25,7 @@ use crate::pods::{self, PodFallback};
 use crate::response::SkippedItem;
 
 /// The state of one backend that lasts from one evaluation to the next.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct BackendEvaluator {
     guard: RemovalGuard<SocketAddr>,
     kept: KeptServers,
@@ -35,18 +35,6 @@ pub(crate) struct BackendEvaluator {
 }
 
 impl BackendEvaluator {
-    pub(crate) fn new(backend: &DiscoveredBackend<'_>, inputs: Inputs<'_>) -> Self {
-        let bindings = backend.bindings.iter();
-        let records = bindings.filter_map(|binding| inputs.previous.sources.get(&binding.id));
-        let newcomers = records.flat_map(|record| record.newcomers.iter().copied());
-        Self {
-            guard: RemovalGuard::with_newcomers(newcomers, inputs.now),
-            kept: KeptServers::default(),
-            pods: PodFallback::default(),
-            is_approved: false,
-        }
-    }
-
     pub(crate) fn approve(&mut self) {
         self.is_approved = true;
     }
@@ -58,9 +46,12 @@ impl BackendEvaluator {
         inputs: Inputs<'_>,
         evaluation: &mut Evaluation,
     ) -> Vec<Endpoint> {
-        let stored = inputs
-            .previous
-            .servers_from(&backend.label, &backend.source_ids());
+        let ids = backend.source_ids();
+        let records = ids.iter().filter_map(|id| inputs.previous.sources.get(id));
+        let newcomers = records.flat_map(|record| record.newcomers.iter().copied());
+        self.guard.add_newcomers(newcomers, inputs.now);
+
+        let stored = inputs.previous.servers_from(&backend.label, &ids);
         let definition = backend.definition;
         let team =
             definition.and_then(|definition| ServerPolicy::for_backend(backend.spec, definition));
@@ -160,7 +151,7 @@ impl BackendEvaluator {
         guarded.retain(|address| {
             origins
                 .get(address)
-                .is_some_and(|listing| !listing.was_remembered)
+                .is_some_and(|listing| !listing.unguarded.contains(address))
         });
         let mut deferred = self.defer_removals(context, &origins, &guarded, &listed, evaluation);
 

@@ -55,9 +55,7 @@ impl Evaluator {
         let services = evaluation.endpoints.services.clone();
         let mut evaluators = std::mem::take(&mut self.backends);
         for backend in discovered_backends(inputs.specs, &services, &self.fleet_name) {
-            let mut evaluator = evaluators
-                .remove(&backend.label)
-                .unwrap_or_else(|| BackendEvaluator::new(&backend, inputs));
+            let mut evaluator = evaluators.remove(&backend.label).unwrap_or_default();
             let servers = evaluator.evaluate(&backend, inputs, &mut evaluation);
             if backend.owns_name() {
                 let (endpoints, name) = (&mut evaluation.endpoints, &backend.label);

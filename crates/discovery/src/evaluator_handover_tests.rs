@@ -85,6 +85,27 @@ fn rollback_uses_remembered_servers_only_until_the_source_responds() {
 }
 
 #[test]
+fn rollback_to_a_wrong_source_keeps_the_servers_that_are_in_service() {
+    for name in ["app", "renamed"] {
+        let mut leader = Leader::new(CHECKED);
+        leader.list(&[1, 2]);
+        leader.spec = load(&CHECKED.replace("/one", "/two").replace("app", name));
+        leader.list(&[1, 2]);
+
+        // The rollback is proposed, and its source responds with wrong addresses.
+        leader.other_specs = vec![load(CHECKED)];
+        leader.list(&[1, 2]);
+        leader.receive_file("/one", ok_response(&[8, 9]));
+        leader.list(&[1, 2]);
+        leader.spec = leader.other_specs.remove(0);
+        leader.set_checks(&[1, 2], &[8, 9]);
+        for _ in 0..2 {
+            assert_eq!(leader.evaluate_servers(), "s1 s2 s8 s9", "{name}");
+        }
+    }
+}
+
+#[test]
 fn sources_of_other_specs_are_followed_without_affecting_the_fleets_spec() {
     let candidate = CHECKED.replace("/one", "/two");
     let mut leader = Leader::new(CHECKED);

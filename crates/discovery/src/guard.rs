@@ -145,11 +145,10 @@ impl<K> Default for RemovalGuard<K> {
 }
 
 impl<K: Ord + Clone> RemovalGuard<K> {
-    /// Creates a guard that continues another guard's deferred removal, which has these `newcomers`.
-    pub(crate) fn with_newcomers(newcomers: impl Iterator<Item = K>, now: Instant) -> Self {
-        Self {
-            newcomers: newcomers.map(|key| (key, now)).collect(),
-            ..Self::default()
+    /// Adds the newcomers of a removal that another guard has deferred, under another leader or backend name.
+    pub(crate) fn add_newcomers(&mut self, newcomers: impl Iterator<Item = K>, now: Instant) {
+        for key in newcomers {
+            self.newcomers.entry(key).or_insert(now);
         }
     }
 

@@ -23,7 +23,9 @@ pub(crate) struct Listing<'a> {
     /// The servers in the source's previous record, including those whose removal was deferred.
     pub(crate) recorded: Vec<Endpoint>,
     /// Whether `recorded` dates from before a period in which the source was unused.
-    pub(crate) was_remembered: bool,
+    was_remembered: bool,
+    /// The remembered servers that may be gone by now. The first response removes them without confirmation.
+    pub(crate) unguarded: BTreeSet<SocketAddr>,
     pub(crate) knowledge: Knowledge,
 }
 
@@ -107,13 +109,32 @@ impl<'a> ListingContext<'a> {
             (None, None) if error.is_some() || binding.query == Query::Docker => Knowledge::Failed,
             (None, None) => Knowledge::Pending,
         };
+        let unguarded = match was_remembered {
+            true => &addresses(&last_listed) - &self.inherited_addresses(),
+            false => BTreeSet::new(),
+        };
         Listing {
             binding,
+            unguarded,
             recorded: [&last_listed[..], &deferred].concat(),
             servers: listed.unwrap_or(last_listed),
             was_remembered,
             knowledge,
         }
+    }
+
+    /// If this backend is part of a proposed spec, returns the servers of the backends that it may replace: the one with
+    /// its name, and those that the spec removes. These servers are in service now, so they cannot be outdated.
+    fn inherited_addresses(&self) -> BTreeSet<SocketAddr> {
+        let DiscoveredBackend { name, spec, .. } = self.backend;
+        let (committed, previous) = (&self.inputs.specs.committed, self.inputs.previous);
+        if std::ptr::eq(*spec, committed) {
+            return BTreeSet::new();
+        }
+        let remaining: BTreeSet<_> = spec.backends.iter().map(|backend| &backend.name).collect();
+        let backends = committed.backends.iter();
+        let replaced = backends.filter(|old| old.name == *name || !remaining.contains(&old.name));
+        addresses(replaced.flat_map(|old| previous.for_backend(&old.name)))
     }
 
     /// Derives the record of `binding` from the backend's servers, if an agent before 0.5.0 has written those.
@@ -188,8 +209,10 @@ impl Listing<'_> {
         if !self.has_responded() {
             return None;
         }
-        let is_deferred =
-            |server: &Endpoint| !self.was_remembered && in_use.contains(&server.socket_addr());
+        let is_deferred = |server: &Endpoint| {
+            let address = server.socket_addr();
+            in_use.contains(&address) && !self.unguarded.contains(&address)
+        };
         let listed = self.servers.iter().map(Endpoint::socket_addr);
         Some(SourceRecord {
             is_remembered: self.is_remembered(),
