@@ -1,4 +1,4 @@
-//! Lets a change ask the leader's discovery task to read the sources of a spec before any node runs that spec.
+//! Passes proposed specs to the leader's discovery task, which reads their sources before any node runs them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

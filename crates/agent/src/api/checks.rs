@@ -13,7 +13,7 @@ use hafleet_query::{PartialResultRequest, RowKind, Selection};
 
 use super::query::QueryApi;
 
-/// The number of nodes to ask. The best result counts, so that one node's network fault does not condemn a server.
+/// The number of nodes to ask. The best result counts, so that one node's network fault does not remove a server.
 const NODES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(1);
 

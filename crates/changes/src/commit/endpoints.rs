@@ -19,8 +19,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The wait if the servers of all new sources are remembered. Such a change is usually a rollback, which is urgent.
 const REMEMBERED_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Has discovery read the sources that the spec `text` adds, and waits until each has responded or failed. Adds a
-/// warning for each backend that gets no servers from them.
+/// Starts the discovery sources that the spec `text` adds, and waits until each has responded or failed. Adds a warning
+/// for each backend that gets no servers from them.
 ///
 /// Keep the result until the spec is stored. Otherwise discovery stops reading these sources in between.
 pub(crate) async fn read_new_sources(
@@ -28,7 +28,7 @@ pub(crate) async fn read_new_sources(
     text: &str,
     warnings: &mut Vec<Diagnostic>,
 ) -> Option<ProposalGuard> {
-    // Discovery starts with the first spec, which takes no requests from an earlier one.
+    // There is nothing to wait for before the first spec, because discovery does not run yet.
     let (before, loaded) = (fleet.specs.newest()?, fleet.specs.read_text(text).ok()?);
     let (before, after) = (elb::expanded(&before.spec), elb::expanded(&loaded.spec));
     let old_ids = before.backends.iter();

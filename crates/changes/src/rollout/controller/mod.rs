@@ -37,7 +37,7 @@ pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_00
 /// How long a rollout may stay *unassigned*, which means that its `nodes` are empty. This is normal in two cases:
 ///
 /// - During a suspension.
-/// - At the start, while the leader waits for responses from discovery sources that the candidate adds. This timeout
+/// - At the start, if the leader runs 0.4.0 or earlier and waits for the candidate's new discovery sources. This timeout
 ///   must be longer than that wait.
 const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -189,7 +189,7 @@ impl RolloutController {
     }
 
     /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. A rollout stays unassigned that long
-    /// if the previous leader failed while it waited for discovery sources, or during a suspension.
+    /// if the previous leader failed while the rollout was unassigned, for example during a suspension.
     ///
     /// If the rollout has a plan of waves, a new wave starts. A manual rollout (`apply --canary`) has no plan, and is
     /// rolled back.
