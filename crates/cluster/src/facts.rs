@@ -10,7 +10,7 @@ use std::sync::Arc;
 use hafleet_model::report::{
     ApplyState, CertificateState, CertificateWarnings, ChangeReport, CrashLoop, DataPlane,
     DegradedBackends, ElasticIpPlacement, EndpointsState, LocalConfiguration, NodeCondition,
-    NodeReport, TrafficFailures, VipOwnership,
+    NodeReport, ServerReach, TrafficFailures, VipOwnership,
 };
 use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId, Term};
 use serde::Serialize;
@@ -53,6 +53,7 @@ const CANARY: &str = "tries";
 const ENDPOINTS: &str = "endpoints";
 const DATA_PLANE: &str = "data_plane";
 const DEGRADED_BACKENDS: &str = "backends";
+const SERVER_REACH: &str = "reach";
 const CERTIFICATE_WARNINGS: &str = "served";
 const TRAFFIC_FAILURES: &str = "answers";
 const BACKEND_PERFORMANCE: &str = "paces";
@@ -92,8 +93,8 @@ const GONE: &str = "gone";
 const ADMITTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
 
-/// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
-const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR];
+/// The keys that affect leadership, liveness and failover, whose changes are pushed to all peers immediately.
+const URGENT_KEYS: [&str; 6] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR, SERVER_REACH];
 /// The maximum number of nodes in [`Facts::gone`].
 pub(crate) const MAX_GONE: usize = 8;
 /// The maximum number of nodes in [`Facts::admitted`].
@@ -164,6 +165,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         endpoints: EndpointsState::default(),
         data_plane: DataPlane::default(),
         degraded_backends: DegradedBackends::default(),
+        server_reach: ServerReach::default(),
         certificate_warnings: CertificateWarnings::default(),
         traffic_failures: None,
         backend_performance: Vec::new(),
@@ -237,6 +239,10 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (
             DEGRADED_BACKENDS,
             encode_degraded_backends(&report.degraded_backends),
+        ),
+        (
+            SERVER_REACH,
+            json_to_fit(&report.server_reach, shorten_reach),
         ),
         (CERTIFICATE_WARNINGS, certificate_warnings),
         (CONDITIONS, encode_conditions(&report.conditions)),
@@ -373,6 +379,7 @@ pub(crate) fn from_gossip<'a>(
             ENDPOINTS => report.endpoints = from_json(key, value)?,
             DATA_PLANE => report.data_plane = from_json(key, value)?,
             DEGRADED_BACKENDS => report.degraded_backends = from_json(key, value)?,
+            SERVER_REACH => report.server_reach = from_json(key, value)?,
             CERTIFICATE_WARNINGS => report.certificate_warnings = from_json(key, value)?,
             TRAFFIC_FAILURES => report.traffic_failures = Some(from_json(key, value)?),
             ANALYSIS => report.analysis = Some(from_json(key, value)?),
@@ -465,6 +472,13 @@ fn json_to_fit<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool
 /// Encodes a flag. Readers treat any non-empty value as set.
 fn encode_flag(is_set: bool) -> Option<String> {
     is_set.then(|| "yes".to_owned())
+}
+
+fn shorten_reach(reach: &mut ServerReach) -> bool {
+    match reach {
+        ServerReach::Lacking { reason } => reason.pop().is_some(),
+        ServerReach::Pending | ServerReach::Adequate => false,
+    }
 }
 
 /// Drops one entry, from `server_errors` if possible. Returns `false` if there was nothing to drop.

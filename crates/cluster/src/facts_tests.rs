@@ -127,6 +127,9 @@ fn full_facts() -> Facts {
             }],
             omitted_count: 3,
         },
+        server_reach: ServerReach::Lacking {
+            reason: "no server is up".into(),
+        },
         certificate_warnings: CertificateWarnings {
             expiring: vec![ExpiringCertificate {
                 name: "shop.pem".into(),

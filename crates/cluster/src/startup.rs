@@ -11,7 +11,7 @@ use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, FailureDetectorConfig,
     spawn_chitchat,
 };
-use hafleet_model::report::NodeReport;
+use hafleet_model::report::{NodeReport, ServerReach};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -364,6 +364,7 @@ fn initial_report(config: &ClusterConfig, generation: u64) -> NodeReport {
         instance: config.instance.clone(),
         version: config.version.clone(),
         sealing_key: config.sealing_key.clone(),
+        server_reach: ServerReach::Pending,
         ..facts::blank_report(config.node_id.clone(), generation, config.address)
     }
 }

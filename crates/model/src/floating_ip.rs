@@ -18,7 +18,7 @@ pub use fence::{Fence, HoldReason};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Eligibility {
     InService,
-    /// HAProxy is not serving. The node gets an address only if no better node can hold it.
+    /// The node cannot serve. It gets an address only if no better node can hold it.
     Failing,
     /// The node is drained, and gets no addresses.
     Drained,
@@ -76,7 +76,7 @@ impl fmt::Display for MoveReason {
             Self::Unassigned => f.write_str("previously unassigned"),
             Self::Ineligible(node, Eligibility::Drained) => write!(f, "{node} is drained"),
             Self::Ineligible(node, Eligibility::Unreachable) => write!(f, "{node} is unreachable"),
-            Self::Ineligible(node, _) => write!(f, "HAProxy on {node} is not serving"),
+            Self::Ineligible(node, _) => write!(f, "{node} cannot serve"),
             Self::NotAssignable(node) => write!(f, "{node} cannot hold the address"),
             Self::Rebalance(node) => write!(f, "rebalanced from {node}"),
         }

@@ -69,7 +69,7 @@ fn address_stays_until_holder_is_ineligible() {
             [Failing, InService, InService],
             held_by(1),
             "231",
-            "HAProxy on lb1 is not serving",
+            "lb1 cannot serve",
         ),
         ([InService; 3], held_by(9), "123", "lb9 is unreachable"),
         // A failing node keeps the address if no other node is better.

@@ -5,6 +5,7 @@
 //! digests.
 
 mod capability;
+mod serving;
 mod traffic;
 mod vip;
 
@@ -25,6 +26,7 @@ use crate::spec::NodeAddress;
 crate::serde_as_text!(InstanceName);
 
 pub use capability::Capability;
+pub use serving::{ServerReach, ServingFault};
 pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 pub use vip::{ReservedAddress, VipFault, VipOwnership};
 
@@ -111,6 +113,9 @@ pub struct NodeReport {
     /// The backends in which the local HAProxy has servers that are not up.
     #[serde(rename = "backends", default)]
     pub degraded_backends: DegradedBackends,
+    /// How the node's servers compare with those of its peers. [`Self::serving_fault`] interprets it.
+    #[serde(default)]
+    pub server_reach: ServerReach,
     /// Warnings about the certificates that HAProxy serves.
     #[serde(rename = "served", default)]
     pub certificate_warnings: CertificateWarnings,

@@ -193,7 +193,11 @@ const FIELDS_0_4: &[&str] = &[
     ".traffic_capture",
 ];
 
-const FIELDS_0_5: &[&str] = &[".discovery.keep_healthy", ".frontends[].strict_paths"];
+const FIELDS_0_5: &[&str] = &[
+    ".discovery.keep_healthy",
+    ".failover",
+    ".frontends[].strict_paths",
+];
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,8 @@ use super::{Publication, Spec, load};
 
 impl Spec {
     /// Returns a copy with only the *preserved sections*, which are kept when a complete `haproxy.cfg` replaces the
-    /// spec: DNS records, floating IPs, rollout rules, backup settings, tests, ACME certificates and sign-in providers.
+    /// spec: DNS records, floating IPs, failover and rollout rules, backup settings, tests, ACME certificates and
+    /// sign-in providers.
     ///
     /// The copy has only the `files` that the preserved sections refer to. Teams are not preserved, so the copy's
     /// sign-in rules have no `teams`.
@@ -18,6 +19,7 @@ impl Spec {
             version: Self::VERSION,
             dns: self.dns.clone(),
             addresses: self.addresses.clone(),
+            failover: self.failover.clone(),
             rollout: self.rollout.clone(),
             backup: self.backup.clone(),
             tests: self.tests.clone(),
@@ -65,6 +67,9 @@ fn non_default_sections(spec: &Spec) -> Vec<(&'static str, Value)> {
     }
     if !spec.addresses.is_empty() {
         sections.push(("addresses", json!(&spec.addresses)));
+    }
+    if !spec.failover.is_default() {
+        sections.push(("failover", json!(&spec.failover)));
     }
     if !spec.certificates.is_empty() {
         sections.push(("certificates", json!(&spec.certificates)));

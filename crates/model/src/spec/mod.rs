@@ -13,6 +13,7 @@ mod certificate;
 mod certificate_warnings;
 mod diagnostic;
 mod examples;
+mod failover;
 mod file;
 mod frontend;
 mod global;
@@ -64,6 +65,7 @@ pub use certificate::{
 };
 pub use diagnostic::{Diagnostic, Diagnostics};
 pub use examples::{EXAMPLES, Example};
+pub use failover::Failover;
 pub use file::{AttachedFile, SpecFile};
 pub use frontend::{Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersion};
 pub use global::{Defaults, Global, Mode, Timeouts};
@@ -150,6 +152,9 @@ pub struct Spec {
     /// Virtual IPs (VIPs) and Elastic IPs that fail over to a node in service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<FloatingIp>,
+    /// The conditions under which clients are sent to other nodes.
+    #[serde(default, skip_serializing_if = "Failover::is_default")]
+    pub failover: Failover,
     /// The canary rollout strategy for spec changes. By default, all nodes apply a change at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutRules>,
@@ -181,8 +186,8 @@ pub struct Spec {
     /// User-defined variables for the template.
     #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
     pub vars: serde_json::Map<String, serde_json::Value>,
-    /// A complete HAProxy configuration, used verbatim. Can be combined only with `version`, `dns`, `addresses`, `certificates`,
-    /// `rollout`, `backup`, `sign_in`, `tests` and `files`.
+    /// A complete HAProxy configuration, used verbatim. Can be combined only with `version`, `dns`, `addresses`, `failover`,
+    /// `certificates`, `rollout`, `backup`, `sign_in`, `tests` and `files`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub haproxy_cfg: Option<String>,
 }

@@ -190,6 +190,7 @@ impl<'a> Validator<'a> {
                 haproxy_cfg: spec.haproxy_cfg.clone(),
                 dns: spec.dns.clone(),
                 addresses: spec.addresses.clone(),
+                failover: spec.failover.clone(),
                 certificates: spec.certificates.clone(),
                 files: spec.files.clone(),
                 rollout: spec.rollout.clone(),
@@ -202,8 +203,8 @@ impl<'a> Validator<'a> {
                 self.error(
                     "haproxy_cfg",
                     "`haproxy_cfg` replaces the entire configuration: remove all other fields \
-                     except `version`, `dns`, `addresses`, `certificates`, `rollout`, `backup`, \
-                     `sign_in`, `tests` and `files`",
+                     except `version`, `dns`, `addresses`, `failover`, `certificates`, `rollout`, \
+                     `backup`, `sign_in`, `tests` and `files`",
                 );
             }
         }

@@ -2,6 +2,7 @@
 
 mod capabilities;
 mod members;
+mod serving;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,6 +22,8 @@ use crate::documents::secrets::SecretStore;
 use crate::documents::spec::SpecCache;
 use crate::proposals::Proposals;
 use crate::vault::Vault;
+
+pub use serving::Substitutes;
 
 /// This node's handle on the fleet. Clones share all caches.
 #[derive(Clone)]

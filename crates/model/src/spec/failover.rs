@@ -1,0 +1,26 @@
+//! The `failover` section of a spec.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The conditions under which DNS records, VIPs and Elastic IPs leave a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Failover {
+    /// Whether a node is taken out of service if it has no server up in most of the backends in which another node has one.
+    pub require_servers: bool,
+}
+
+impl Default for Failover {
+    fn default() -> Self {
+        Self {
+            require_servers: true,
+        }
+    }
+}
+
+impl Failover {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
