@@ -54,6 +54,7 @@ use crate::config::Config;
 use crate::health::activity::{self, ActivityHistory, ActivityLoop};
 use crate::health::backend_monitor::{self, BackendMonitor};
 use crate::health::change_history::ChangeHistory;
+use crate::health::reach::{self, ReachMonitor};
 use crate::health::route_monitor::{self, RouteMonitor};
 use crate::health::status::StatusSource;
 use crate::health::traffic::TrafficTracker;
@@ -380,6 +381,9 @@ fn spawn_haproxy_loops(
         traffic,
     );
     tasks.spawn_loop(backend_monitor_loop, backend_monitor::SCHEDULE);
+    let statistics = Arc::new(api.queries.clone());
+    let reach_monitor = ReachMonitor::new(api.fleet.clone(), inspector.clone(), statistics);
+    tasks.spawn_loop(reach_monitor, reach::SCHEDULE);
 
     let rate_limit_controller = RateLimitController {
         renderer: renderer.clone(),

@@ -172,7 +172,7 @@ impl BackendMonitor {
         } else {
             for row in backends {
                 let proxy_id = row.number(PROXY_ID_COLUMN)?;
-                server_stats.push(self.inspector.server_stats(proxy_id).await.ok()??);
+                server_stats.push(self.inspector.server_stats(proxy_id, None).await.ok()??);
             }
         }
         Some(server_stats)

@@ -1,7 +1,7 @@
 //! Fleet health. Problems are derived in one place, so that status, checks and metrics agree.
 //!
-//! Each agent monitors its own HAProxy ([`backend_monitor`], [`route_monitor`], [`traffic`]) and gossips the results.
-//! Any agent can then derive [`problems`] from the reports of all nodes without contacting them.
+//! Each agent monitors its own HAProxy ([`backend_monitor`], [`reach`], [`route_monitor`], [`traffic`]) and gossips the
+//! results. Any agent can then derive [`problems`] from the reports of all nodes without contacting them.
 
 pub(crate) mod activity;
 pub(crate) mod backend_monitor;
@@ -12,6 +12,7 @@ mod conditions;
 mod overrides;
 mod problems;
 mod processes;
+pub(crate) mod reach;
 pub(crate) mod route_monitor;
 pub(crate) mod status;
 mod teams;

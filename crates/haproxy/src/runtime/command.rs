@@ -87,9 +87,10 @@ impl Command {
         Self::with_type_mask("show stat -1", mask)
     }
 
-    /// Creates the `show stat` command for the servers (type mask 4) of one backend. `id` is the backend's `iid` field.
-    pub(crate) fn show_server_stat(id: u64) -> Self {
-        Self(format!("show stat {id} 4 -1"))
+    /// Creates the `show stat` command for one or all servers (type mask 4) of a backend, by `iid` and `sid`.
+    pub(crate) fn show_server_stat(backend: u64, server: Option<u64>) -> Self {
+        let server = server.map_or(-1, i128::from);
+        Self(format!("show stat {backend} 4 {server}"))
     }
 }
 

@@ -310,9 +310,14 @@ impl RuntimeSocket {
             .await
     }
 
-    /// Returns the unparsed output of `show stat` for the servers of one backend. `id` is the backend's `iid` field.
-    pub(crate) async fn raw_server_stat(&self, id: u64) -> Result<String, RuntimeError> {
-        self.query(&Command::show_server_stat(id)).await
+    /// Returns the unparsed output of `show stat` for one or all servers of a backend, by `iid` and `sid`.
+    pub(crate) async fn raw_server_stat(
+        &self,
+        backend: u64,
+        server: Option<u64>,
+    ) -> Result<String, RuntimeError> {
+        self.query(&Command::show_server_stat(backend, server))
+            .await
     }
 
     fn timeout_error(&self, command: &Command) -> RuntimeError {

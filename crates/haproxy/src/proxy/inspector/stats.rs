@@ -98,16 +98,21 @@ impl Inspector {
     }
 
     /// Returns the statistics of one backend's servers, or `None` if HAProxy is not running. Unused `server-template`
-    /// slots are omitted. `backend_id` is the numeric ID in the `iid` column of `show stat`.
+    /// slots are omitted. `backend_id` is the numeric ID in the `iid` column of `show stat`. `server_id`, from the
+    /// `sid` column, selects a single server.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
-    pub async fn server_stats(&self, backend_id: u64) -> Result<Option<Statistics>, RuntimeError> {
+    pub async fn server_stats(
+        &self,
+        backend_id: u64,
+        server_id: Option<u64>,
+    ) -> Result<Option<Statistics>, RuntimeError> {
         let Some(current) = self.live_process() else {
             return Ok(None);
         };
         let rows = RuntimeSocket::new(&current.socket)
-            .raw_server_stat(backend_id)
+            .raw_server_stat(backend_id, server_id)
             .await?;
         let rows = render::without_empty_slots(rows, || self.config_text_or_empty());
         Ok(Statistics::parse(&rows).ok())

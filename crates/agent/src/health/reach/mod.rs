@@ -1,0 +1,249 @@
+//! Detects that this node cannot reach the servers that its peers reach, and gossips that as its [`ServerReach`].
+//!
+//! Reading all server rows delays client requests. While all is well, the monitor therefore reads only the row of one
+//! working server, the *sentinel*. A lost route fails the sentinel's next check, long before HAProxy marks any server
+//! down. The monitor then [surveys](survey) all servers. If most backends fail, it asks a few peers for their rows, so
+//! that the [verdict] rests on current evidence, whatever the version of those peers.
+
+mod survey;
+mod verdict;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hafleet_changes::NodeStatistics;
+use hafleet_cluster::{Liveness, View};
+use hafleet_dataplane::{RunningState, running_state};
+use hafleet_haproxy::Inspector;
+use hafleet_kit::block_in_place;
+use hafleet_model::report::{ApplyState, DataPlaneHealth, NodeReport, ServerReach};
+use hafleet_model::{DocumentKind, NodeId};
+use hafleet_query::statistics::Columns;
+use hafleet_query::{PartialResultRequest, RowKind, Selection, ServerState, Statistics};
+use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, Substitutes, watch_for};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use survey::{ADDRESS_COLUMN, Finding, Survey, is_working};
+use verdict::{Circumstances, Verdict};
+
+pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(1_000);
+/// The time between surveys while the verdict may be about to change.
+const URGENT_INTERVAL: Duration = Duration::from_millis(400);
+/// The time between surveys while servers are lacking.
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(2);
+/// The shortest time between surveys if no backend is comparable.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Each statistics row lengthens the time between surveys by this much, which bounds their cost.
+const INTERVAL_PER_ROW: Duration = Duration::from_micros(200);
+const MAX_PEERS: usize = 3;
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct ReachMonitor {
+    fleet: Fleet,
+    inspector: Inspector,
+    statistics: Arc<dyn NodeStatistics>,
+    view: watch::Receiver<Arc<View>>,
+    verdict: Verdict,
+    /// No survey starts before this time.
+    next_survey: Instant,
+    trigger: Trigger,
+}
+
+/// The event that makes another survey necessary.
+enum Trigger {
+    Always,
+    /// The sentinel stops working, or other backends go down.
+    Failure {
+        /// The sentinel's backend and server IDs.
+        sentinel: (u64, u64),
+        outages: Outages,
+    },
+    /// HAProxy's configuration changes. The current one has no comparable backend.
+    Change(RunningState),
+}
+
+/// The backends that a node reports as down, and the number of degraded backends that its report omits.
+type Outages = (BTreeSet<String>, u32);
+
+fn outages(report: &NodeReport) -> Outages {
+    let degraded = &report.degraded_backends;
+    let down = degraded.worst.iter().filter(|backend| backend.is_down);
+    let names = down.map(|backend| backend.backend.clone());
+    (names.collect(), degraded.omitted_count)
+}
+
+impl ReachMonitor {
+    pub(crate) fn new(
+        fleet: Fleet,
+        inspector: Inspector,
+        statistics: Arc<dyn NodeStatistics>,
+    ) -> Self {
+        Self {
+            view: fleet.cluster.view(),
+            fleet,
+            inspector,
+            statistics,
+            verdict: Verdict::new(ServerReach::Pending),
+            next_survey: Instant::now(),
+            trigger: Trigger::Always,
+        }
+    }
+
+    async fn needs_survey(&self, view: &View, report: &NodeReport) -> bool {
+        match &self.trigger {
+            Trigger::Always => true,
+            Trigger::Change(surveyed) => running_state(view) != *surveyed,
+            Trigger::Failure { outages: known, .. } if outages(report) != *known => true,
+            Trigger::Failure {
+                sentinel: (backend, server),
+                ..
+            } => {
+                let row = self.inspector.server_stats(*backend, Some(*server)).await;
+                !matches!(row, Ok(Some(row)) if row.rows().any(is_working))
+            }
+        }
+    }
+
+    /// Updates the verdict and schedules the next survey. Returns `None` if HAProxy does not respond.
+    async fn survey(&mut self, view: &View, report: &NodeReport) -> Option<()> {
+        let (mask, with_info) = (RowKind::Backend.mask() | RowKind::Server.mask(), false);
+        let output = self.inspector.raw_stats(mask, with_info).await.ok()??;
+        let statistics = block_in_place(|| Statistics::parse(&output.stat)).ok()?;
+        let is_declared = |backend: &str| self.inspector.needs_servers(backend);
+        let survey = Survey::new(&statistics, is_declared);
+        let finding = if let Some(finding) = survey.finding_without_peers() {
+            finding
+        } else {
+            let tables = self.peer_servers(view).await;
+            let peers = tables.iter();
+            let peers = peers.map(|(id, table)| (id, Survey::new(table, is_declared)));
+            block_in_place(|| survey.compare(&peers.collect::<Vec<_>>(), is_declared))
+        };
+        let circumstances = Circumstances {
+            is_up_to_date: self.is_up_to_date(report),
+            is_settling: report.is_settling,
+            has_substitute: self.fleet.substitutes_for(&report.id) == Substitutes::Available,
+        };
+        let now = Instant::now();
+        self.verdict.observe(&finding, circumstances, now);
+
+        let sentinel = survey.working_server();
+        let sentinel = sentinel.and_then(|row| row.number("iid").zip(row.number("sid")));
+        let (interval, trigger) = match (&self.verdict.reach, finding, sentinel) {
+            (ServerReach::Adequate, Finding::Working, Some(sentinel)) => {
+                let outages = outages(report);
+                (URGENT_INTERVAL, Trigger::Failure { sentinel, outages })
+            }
+            (ServerReach::Adequate, ..) if survey.is_empty() => {
+                (IDLE_INTERVAL, Trigger::Change(running_state(view)))
+            }
+            (ServerReach::Pending, ..)
+            | (ServerReach::Adequate, Finding::Failing | Finding::Worse(_), _) => {
+                (URGENT_INTERVAL, Trigger::Always)
+            }
+            _ => (OUTAGE_INTERVAL, Trigger::Always),
+        };
+        let rows = u32::try_from(statistics.len()).unwrap_or(u32::MAX);
+        self.next_survey = now + interval + INTERVAL_PER_ROW * rows;
+        self.trigger = trigger;
+        Some(())
+    }
+
+    /// Returns the server rows of the few peers that are most likely to do better, as far as they respond.
+    async fn peer_servers(&self, view: &View) -> Vec<(NodeId, Statistics)> {
+        let peers = view.live_peers().filter(|peer| {
+            peer.liveness == Liveness::Live && peer.report.data_plane.health == DataPlaneHealth::Up
+        });
+        let mut peers: Vec<_> = peers.map(|peer| &peer.report).collect();
+        // Among equal peers, each node asks those that follow it, so that a fleet-wide outage overloads no node.
+        peers.sort_by_cached_key(|peer| {
+            let (down, omitted) = outages(peer);
+            let precedes = peer.id < self.fleet.node;
+            (peer.cannot_serve(), down.len(), omitted, precedes)
+        });
+        let columns = ServerState::COLUMNS.into_iter().chain([ADDRESS_COLUMN]);
+        let request = &PartialResultRequest {
+            table: Some(Selection {
+                kinds: [RowKind::Server].into(),
+                columns: Columns::Some(columns.map(str::to_owned).collect()),
+                proxies: None,
+            }),
+            ..PartialResultRequest::default()
+        };
+        let tables = peers.into_iter().take(MAX_PEERS).map(|peer| async move {
+            let response = self.statistics.query(&peer.id, request, PEER_TIMEOUT).await;
+            Some((peer.id.clone(), response.ok()?.table?))
+        });
+        join_all(tables).await.into_iter().flatten().collect()
+    }
+
+    /// Returns whether this node has the newest spec and endpoints, and has finished its attempt to apply them.
+    fn is_up_to_date(&self, report: &NodeReport) -> bool {
+        let stored = |kind| report.stored_revisions.get(&kind).map(|id| id.revision);
+        let runs_newest = report.apply.running() == stored(DocumentKind::Spec)
+            && report.endpoints.applied == stored(DocumentKind::Endpoints);
+        let has_given_up = matches!(report.apply, ApplyState::Failed { .. })
+            || report.endpoints.error.is_some()
+            || report.local_config.is_some();
+        let mut kinds = [DocumentKind::Spec, DocumentKind::Endpoints].into_iter();
+        (runs_newest || has_given_up) && !kinds.any(|kind| self.fleet.is_behind(kind))
+    }
+
+    /// Gossips the verdict if it differs from the `reported` one.
+    fn publish(&self, reported: &ServerReach) {
+        let reach = self.verdict.reach.clone();
+        match (reported, &reach) {
+            _ if *reported == reach => return,
+            (_, ServerReach::Lacking { reason }) => {
+                tracing::warn!(reason, "this node cannot serve");
+            }
+            (ServerReach::Lacking { .. }, _) => tracing::info!("this node can serve again"),
+            _ => {}
+        }
+        let cluster = &self.fleet.cluster;
+        cluster.update_report(|report| report.server_reach = reach);
+    }
+}
+
+impl Reconcile for ReachMonitor {
+    const NAME: &'static str = "server reach";
+
+    /// Only a pending verdict reacts to changes, so that a node that has just started enters service without delay.
+    async fn changed(&mut self) {
+        let is_pending = self.verdict.reach == ServerReach::Pending;
+        let last_running = running_state(&self.view.borrow());
+        watch_for(&mut self.view, |view| {
+            is_pending && running_state(view) != last_running
+        })
+        .await;
+    }
+
+    async fn reconcile(&mut self, activation: Activation) -> Outcome {
+        let view = self.fleet.view();
+        let Some(report) = view.local_member().map(|member| &member.report) else {
+            return Outcome::Done;
+        };
+        let spec = self.fleet.specs.newest();
+        let is_due = activation == Activation::Change || Instant::now() >= self.next_survey;
+        if spec.is_some_and(|loaded| !loaded.spec.failover.require_servers) {
+            self.verdict = Verdict::new(ServerReach::Adequate);
+            self.trigger = Trigger::Always;
+        } else if is_due
+            && self.needs_survey(&view, report).await
+            && self.survey(&view, report).await.is_none()
+        {
+            self.verdict.interrupt();
+        }
+        self.publish(&report.server_reach);
+        match self.trigger {
+            Trigger::Always if self.next_survey > Instant::now() => Outcome::Deferred {
+                until: self.next_survey,
+                reason: "the verdict may change",
+            },
+            _ => Outcome::Done,
+        }
+    }
+}

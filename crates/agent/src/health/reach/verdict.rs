@@ -1,0 +1,166 @@
+//! Turns a series of findings into a stable verdict. This module performs no I/O.
+
+use std::time::Duration;
+
+use hafleet_model::report::ServerReach;
+use tokio::time::Instant;
+
+use super::survey::Finding;
+
+/// How long a peer must do better before the node leaves service. Nodes check a server at different moments, so they
+/// can disagree about a server that all of them see alike. With default health checks, they do so for less than this.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(3);
+/// How long no peer must do better before the node returns to service.
+const STABLE_PERIOD: Duration = Duration::from_secs(20);
+/// The longest time for which the verdict stays pending after HAProxy has first responded.
+const MAX_PENDING_TIME: Duration = Duration::from_secs(15);
+
+/// The state of the fleet at the time of a finding.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Circumstances {
+    /// Whether HAProxy runs the newest spec and servers that any live node has.
+    pub(super) is_up_to_date: bool,
+    /// Whether the node is still discovering its peers.
+    pub(super) is_settling: bool,
+    /// Whether another node can take this node's clients.
+    pub(super) has_substitute: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Verdict {
+    pub(super) reach: ServerReach,
+    first_finding_at: Option<Instant>,
+    /// Since when a peer has done better in every finding.
+    worse_since: Option<Instant>,
+    /// Since when no peer has done better in any finding.
+    stable_since: Option<Instant>,
+}
+
+impl Verdict {
+    pub(super) fn new(reach: ServerReach) -> Self {
+        Self {
+            reach,
+            first_finding_at: None,
+            worse_since: None,
+            stable_since: None,
+        }
+    }
+
+    /// Records that HAProxy has not responded. The verdict stays, and the time does not count toward a change.
+    pub(super) fn interrupt(&mut self) {
+        (self.worse_since, self.stable_since) = (None, None);
+    }
+
+    pub(super) fn observe(&mut self, finding: &Finding, fleet: Circumstances, now: Instant) {
+        let is_peer_better = matches!(finding, Finding::Failing | Finding::Worse(_));
+        self.worse_since = is_peer_better.then(|| self.worse_since.unwrap_or(now));
+        self.stable_since = (!is_peer_better).then(|| self.stable_since.unwrap_or(now));
+        self.first_finding_at.get_or_insert(now);
+        let has_lasted =
+            |since: Option<Instant>, period| since.is_some_and(|since| now >= since + period);
+
+        if let Finding::Worse(reason) = finding
+            && has_lasted(self.worse_since, CONFIRMATION_TIME)
+        {
+            let reason = reason.clone();
+            self.reach = ServerReach::Lacking { reason };
+            return;
+        }
+        let is_adequate = match self.reach {
+            ServerReach::Adequate => true,
+            ServerReach::Lacking { .. } => {
+                let is_needed = *finding == Finding::Working && !fleet.has_substitute;
+                is_needed || has_lasted(self.stable_since, STABLE_PERIOD)
+            }
+            ServerReach::Pending => {
+                let is_conclusive = match finding {
+                    Finding::Working => true,
+                    Finding::Alike => !fleet.is_settling,
+                    Finding::Unsettled | Finding::Failing | Finding::Worse(_) => false,
+                };
+                (is_conclusive && fleet.is_up_to_date)
+                    || has_lasted(self.first_finding_at, MAX_PENDING_TIME)
+            }
+        };
+        if is_adequate {
+            self.reach = ServerReach::Adequate;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NORMAL: Circumstances = Circumstances {
+        is_up_to_date: true,
+        is_settling: false,
+        has_substitute: true,
+    };
+
+    /// Observes one finding per second, and returns the verdict after each: `+` adequate, `-` lacking or `?` pending.
+    /// The findings are `w`orking, `u`nsettled, `a`like, `f`ailing, `X` for worse and `.` for no response.
+    fn verdicts(initial: ServerReach, fleet: Circumstances, findings: &str) -> String {
+        let (mut verdict, start) = (Verdict::new(initial), Instant::now());
+        let seconds = (0..).map(|second| start + Duration::from_secs(second));
+        let verdicts = findings.chars().zip(seconds).map(|(letter, now)| {
+            match letter {
+                'w' => verdict.observe(&Finding::Working, fleet, now),
+                'u' => verdict.observe(&Finding::Unsettled, fleet, now),
+                'a' => verdict.observe(&Finding::Alike, fleet, now),
+                'f' => verdict.observe(&Finding::Failing, fleet, now),
+                'X' => verdict.observe(&Finding::Worse(String::new()), fleet, now),
+                _ => verdict.interrupt(),
+            }
+            match verdict.reach {
+                ServerReach::Adequate => '+',
+                ServerReach::Lacking { .. } => '-',
+                ServerReach::Pending => '?',
+            }
+        });
+        verdicts.collect()
+    }
+
+    #[test]
+    fn node_leaves_only_if_a_peer_keeps_doing_better() {
+        let run = |findings| verdicts(ServerReach::Adequate, NORMAL, findings);
+        assert_eq!(run("XXXX"), "+++-");
+        assert_eq!(run("fffffX"), "+++++-");
+        assert_eq!(run("XXXaXXXuXXX.XXXw"), "+".repeat(16));
+    }
+
+    #[test]
+    fn node_returns_after_a_stable_period_or_when_it_is_needed() {
+        let stable = "w".repeat(20);
+        for relapse in ["f", "."] {
+            let findings = format!("XXXX{stable}{relapse}{stable}w");
+            assert_eq!(
+                verdicts(ServerReach::Adequate, NORMAL, &findings),
+                format!("+++{}+", "-".repeat(42))
+            );
+        }
+        let alone = Circumstances {
+            has_substitute: false,
+            ..NORMAL
+        };
+        assert_eq!(verdicts(ServerReach::Adequate, alone, "XXXXauw"), "+++---+");
+    }
+
+    #[test]
+    fn started_agent_waits_a_limited_time_for_current_servers_and_checks() {
+        let run = |fleet, findings: &str| verdicts(ServerReach::Pending, fleet, findings);
+        assert_eq!(run(NORMAL, "uuw"), "??+");
+        assert_eq!(run(NORMAL, "ua"), "?+");
+        // A restart does not return a node that still lacks servers to service.
+        let settling = Circumstances {
+            is_settling: true,
+            ..NORMAL
+        };
+        assert_eq!(run(settling, "aXXXX"), "????-");
+        let behind = Circumstances {
+            is_up_to_date: false,
+            ..NORMAL
+        };
+        assert_eq!(run(behind, &"w".repeat(16)), "?".repeat(15) + "+");
+    }
+}
