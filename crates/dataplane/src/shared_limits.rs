@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_model::report::DataPlaneHealth;
 use hafleet_model::spec::{Diagnostic, ServerLimit};
 use hafleet_model::{NodeId, Spec};
 use hafleet_state::{OverridesCache, watch_for};
@@ -118,7 +117,7 @@ fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous:
         (Some(_), _) => {
             let serving = load_balancers.filter(|member| {
                 let serves = member.liveness.is_live()
-                    && member.report.data_plane.health != DataPlaneHealth::Down
+                    && !member.report.cannot_serve()
                     && !is_drained(&member.report.id);
                 member.is_self || (member.is_counted && serves)
             });

@@ -24,6 +24,7 @@ fn node(last_octet: u8) -> NodeObservation {
         weight: last_octet,
         is_live: true,
         is_serving: true,
+        lacks_servers: false,
         has_spec: true,
         is_drained: false,
         probe: None,

@@ -17,6 +17,8 @@ pub struct NodeObservation {
     pub is_live: bool,
     /// Whether the agent reports that HAProxy is serving. This field is ignored unless `is_live` is set.
     pub is_serving: bool,
+    /// Whether HAProxy has no server up in most of the backends in which other nodes have one.
+    pub lacks_servers: bool,
     pub has_spec: bool,
     pub is_drained: bool,
     /// `None` if the node was not probed. The leader probes only nodes whose agent reports no current HAProxy status.
@@ -45,7 +47,15 @@ pub enum PublicationState {
     Uncertain(&'static str),
 }
 
+const NO_SERVERS: PublicationState =
+    PublicationState::OutOfService("most backends have no server up, unlike on other nodes");
+
 impl NodeObservation {
+    /// Returns whether the node is known to serve any clients that reach it, even if it is drained.
+    pub fn can_serve(&self) -> bool {
+        self.is_live && self.is_serving && !self.lacks_servers
+    }
+
     /// Classifies the node. If the agent is unreachable, the node goes out of service only if the leader's probe of
     /// HAProxy also fails.
     pub fn publication_state(&self) -> PublicationState {
@@ -66,8 +76,9 @@ impl NodeObservation {
             }
             // The agent does not report HAProxy as serving, but the leader's probe did not fail either.
             (true, _) if !self.is_serving => PublicationState::Uncertain(
-                "agent has just started and has not checked HAProxy yet",
+                "agent has just started and has not finished its checks",
             ),
+            (true, _) if self.lacks_servers => NO_SERVERS,
             (true, _) => PublicationState::InService,
         }
     }
@@ -79,7 +90,7 @@ pub struct NodeSelection {
     pub published: BTreeSet<NodeId>,
     /// The drained nodes, which weighted routing publishes with weight 0.
     pub draining: BTreeSet<NodeId>,
-    /// A message for the operator if nodes remain published only to satisfy `min_published`.
+    /// A message for the operator if nodes remain published although they are not in service.
     pub held_back: Option<String>,
 }
 
@@ -87,7 +98,7 @@ pub struct NodeSelection {
 ///
 /// The selection fails open (invariant I8), because a node that may be down is better for clients than no node. If
 /// removals would leave fewer than `min_published` nodes (at least 1), all previous nodes stay published, except those
-/// that have left the fleet.
+/// that have left the fleet. A lack of servers removes at most half of the nodes, so that the others are not overloaded.
 pub fn select_nodes(
     nodes: &BTreeMap<NodeId, NodeObservation>,
     previous: &BTreeSet<NodeId>,
@@ -107,6 +118,20 @@ pub fn select_nodes(
     let uncertain = nodes_where(|state| matches!(state, PublicationState::Uncertain(_)));
     published.extend(uncertain.intersection(previous).cloned());
     let draining = nodes_where(|state| *state == PublicationState::Draining);
+    let lacking = nodes_where(|state| *state == NO_SERVERS);
+    // A drained node that can serve must not be replaced by one that cannot. It stays as a previous node.
+    let is_last_resort = |id: &NodeId| previous.contains(id) && nodes[id].can_serve();
+    let mut held_back = None;
+    if !published.is_empty() || !draining.iter().any(is_last_resort) {
+        let kept = beyond_half(lacking, published.len(), previous);
+        held_back = (!kept.is_empty()).then(|| {
+            format!(
+                "more than half of the nodes lack servers; keeping {} published",
+                join(&kept)
+            )
+        });
+        published.extend(kept);
+    }
     let minimum = min_published.max(1) as usize;
     let previous_members: BTreeSet<_> = previous
         .iter()
@@ -119,17 +144,14 @@ pub fn select_nodes(
         return NodeSelection {
             published,
             draining,
-            held_back: None,
+            held_back,
         };
     }
-    let retained: Vec<_> = previous_members
-        .difference(&published)
-        .map(ToString::to_string)
-        .collect();
+
     let held_back = format!(
         "too few nodes in service ({}, but min_published is {minimum}); keeping {} published",
         published.len(),
-        retained.join(", ")
+        join(previous_members.difference(&published))
     );
     // A drained node that stays published must not be in `draining`, which would set its weight to 0.
     let draining = draining.difference(&previous_members).cloned().collect();
@@ -139,6 +161,24 @@ pub fn select_nodes(
         draining,
         held_back: Some(held_back),
     }
+}
+
+/// Returns the nodes among `lacking` that must be published beside `in_service` others, so that at most half of all of
+/// them are left out. Prefers nodes in `previous`, which keeps the selection stable.
+fn beyond_half(
+    lacking: BTreeSet<NodeId>,
+    in_service: usize,
+    previous: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    let removable = lacking.len().midpoint(in_service);
+    let mut lacking: Vec<_> = lacking.into_iter().collect();
+    lacking.sort_by_key(|id| previous.contains(id));
+    lacking.into_iter().skip(removable).collect()
+}
+
+fn join<'n>(nodes: impl IntoIterator<Item = &'n NodeId>) -> String {
+    let names: Vec<_> = nodes.into_iter().map(NodeId::as_str).collect();
+    names.join(", ")
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ fn healthy() -> NodeObservation {
         weight: 100,
         is_live: true,
         is_serving: true,
+        lacks_servers: false,
         has_spec: true,
         is_drained: false,
         probe: None,
@@ -141,6 +142,35 @@ fn a_node_without_a_spec_is_not_published() {
     assert_eq!(select_nodes(&nodes, &ids("a"), 1).published, ids("a"));
 }
 
+#[test]
+fn lack_of_servers_removes_at_most_half_and_never_the_last_node_that_serves() {
+    let lacking = || NodeObservation {
+        lacks_servers: true,
+        ..healthy()
+    };
+    let drained = NodeObservation {
+        is_drained: true,
+        ..healthy()
+    };
+    for (nodes, previous, expected) in [
+        (vec![lacking(), healthy()], "a b", "b"),
+        (vec![lacking(), lacking(), healthy()], "a b c", "b c"),
+        // The node that was removed first stays removed.
+        (vec![lacking(), lacking(), healthy()], "a c", "a c"),
+        (
+            vec![lacking(), lacking(), healthy(), healthy()],
+            "a b c d",
+            "c d",
+        ),
+        (vec![lacking(), dead()], "b", "a"),
+        (vec![lacking(), lacking(), drained], "c", "c"),
+    ] {
+        let nodes = ids("a b c d").into_iter().zip(nodes).collect();
+        let selection = select_nodes(&nodes, &ids(previous), 1);
+        assert_eq!(selection.published, ids(expected), "{nodes:?}");
+    }
+}
+
 fn any_node() -> impl Strategy<Value = NodeObservation> {
     let probe = prop_oneof![
         Just(None),
@@ -153,12 +183,14 @@ fn any_node() -> impl Strategy<Value = NodeObservation> {
         any::<bool>(),
         any::<bool>(),
         any::<bool>(),
+        any::<bool>(),
         probe,
     )
         .prop_map(
-            |(is_live, is_serving, has_spec, is_drained, probe)| NodeObservation {
+            |(is_live, is_serving, lacks_servers, has_spec, is_drained, probe)| NodeObservation {
                 is_live,
                 is_serving,
+                lacks_servers,
                 has_spec,
                 is_drained,
                 probe,

@@ -202,6 +202,7 @@ fn node_observations(
             weight: 1,
             is_live,
             is_serving: true,
+            lacks_servers: false,
             has_spec: true,
             is_drained: false,
             probe: probe_result,

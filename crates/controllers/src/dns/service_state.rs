@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use hafleet_cluster::{Liveness, Member, View};
 use hafleet_dns::service::{NodeObservation, ProbeResult};
-use hafleet_model::report::{ApplyState, DataPlaneHealth, NodeCondition};
-use hafleet_model::{DocumentKind, NodeId, Term};
+use hafleet_model::report::ServingFault;
+use hafleet_model::{NodeId, Term};
 use hafleet_state::{OverridesCache, leader_term};
 
 /// The part of the cluster view that determines which nodes receive traffic.
@@ -85,28 +85,25 @@ fn is_connected(member: &Member) -> bool {
 impl NodeServiceState {
     fn from_member(member: &Member, is_live: bool, is_drained: bool) -> Self {
         let report = &member.report;
-        // A restarted agent has applied nothing yet, although its HAProxy may be serving. `has_spec` is therefore also
-        // true if the node has stored a spec, or has a local configuration that replaces the spec.
-        let has_spec = report.apply != ApplyState::Waiting
-            || report.stored_revisions.contains_key(&DocumentKind::Spec)
-            || report.local_config.is_some();
-        let health = report.data_plane.health;
+        let fault = report.serving_fault();
+        let lacks_servers = matches!(fault, Some(ServingFault::NoServers(_)));
         Self {
             data_address: report.data_address,
-            needs_probe: !is_live || (has_spec && health == DataPlaneHealth::Idle),
+            needs_probe: !is_live || fault == Some(ServingFault::HaproxyUnchecked),
             is_dead_to_quorum: false,
             observation: NodeObservation {
                 addresses: report.addresses.clone(),
                 weight: report.weight,
                 is_live,
-                // `NodeCondition::AddressLost` means that the machine has lost the address that clients connect to.
-                is_serving: health == DataPlaneHealth::Up
-                    && !report.conditions.contains_key(&NodeCondition::AddressLost),
-                has_spec,
+                is_serving: fault.is_none() || lacks_servers,
+                lacks_servers,
+                has_spec: fault != Some(ServingFault::NoSpec),
                 // With `drain_on_stop`, a node whose agent is shutting down counts as drained. After the agent has
                 // exited, the node stays out of DNS until the agent is reachable again.
                 is_drained: is_drained || (is_live && report.is_stopping),
-                probe: None,
+                // HAProxy responds, but no probe can tell whether it has servers.
+                probe: (fault == Some(ServingFault::ServersUnchecked))
+                    .then_some(ProbeResult::Inconclusive),
             },
         }
     }
@@ -118,7 +115,10 @@ impl NodeServiceState {
             false => ProbeResult::Inconclusive,
         };
         NodeObservation {
-            probe: self.needs_probe.then_some(probe.unwrap_or(fallback)),
+            probe: match self.needs_probe {
+                true => Some(probe.unwrap_or(fallback)),
+                false => self.observation.probe,
+            },
             ..self.observation.clone()
         }
     }

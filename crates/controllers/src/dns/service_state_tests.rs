@@ -5,7 +5,8 @@ use std::sync::Arc;
 use hafleet_cluster::machines::blank_report;
 use hafleet_cluster::{LeadershipStatus, LinkState, Role};
 use hafleet_dns::service;
-use hafleet_model::report::{DataPlane, NodeReport};
+use hafleet_model::DocumentKind;
+use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, ServerReach};
 use hafleet_model::spec::NodeAddress;
 
 use super::*;
@@ -156,6 +157,22 @@ fn state_of_restarted_agent_depends_on_its_stored_spec() {
         state_of(without_spec),
         service::PublicationState::OutOfService(_)
     ));
+}
+
+#[test]
+fn node_is_published_only_once_its_servers_are_adequate() {
+    use service::PublicationState::{InService, OutOfService, Uncertain};
+    let state_with = |reach| {
+        let mut node = member("a", Liveness::Live);
+        Arc::make_mut(&mut node.report).server_reach = reach;
+        publication_state(&leader_state(vec![node]), "a", None)
+    };
+    let lacking = ServerReach::Lacking {
+        reason: String::new(),
+    };
+    assert!(matches!(state_with(lacking), OutOfService(_)));
+    assert!(matches!(state_with(ServerReach::Pending), Uncertain(_)));
+    assert_eq!(state_with(ServerReach::Adequate), InService);
 }
 
 #[test]

@@ -74,6 +74,7 @@ mod tests {
             weight: 1,
             is_live: true,
             is_serving: true,
+            lacks_servers: false,
             has_spec: true,
             is_drained: false,
             probe: None,

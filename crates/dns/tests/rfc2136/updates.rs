@@ -179,6 +179,7 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
         weight: 1,
         is_live: is_up,
         is_serving: is_up,
+        lacks_servers: false,
         has_spec: true,
         is_drained: false,
         probe: (!is_up).then_some(ProbeResult::Failed),

@@ -36,6 +36,7 @@ pub(crate) fn node(last_octet: u8, is_up: bool) -> NodeObservation {
         weight: 10,
         is_live: is_up,
         is_serving: is_up,
+        lacks_servers: false,
         has_spec: true,
         is_drained: false,
         probe: (!is_up).then_some(ProbeResult::Failed),

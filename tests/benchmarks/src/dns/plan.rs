@@ -148,6 +148,7 @@ fn observations(dead_node: Option<u8>) -> BTreeMap<NodeId, NodeObservation> {
             weight: 1,
             is_live: is_up,
             is_serving: is_up,
+            lacks_servers: false,
             has_spec: true,
             is_drained: false,
             probe: (!is_up).then_some(ProbeResult::Failed),

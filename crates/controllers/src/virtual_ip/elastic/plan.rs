@@ -27,8 +27,8 @@ pub(super) struct Node {
     pub(super) status: PublicationState,
     /// Whether gossip considers the node's agent live.
     pub(super) is_live: bool,
-    /// Whether the agent last reported that HAProxy is serving. This can also be true for a drained node.
-    is_serving: bool,
+    /// Whether the node is known to serve clients. This can also be true for a drained node.
+    can_serve: bool,
     pub(super) instance: Option<Ec2Instance>,
     /// The addresses of the node's operating system. Empty if the agent is too old to report them.
     machine_addresses: BTreeSet<IpAddr>,
@@ -41,7 +41,7 @@ impl Node {
         Self {
             status: observation.publication_state(),
             is_live: observation.is_live,
-            is_serving: observation.is_serving,
+            can_serve: observation.can_serve(),
             instance: report.and_then(Ec2Instance::from_report),
             machine_addresses: report
                 .map(|report| report.machine_addresses.clone())
@@ -71,7 +71,7 @@ impl Node {
     fn may_be_serving(&self) -> bool {
         match self.eligibility() {
             Eligibility::InService => true,
-            Eligibility::Drained => self.is_live && self.is_serving,
+            Eligibility::Drained => self.can_serve,
             Eligibility::Failing | Eligibility::Unreachable => false,
         }
     }
@@ -181,7 +181,7 @@ enum FallbackRank {
     Retry,
     /// The node is in service, but its operating system or HAProxy is not configured for the private address.
     Unconfigured,
-    /// The node's HAProxy is not serving.
+    /// The node cannot serve.
     Failing,
     /// The node is drained, unreachable or of uncertain health. Having no holder at all is ranked equally low.
     Unavailable,

@@ -33,7 +33,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     let node = Node {
         status,
         is_live,
-        is_serving: true,
+        can_serve: is_live,
         instance: Some(instance),
         machine_addresses: BTreeSet::new(),
         data_address: None,
@@ -178,10 +178,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
             PublicationState::OutOfService("unreachable"),
             "lb1 is unreachable",
         ),
-        (
-            PublicationState::OutOfService("down"),
-            "HAProxy on lb1 is not serving",
-        ),
+        (PublicationState::OutOfService("down"), "lb1 cannot serve"),
     ] {
         let mut nodes = all_in_service();
         nodes.extend([node("lb1", status)]);

@@ -20,7 +20,7 @@ use hafleet_dataplane::{Networks, address_owner, has_address};
 use hafleet_haproxy::is_in_use;
 use hafleet_kit::file;
 use hafleet_model::floating_ip::{self, Eligibility, FailoverHost, FailoverOrder, MoveReason};
-use hafleet_model::report::{DataPlaneHealth, VipOwnership};
+use hafleet_model::report::{ServingFault, VipOwnership};
 use hafleet_model::spec::FloatingIp;
 use hafleet_model::{Document, DocumentKind, NodeId, Spec};
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, now_ms};
@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
 use super::keepalived::{
-    UNRANKED_ADJUSTMENT, Unicast, VrrpInstance, rank_adjustment, render_configuration,
+    Rank, UNRANKED_ADJUSTMENT, Unicast, VrrpInstance, rank_adjustment, render_configuration,
 };
 use super::peers::{PeerSelector, Peers};
 use crate::virtual_ip::status::holders_of;
@@ -48,6 +48,9 @@ const UNICAST_JOIN_DELAY: Duration = Duration::from_secs(4);
 /// How long the planner ignores the holder of a newly added VIP. The first holder is arbitrary: it is the node whose
 /// keepalived reloads first. The node with the best rank then preempts that holder.
 const ADDED_VIP_SETTLE_TIME: Duration = Duration::from_secs(5);
+
+/// How long a drained node waits for the planned node to take a VIP, before it lets any node take it.
+const HANDOVER_TIME: Duration = Duration::from_secs(3);
 
 /// The polling interval while there are no VIPs to manage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
@@ -77,6 +80,8 @@ pub struct VrrpController {
     /// Whether the spec has no VIPs and the configuration for earlier VIPs has been removed.
     is_idle: bool,
     supervised_since: Option<Instant>,
+    /// When this run of the agent first saw the current drain of this node.
+    drained_since: Option<Instant>,
     remote_vips: BTreeMap<IpAddr, RemoteVip>,
     held: BTreeMap<IpAddr, VipOwnership>,
     /// For each unicast VIP, the VRRP source addresses of the participating nodes, including this node.
@@ -106,6 +111,7 @@ impl VrrpController {
             added_vips: BTreeMap::new(),
             is_idle: false,
             supervised_since: None,
+            drained_since: None,
             remote_vips: BTreeMap::new(),
         }
     }
@@ -339,7 +345,8 @@ impl VrrpController {
     /// A rank normally changes only while its VIP has exactly one holder. With no holder or several, the rank stays
     /// unchanged so that VRRP can settle. A VIP in `added_vips` is ranked regardless of its holders.
     ///
-    /// Rebalancing is postponed until every VIP has exactly one holder and `added_vips` is empty.
+    /// Rebalancing is postponed until every VIP has exactly one holder and `added_vips` is empty. A drain or a fault of
+    /// this node takes effect immediately.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
@@ -350,6 +357,13 @@ impl VrrpController {
         let holders = self.sole_holders(vips, view);
         let all_have_one_holder = holders.len() == vips.len();
         let plan = floating_ip::plan(hosts, &holders);
+        let fault = view
+            .local_member()
+            .and_then(|member| member.report.serving_fault());
+        self.drained_since = is_drained.then(|| self.drained_since.unwrap_or_else(Instant::now));
+        let is_drain_new = self
+            .drained_since
+            .is_some_and(|since| since.elapsed() < HANDOVER_TIME);
         for vip in vips {
             let order = plan.get(&vip.address);
             let holder = holders.get(&vip.address);
@@ -364,17 +378,22 @@ impl VrrpController {
                 order.is_some_and(|order| matches!(order.cause, Some(MoveReason::Rebalance(_))));
             let is_postponed = is_rebalance && !all_have_one_holder;
             let rank = match order {
-                Some(order) if may_change_rank && !is_postponed => {
-                    order.nodes.iter().position(|node| *node == self.fleet.node)
+                _ if fault.is_some_and(ServingFault::is_certain) => Rank::Failing,
+                Some(order)
+                    if is_drain_new
+                        && holder == Some(&self.fleet.node)
+                        && is_led_by_serving_node(order, hosts) =>
+                {
+                    Rank::HandingOver
                 }
-                // Otherwise keep the existing rank, unless this node is drained. A drain takes effect immediately.
-                _ if is_drained => None,
+                _ if is_drained => Rank::Drained,
+                // An agent that has just started keeps the previous rank, which may record a fault, until it knows better.
+                Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
+                    Rank::InService(order.nodes.iter().position(|node| *node == self.fleet.node))
+                }
                 _ => continue,
             };
-            write_if_changed(
-                &self.files.rank_file(vip.address),
-                rank_adjustment(rank, is_drained),
-            )?;
+            write_if_changed(&self.files.rank_file(vip.address), rank_adjustment(rank))?;
         }
         Ok(())
     }
@@ -440,6 +459,14 @@ impl Reconcile for VrrpController {
     }
 }
 
+fn is_led_by_serving_node(
+    order: &FailoverOrder,
+    hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
+) -> bool {
+    let first = order.nodes.first().and_then(|node| hosts.get(node));
+    first.is_some_and(|host| host.eligibility == Eligibility::InService)
+}
+
 /// Explains why a VIP moved here from `previous.holder`. `recorded` has the cause that was already reported, if any.
 fn move_cause(
     previous: &RemoteVip,
@@ -474,9 +501,7 @@ fn failover_hosts(
             Eligibility::Drained
         } else if !member.liveness.is_live() {
             Eligibility::Unreachable
-        } else if report.data_plane.health == DataPlaneHealth::Down {
-            // Only `Down` counts as failing. `Idle` does not, because an agent reports `Idle` from its start until it
-            // has checked HAProxy.
+        } else if report.cannot_serve() {
             Eligibility::Failing
         } else {
             Eligibility::InService

@@ -69,18 +69,33 @@ pub(super) fn unicast_sources_in(configuration: &str) -> impl Iterator<Item = Ip
     lines.filter_map(|line| line.trim().strip_prefix("unicast_src_ip ")?.parse().ok())
 }
 
-/// Returns the priority adjustment, as file content, for the node's `rank` in a VIP's failover order. Rank 0 is first.
+/// A node's claim to a VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rank {
+    /// The node's position in the VIP's failover order, if it has one. Position 0 is first.
+    InService(Option<usize>),
+    /// The node is drained, and lets only the first node in the order take the VIP. If it outranked no node, all of
+    /// them would race for the VIP, and a wrong winner would lose it again a moment later.
+    HandingOver,
+    Drained,
+    /// The node cannot serve, so even a drained node outranks it.
+    Failing,
+}
+
+/// Returns the priority adjustment for `rank`, as file content.
 ///
-/// The first four ranks have distinct values, so that only one node claims the VIP when its holder fails. Later ranks
-/// count as unranked.
-pub(super) fn rank_adjustment(rank: Option<usize>, is_drained: bool) -> &'static str {
+/// The first four positions have distinct values, so that only one node claims the VIP when its holder fails. Later
+/// positions count as unranked. A node does not preempt an equal priority, so a fault of all nodes moves nothing.
+pub(super) fn rank_adjustment(rank: Rank) -> &'static str {
     match rank {
-        _ if is_drained => "-50\n",
-        Some(0) => "40\n",
-        Some(1) => "30\n",
-        Some(2) => "20\n",
-        Some(3) => "10\n",
-        _ => UNRANKED_ADJUSTMENT,
+        Rank::InService(Some(0)) => "40\n",
+        Rank::HandingOver => "35\n",
+        Rank::InService(Some(1)) => "30\n",
+        Rank::InService(Some(2)) => "20\n",
+        Rank::InService(Some(3)) => "10\n",
+        Rank::InService(_) => UNRANKED_ADJUSTMENT,
+        Rank::Drained => "-50\n",
+        Rank::Failing => "-58\n",
     }
 }
 
@@ -163,14 +178,17 @@ mod tests {
     fn priorities_stay_in_range_and_favor_healthy_nodes() {
         let number = |text: &str| text.trim().parse::<i32>().unwrap();
         let base = i32::from(BASE_PRIORITY);
-        let adjustments =
-            [Some(0), Some(3), Some(4), None].map(|rank| number(rank_adjustment(rank, false)));
+        let adjustments = [Some(0), Some(3), Some(4), None]
+            .map(|rank| number(rank_adjustment(Rank::InService(rank))));
         assert_eq!(adjustments, [40, 10, 0, 0]);
-        let drained = number(rank_adjustment(Some(0), true));
-        assert!(base + drained >= 1);
+        let [handing_over, drained, failing] = [Rank::HandingOver, Rank::Drained, Rank::Failing]
+            .map(|rank| number(rank_adjustment(rank)));
+        let standby = number(rank_adjustment(Rank::InService(Some(1))));
+        assert!(standby < handing_over && handing_over < adjustments[0]);
+        assert!(base + failing >= 1 && failing < drained);
         assert!(base + adjustments[0] + number(HEALTHY_ADJUSTMENT) <= 254);
-        // A drained node with a healthy HAProxy beats even the first-ranked node with an unhealthy one.
-        assert!(base + drained + number(HEALTHY_ADJUSTMENT) > base + adjustments[0]);
+        // Any node with a healthy HAProxy beats even the first-ranked node with an unhealthy one.
+        assert!(base + failing + number(HEALTHY_ADJUSTMENT) > base + adjustments[0]);
     }
 
     /// The VRRP version and the VRID must match those of released agents. keepalived ignores advertisements that differ
