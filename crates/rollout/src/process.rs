@@ -1,4 +1,4 @@
-//! Detects failures that need no statistics: HAProxy rejects the spec, or stops responding.
+//! Detects failures that need no statistics: HAProxy rejects the spec, stops responding or loses its servers.
 
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ pub enum Observation {
     },
     /// HAProxy rejected the new spec, with this error.
     Rejected(String),
+    /// The node runs the new spec and has lost its servers, for this reason. It therefore gets no more traffic.
+    CannotServe(String),
     /// The agent reported that HAProxy is not responding, with this error.
     HaproxyDown(String),
     /// The agent did not respond.
@@ -65,6 +67,7 @@ impl ProcessCheck {
             Observation::Rejected(error) => {
                 Some(format!("{node} could not apply the spec: {error}"))
             }
+            Observation::CannotServe(reason) => Some(format!("{node} cannot serve: {reason}")),
             Observation::HaproxyDown(error) => {
                 // An HAProxy that has never responded may still be starting.
                 let timeout = match self.has_responded {

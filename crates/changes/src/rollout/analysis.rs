@@ -89,9 +89,9 @@ impl Rollouts {
             EligibleNode {
                 node: id.clone(),
                 version: report.data_plane.version.clone().unwrap_or_default(),
-                // Drained nodes score 0, because their clients are about to leave. All other nodes score their coverage
-                // plus 1, so that even an idle node ranks above a drained node.
-                coverage: match drained.contains_key(id) {
+                // Nodes that are drained or cannot serve score 0, because their clients are leaving. All other nodes
+                // score their coverage plus 1, so that even an idle node ranks above them.
+                coverage: match drained.contains_key(id) || report.cannot_serve() {
                     true => 0,
                     false => coverage.get(id).map_or(1, |coverage| coverage + 1),
                 },

@@ -94,7 +94,9 @@ impl LastWave {
             let is_evidence = match observation {
                 Observation::HaproxyDown(_) => process.has_responded(),
                 Observation::Unreachable => false,
-                Observation::Rejected(_) | Observation::Running { .. } => true,
+                Observation::Rejected(_)
+                | Observation::CannotServe(_)
+                | Observation::Running { .. } => true,
             };
             if is_evidence && failure.is_some() {
                 return failure;

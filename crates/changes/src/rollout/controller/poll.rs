@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use hafleet_cluster::{Member, View};
 use hafleet_model::NodeId;
 use hafleet_model::overrides::NodeDrain;
+use hafleet_model::report::ServingFault;
 use hafleet_model::rollout::Rollout;
 use hafleet_query::statistics::Columns;
 use hafleet_query::{PartialResult, PartialResultRequest, Selection, Statistics};
@@ -31,6 +32,8 @@ pub(super) struct Poller {
     pub(super) interval: Duration,
     /// Whether all canaries ran the candidate at the previous poll.
     all_ran_candidate: bool,
+    /// The canaries that could serve at some poll. Only their loss of servers is blamed on the candidate.
+    have_served: BTreeSet<NodeId>,
 }
 
 impl Poller {
@@ -71,6 +74,7 @@ impl Poller {
                 .collect(),
             interval: INTERVAL,
             all_ran_candidate: false,
+            have_served: BTreeSet::new(),
         }
     }
 
@@ -100,6 +104,11 @@ impl Poller {
         // Read the gossip view before polling. A node may switch to the candidate just after it responds. A view read
         // afterwards would then attribute that node's counters to the candidate, although they are from the old spec.
         let view = rollouts.fleet.view();
+        let serving = self.canaries.iter().filter(|id| {
+            view.member(id)
+                .is_some_and(|member| !member.report.cannot_serve())
+        });
+        self.have_served.extend(serving.cloned());
         let nodes = || self.canaries.iter().chain(&self.peers);
         let responses =
             join_all(nodes().map(|node| rollouts.statistics.query(node, &request, TIMEOUT))).await;
@@ -111,9 +120,16 @@ impl Poller {
         let has_many_rows = tables.map(Statistics::len).any(|rows| rows > MANY_ROWS);
         let observations = nodes().zip(responses).map(|(node, response)| {
             let member = view.member(node);
-            let observation = match rejection_error(member, rollout) {
-                Some(error) => Observation::Rejected(error),
-                None => observation(response, member, runs_candidate(member, rollout)),
+            let is_candidate = runs_candidate(member, rollout);
+            let fault = member.and_then(|member| member.report.serving_fault());
+            let observation = match (rejection_error(member, rollout), fault) {
+                (Some(error), _) => Observation::Rejected(error),
+                (None, Some(ServingFault::NoServers(reason)))
+                    if is_candidate && self.have_served.contains(node) =>
+                {
+                    Observation::CannotServe(reason.to_owned())
+                }
+                (None, _) => observation(response, member, is_candidate),
             };
             (node.clone(), observation)
         });
