@@ -130,6 +130,7 @@ impl From<WriteResult> for v1::WriteOverrideResponse {
             committed: written.is_committed,
             unchanged: written.is_unchanged,
             until: None,
+            warning: String::new(),
         }
     }
 }

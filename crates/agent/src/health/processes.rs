@@ -150,12 +150,10 @@ impl HealthSnapshot<'_> {
         Problem::merge(problems)
     }
 
-    /// Warns if all `balancers` are drained or down, and at least one of them is drained.
+    /// Warns if all `balancers` are drained or cannot serve, and at least one of them is drained.
     fn none_in_service_problem(&self, balancers: &[&Member]) -> Option<Problem> {
-        let is_out_of_service = |member: &&Member| {
-            self.is_drained(&member.report)
-                || member.report.data_plane.health == DataPlaneHealth::Down
-        };
+        let is_out_of_service =
+            |member: &&Member| self.is_drained(&member.report) || member.report.cannot_serve();
         let drained = balancers
             .iter()
             .find(|member| self.is_drained(&member.report))?;

@@ -301,6 +301,8 @@ fn node_status(member: &Member) -> v1::NodeStatus {
                 .map(|revision_id: &RevisionId| revision_id.revision),
         )
     };
+    let serving_fault = member.report.serving_fault();
+    let serving_fault = serving_fault.filter(|_| member.liveness.is_live() && !report.is_witness);
     let address = |kind| string_or_empty(report.addresses.get(&kind).map(IpAddr::to_string));
     let (liveness, reason) = match &member.liveness {
         Liveness::Live | Liveness::Suspect { .. } => (ApiLiveness::Live, ""),
@@ -330,6 +332,7 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         certificate: report.certificate.map(Into::into),
         revocations: report.revocations.into_iter().collect(),
         join_address: string_or_empty(report.join_address),
+        cannot_serve: string_or_empty(serving_fault),
         unfit: report.unfit_reason.unwrap_or_default(),
         witness: report.is_witness,
         removed: !member.is_counted,

@@ -36,7 +36,7 @@ use hafleet_controllers::dns::requests::DnsHandle;
 use hafleet_dataplane::LocalNode;
 use hafleet_gateways::lb_agent::read_token;
 use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, HttpIncoming, HttpPeer};
-use hafleet_model::report::DataPlaneHealth;
+use hafleet_model::report::{ApplyState, DataPlaneHealth};
 use hafleet_model::{Digest, with_causes};
 use hafleet_state::Fleet;
 use http::{HeaderMap, StatusCode, Uri, header};
@@ -176,7 +176,10 @@ impl HttpConfig {
 }
 
 /// Responds with 200 if HAProxy is serving a configuration and the node is not drained.
-async fn ready(State(state): State<Arc<HttpState>>) -> Response {
+///
+/// With `?servers`, responds with 200 if the node should get clients. Plain `/ready` ignores the servers, because Auto
+/// Scaling groups terminate the machines on which it fails.
+async fn ready(State(state): State<Arc<HttpState>>, uri: Uri) -> Response {
     let handles = &state.handles;
     let view = handles.fleet.view();
     let Some(local_member) = view.member(&handles.fleet.node) else {
@@ -189,7 +192,20 @@ async fn ready(State(state): State<Arc<HttpState>>) -> Response {
         .unexpired()
         .nodes
         .contains_key(&handles.fleet.node);
-    let has_configuration = report.apply.running().is_some() || report.local_config.is_some();
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    if parameters.any(|parameter| parameter.split('=').next() == Some("servers")) {
+        return match report.serving_fault() {
+            Some(fault) => unready(&fault.to_string()),
+            None if is_drained && handles.fleet.last_resort_reason(&report.id).is_none() => {
+                unready("this node is drained")
+            }
+            None => "ready\n".into_response(),
+        };
+    }
+    // While a spec is being applied, HAProxy keeps serving the previous one.
+    let has_configuration = report.apply.running().is_some()
+        || matches!(report.apply, ApplyState::Applying { .. })
+        || report.local_config.is_some();
     match report.data_plane.health {
         _ if report.is_witness => unready("this node runs no HAProxy"),
         DataPlaneHealth::Up if is_drained => unready("this node is drained"),

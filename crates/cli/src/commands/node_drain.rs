@@ -12,7 +12,7 @@ use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::BasicWriteArgs;
 use crate::options::Target;
-use crate::print::Printer;
+use crate::print::{self, Printer};
 use crate::progress::Progress;
 
 /// The delay before reconnecting to an unreachable agent.
@@ -42,6 +42,12 @@ pub(crate) async fn drain(
     });
     let response = into_message(client.admin.drain_node(request).await)?;
     report_override_write(&response, &format!("{node} is drained"), write, printer)?;
+    if !response.warning.is_empty() {
+        print::note(&format!(
+            "warning: {}",
+            print::sanitize_line(&response.warning)
+        ));
+    }
     match options.wait {
         Some(timeout) => wait(&mut client, node, timeout, DrainStage::Stoppable).await,
         None => Ok(()),

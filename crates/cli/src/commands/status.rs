@@ -332,12 +332,18 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
 fn node_notes(nodes: &[v1::NodeStatus]) -> Vec<String> {
     let mut notes = Vec::new();
     notes.extend(nodes.iter().filter_map(node_problem));
+    notes.extend(nodes.iter().filter_map(serving_problem));
     notes.extend(nodes.iter().filter_map(certificate_problem));
     notes.extend(nodes.iter().filter_map(clock_problem));
     notes.extend(nodes.iter().filter_map(fitness_problem));
     notes.extend(nodes.iter().filter_map(local_config_note));
     notes.extend(nodes.iter().filter_map(drain_note));
     notes
+}
+
+fn serving_problem(node: &v1::NodeStatus) -> Option<String> {
+    let reason = print::sanitize_line(&node.cannot_serve);
+    (!reason.is_empty()).then(|| format!("{}: cannot serve: {reason}", node.id))
 }
 
 /// Describes why the node would be unable to work as the leader. `node.unfit` is that reason, or empty.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hafleet_api::call::{RpcResult, caller, split_write_request};
+use hafleet_api::call::{RpcResult, caller, required, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::gate::AuditContext;
 use hafleet_api::overrides::{OverrideChange, OverrideWrite, state_to_proto};
@@ -16,7 +16,7 @@ use hafleet_dataplane::{LocalNode, SpecOrigin};
 use hafleet_identity::Caller;
 use hafleet_model::overrides::{AdminState, MAX_OVERRIDES, NodeDrain, ServerOverride, ServerPath};
 use hafleet_model::{DocumentKind, NodeId, Overrides};
-use hafleet_state::{Author, Fleet, OverridesUpdate, WriteResult, now_ms};
+use hafleet_state::{Author, Fleet, OverridesUpdate, Substitutes, WriteResult, now_ms};
 use tonic::{Request, Response};
 
 use super::change;
@@ -71,7 +71,20 @@ pub async fn drain(
 ) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.node_id.as_str());
-    write_override(local, OverrideWrite::drain(author, request)?, None, &audit).await
+    let node: NodeId = required("node_id", &request.node_id)?;
+    let write = OverrideWrite::drain(author, request)?;
+    let mut response = write_override(local, write, None, &audit).await?;
+    response.get_mut().warning = drain_warning(&local.fleet, &node).unwrap_or_default();
+    Ok(response)
+}
+
+fn drain_warning(fleet: &Fleet, node: &NodeId) -> Option<String> {
+    let reason = match fleet.substitutes_for(node) {
+        Substitutes::Available => return None,
+        Substitutes::Failing(_) => fleet.last_resort_reason(node)?,
+        Substitutes::Absent => "no other node is in service".to_owned(),
+    };
+    Some(format!("{node} keeps its clients, because {reason}"))
 }
 
 pub async fn undrain(

@@ -26,6 +26,8 @@ pub(super) struct Departure {
     /// The floating IPs that the node still holds.
     floating_ips: Vec<String>,
     connections: ConnectionCount,
+    /// Why the node must keep its clients, if it must.
+    pub(super) last_resort_reason: Option<String>,
 }
 
 /// Observations of one DNS name. Times use the local monotonic clock, so clock skew between nodes has no effect.
@@ -69,6 +71,7 @@ impl Departure {
             dns: DnsProgress::Unknown("no response from the leader yet".to_owned()),
             floating_ips: Vec::new(),
             connections: ConnectionCount::Unknown("no response from the node yet".to_owned()),
+            last_resort_reason: None,
         }
     }
 
@@ -160,12 +163,13 @@ impl Departure {
         self.floating_ips = held.map(|address| address.address).collect();
     }
 
-    /// Returns whether neither a DNS record nor a floating IP directs clients to the node.
+    /// Returns whether neither a DNS record nor a floating IP directs clients to the node, or has to.
     fn gets_no_new_clients(&self) -> bool {
         matches!(
             self.dns,
             DnsProgress::Removed | DnsProgress::NothingPublished
         ) && self.floating_ips.is_empty()
+            && self.last_resort_reason.is_none()
     }
 
     /// Returns whether the node can be stopped without affecting clients.
@@ -193,6 +197,9 @@ impl Departure {
 
     fn summary(&self) -> String {
         let node = &self.node;
+        if let Some(reason) = &self.last_resort_reason {
+            return format!("{node} keeps its clients, because {reason}");
+        }
         let dns = match &self.dns {
             DnsProgress::Unknown(reason) => {
                 format!("the DNS status of {node} is unknown ({reason})")
