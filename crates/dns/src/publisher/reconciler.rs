@@ -38,6 +38,10 @@ const MIN_ROUND_DELAY: Duration = Duration::from_millis(500);
 /// removals, and another to retry its other changes.
 const MAX_PASSES: usize = 4;
 
+/// The time after which a round leaves its remaining writes to the next round. A round cannot notice that a node has
+/// failed, so a long round would delay that node's removal.
+const WRITE_TIME_LIMIT: Duration = Duration::from_secs(1);
+
 pub(super) struct ZoneReconciler {
     pub(super) clients: ZoneClients,
     /// The record sets from the last read, with this leader's later writes applied. `None` while the zone's state is
@@ -212,13 +216,18 @@ impl ZoneReconciler {
         }
         self.checks.detect_inherited_checks(&self.decisions);
 
+        let deadline = Instant::now() + WRITE_TIME_LIMIT;
         for _ in 0..MAX_PASSES {
             let mut pending = self.decisions.names.clone();
             pending.retain(|decision| decision.action != Action::Skip);
             if pending.is_empty() {
                 break;
             }
-            self.write(input, pending).await?;
+            if Instant::now() >= deadline {
+                self.is_unfinished = true;
+                break;
+            }
+            self.write(input, pending, deadline).await?;
             // Decide again, to update the status and to find the changes for the next pass.
             self.decide(input, spec_names, all_zones_resolved);
         }

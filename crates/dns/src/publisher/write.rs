@@ -35,10 +35,6 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
 const REJECTED_REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The time after which a client starts no more single-name batches in one pass of the reconciler. The remaining names
-/// wait for a later pass or round. Without this limit, they could delay the removal of a newly failed node.
-const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
-
 /// One attempt to write the fenced changes of one name. Each attempt puts a unique nonce in the ownership record.
 struct Attempt {
     decision: Decision,
@@ -62,10 +58,13 @@ enum NextStep {
 impl ZoneReconciler {
     /// Executes `decisions`, grouped by the provider client that the spec selects for each DNS name. A client's
     /// *identity* is the label of its credential, such as a TSIG key.
+    ///
+    /// After `deadline`, a client starts no single-name batch other than its first batch.
     pub(super) async fn write(
         &mut self,
         input: &PublicationInput,
         decisions: Vec<Decision>,
+        deadline: Instant,
     ) -> Result<(), ProviderError> {
         self.is_unfinished = false;
         let mut by_client: BTreeMap<String, (Arc<dyn Provider>, Vec<Decision>)> = BTreeMap::new();
@@ -87,7 +86,7 @@ impl ZoneReconciler {
                 continue;
             }
             let result = self
-                .write_with(&*provider, &input.claimant, decisions)
+                .write_with(&*provider, &input.claimant, decisions, deadline)
                 .await;
             let jitter = self.jitter();
             let has_other_clients = !self.clients.has_single_client();
@@ -110,13 +109,14 @@ impl ZoneReconciler {
         provider: &dyn Provider,
         claimant: &Claimant,
         decisions: Vec<Decision>,
+        deadline: Instant,
     ) -> Result<(), ProviderError> {
-        let deadline = Instant::now() + ISOLATED_WRITES_TIME_LIMIT;
         // The single-name batches that failed for lack of permission, as `(decision, error)`.
         let mut denied = Vec::new();
-        for batch in self.build_batches(provider, claimant, decisions) {
+        let batches = self.build_batches(provider, claimant, decisions);
+        for (index, batch) in batches.into_iter().enumerate() {
             let is_single_name = batch.len() == 1;
-            if is_single_name && Instant::now() >= deadline {
+            if index > 0 && is_single_name && Instant::now() >= deadline {
                 self.is_unfinished = true;
                 break;
             }

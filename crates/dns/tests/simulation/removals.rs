@@ -14,7 +14,7 @@ use hafleet_model::spec::{NodeAddress, Routing};
 
 use crate::fixtures::{id, node, nodes, publication, publication_input, published_name};
 use crate::rounds::{Harness, held_back, status_of, with_dead_node};
-use crate::zone::REJECTED_ADDRESS;
+use crate::zone::{Faults, REJECTED_ADDRESS};
 
 /// Returns an input with 120 nodes and only the multivalue name `each.test`, which has one record set per node.
 fn large_fleet() -> PublicationInput {
@@ -184,6 +184,35 @@ async fn rejected_name_does_not_delay_removals_from_any_name() {
     }
     let calls = harness.client.take_calls();
     assert!(calls.len() <= 6, "{calls:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_rejected_names_do_not_prolong_a_round() {
+    let mut harness = Harness::new();
+    let mut input = publication_input("a", 1);
+    input.publication.records = (0..60)
+        .map(|number| published_name(&format!("w{number:02}.test")))
+        .collect();
+    harness.round(&input).await;
+    let node = input.nodes.get_mut(&id("n1")).unwrap();
+    node.addresses
+        .insert(NodeAddress::Public, REJECTED_ADDRESS.parse().unwrap());
+    harness.client.set_faults(Faults {
+        delay: Duration::from_millis(100),
+        ..Faults::default()
+    });
+    // A node that fails during a round stays in DNS until the next round.
+    for _ in 0..20 {
+        let started = tokio::time::Instant::now();
+        harness.round(&input).await;
+        assert!(
+            started.elapsed() < Duration::from_secs(2),
+            "{:?}",
+            started.elapsed()
+        );
+    }
+    let round = harness.round(&input).await;
+    assert!(round.names.iter().all(|name| !name.held_back.is_empty()));
 }
 
 #[tokio::test(start_paused = true)]
