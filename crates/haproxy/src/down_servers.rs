@@ -8,7 +8,7 @@ use hafleet_model::Digest;
 
 use crate::plan::AppliedConfig;
 use crate::render::{RenderedBackend, RenderedServer};
-use crate::runtime::ServersState;
+use crate::runtime::{ServerState, ServersState};
 
 /// The health check, the IP address or host name, and the port of each server that is down in the running process.
 #[derive(Debug, Default)]
@@ -20,9 +20,7 @@ impl DownServers {
         let mut down = BTreeSet::new();
         for state in running.iter().filter(|state| state.is_down()) {
             if let Some(check) = applied.checks.get(&state.backend) {
-                let address = state.address.map(|address| address.to_string());
-                let hosts = address.into_iter().chain(state.host_name.clone());
-                down.extend(hosts.map(|host| (*check, host, state.port)));
+                down.extend(running_endpoints(state).map(|(host, port)| (*check, host, port)));
             }
         }
         Self(down)
@@ -33,8 +31,20 @@ impl DownServers {
         let Some(check) = backend.check_digest.filter(|_| server.is_checked) else {
             return false;
         };
-        let address = server.address.map(|address| address.to_string());
-        let host = address.or_else(|| server.host_name().map(str::to_owned));
-        host.is_some_and(|host| self.0.contains(&(check, host, server.port)))
+        desired_endpoint(server).is_some_and(|(host, port)| self.0.contains(&(check, host, port)))
     }
+}
+
+/// Returns the IP address and the host name of a running server, as far as it has them, each with the port.
+pub(crate) fn running_endpoints(state: &ServerState) -> impl Iterator<Item = (String, u16)> {
+    let address = state.address.map(|address| address.to_string());
+    let hosts = address.into_iter().chain(state.host_name.clone());
+    hosts.map(|host| (host, state.port))
+}
+
+/// Returns the IP address or host name of `server` with its port, or `None` for a UNIX socket.
+pub(crate) fn desired_endpoint(server: &RenderedServer) -> Option<(String, u16)> {
+    let address = server.address.map(|address| address.to_string());
+    let host = address.or_else(|| server.host_name().map(str::to_owned))?;
+    Some((host, server.port))
 }

@@ -12,9 +12,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::down_servers::DownServers;
+use crate::down_servers::{DownServers, desired_endpoint, running_endpoints};
 use crate::plan::{AppliedConfig, ServerRef};
-use crate::render::{RenderedConfig, RenderedServer};
+use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, ServersState, admin_state};
 use crate::slow_start::SlowStarts;
 
@@ -171,7 +171,7 @@ fn is_unchanged_raw_server(
 enum Readiness {
     /// The server is up, or there is no reason to wait for its first check.
     Ready,
-    /// The server joins an existing backend, and has not failed a check.
+    /// The server's address is not up in its existing backend, and has not failed the current health check.
     Untested,
     /// The server has no row of its own, but is one of the [`DownServers`].
     KnownDown,
@@ -179,8 +179,37 @@ enum Readiness {
     Down,
 }
 
+/// The servers of one backend that are up and in service in the old process.
+#[derive(Debug, Default)]
+struct WorkingServers {
+    /// The IP address or host name, and the port, of each server.
+    endpoints: BTreeSet<(String, u16)>,
+    /// Whether a server other than a backup has the traffic.
+    has_primary: bool,
+}
+
+impl WorkingServers {
+    fn new(running: &ServersState, backend: &RenderedBackend) -> Self {
+        let servers = backend.servers.iter();
+        let backups = servers.filter(|server| server.is_explicit_backup());
+        let backups: BTreeSet<_> = backups.map(|server| &*server.name).collect();
+        let mut working = Self::default();
+        let states = running.in_backend(&backend.name);
+        for state in states.filter(|state| state.is_up() && state.admin() == AdminState::Ready) {
+            working.endpoints.extend(running_endpoints(state));
+            working.has_primary |= state.weight > 0 && !backups.contains(&*state.name);
+        }
+        working
+    }
+
+    fn contains(&self, server: &RenderedServer) -> bool {
+        desired_endpoint(server).is_some_and(|endpoint| self.endpoints.contains(&endpoint))
+    }
+}
+
 /// Decides which servers of `desired` are *pending*: they start as down, and get no requests until a check passes. In
 /// each backend, the servers with the best [`Readiness`] start as up, even those that were pending in the old process.
+/// Backups cover the wait of an untested primary only if they already have the traffic.
 ///
 /// `reply` is the old process's `show servers state` output, and `carried` is the file produced by [`carry_over`].
 /// Returns the final state file, and the servers that become pending.
@@ -207,6 +236,7 @@ pub(crate) fn with_pending_servers(
         let old_rows = old_rows.get(backend.name.as_str());
         let carried_rows = carried_rows.get(backend.name.as_str());
         let carried_row = |server: &RenderedServer| carried_rows?.get(&*server.name);
+        let working = WorkingServers::new(&running, backend);
         let readiness = |server: &RenderedServer| {
             let old_row = old_rows.and_then(|rows| rows.get(&*server.name));
             match (carried_row(server), old_row) {
@@ -220,7 +250,11 @@ pub(crate) fn with_pending_servers(
                 (Some(_), _) => Readiness::Down,
                 (None, Some(row)) if columns.is_unresolved(row) => Readiness::Down,
                 (None, _) if down_servers.contains(backend, server) => Readiness::KnownDown,
-                (None, None) if server.is_checked && old_rows.is_some() => Readiness::Untested,
+                (None, _)
+                    if server.is_checked && old_rows.is_some() && !working.contains(server) =>
+                {
+                    Readiness::Untested
+                }
                 (None, _) => Readiness::Ready,
             }
         };
@@ -230,12 +264,20 @@ pub(crate) fn with_pending_servers(
             .map(|server| (server, readiness(server)))
             .collect();
         let weighted = servers.iter().filter(|(server, _)| server.weight > 0);
-        let best = weighted.map(|(_, readiness)| *readiness).min();
+        let best = weighted.clone().map(|(_, readiness)| *readiness).min();
+        let primaries = weighted.filter(|(server, _)| !server.is_explicit_backup());
+        let best_primary = primaries.map(|(_, readiness)| *readiness).min();
         let backend_id = old_rows.and_then(|rows| columns.get(rows.values().next()?, "be_id"));
         for (server, readiness) in servers {
             if matches!(readiness, Readiness::Ready | Readiness::Down) {
                 continue;
             }
+            let best = match readiness {
+                Readiness::Untested if working.has_primary && !server.is_explicit_backup() => {
+                    best_primary
+                }
+                _ => best,
+            };
             let must_wait = best.is_some_and(|best| best < readiness);
             match (must_wait, carried_row(server).is_some()) {
                 (true, false) => {

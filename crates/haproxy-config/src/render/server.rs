@@ -72,6 +72,11 @@ impl RenderedServer {
         self.source.tls.is_some()
     }
 
+    /// Returns whether the spec marks the server as a backup, as opposed to `prefer_own_zone` making it one.
+    pub fn is_explicit_backup(&self) -> bool {
+        self.source.is_explicit_backup()
+    }
+
     /// Returns whether the server is an explicit backup in a backend with `prefer_own_zone`, and has a weight above 0
     /// in the spec. Such a server is rendered with weight 0.
     pub(super) fn is_last_resort(&self) -> bool {

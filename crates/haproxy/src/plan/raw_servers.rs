@@ -37,9 +37,9 @@ pub(super) fn compare(
             match previous_servers.get(server_name) {
                 Some(previous) if previous == server => {}
                 Some(previous) => {
-                    compare_server(builder, backend, target.clone(), previous, server)?;
-                    // Failed checks of the old address say nothing about the new one.
                     let state = running.servers.get(backend_name, server_name);
+                    compare_server(builder, backend, target.clone(), previous, server, state)?;
+                    // Failed checks of the old address say nothing about the new one.
                     if previous.address != server.address && state.is_some_and(ServerState::is_down)
                     {
                         let target = target.clone();
@@ -83,6 +83,7 @@ fn compare_server(
     target: ServerRef,
     previous: &TextServer,
     server: &TextServer,
+    state: Option<&ServerState>,
 ) -> Result<(), String> {
     let is_reweighted = previous.weight != server.weight;
     if previous.options != server.options || (is_reweighted && !backend.is_weighted) {
@@ -95,6 +96,7 @@ fn compare_server(
             target: target.clone(),
             address: server.address.ip(),
             port: server.address.port(),
+            is_checked: state.is_some_and(ServerState::is_check_enabled),
         });
     }
     if is_reweighted {

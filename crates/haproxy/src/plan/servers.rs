@@ -300,6 +300,7 @@ fn compare_server(
             target: target(),
             address,
             port: server.port,
+            is_checked: server.is_checked,
         });
         // Failed checks of the old address say nothing about the new one.
         if server.is_checked && state.is_down() {

@@ -75,6 +75,8 @@ pub enum Step {
         target: ServerRef,
         address: IpAddr,
         port: u16,
+        /// Whether the server has a health check, which the new address may have to pass before it gets traffic.
+        is_checked: bool,
     },
     /// Changes a server's weight (`set server … weight …`).
     SetWeight {
@@ -187,6 +189,7 @@ impl Step {
                 target,
                 address,
                 port,
+                ..
             } => {
                 let (address, port) = (address.to_string(), port.to_string());
                 Command::new(&["set", "server", &target.0, "addr", &address, "port", &port])
@@ -333,6 +336,7 @@ impl fmt::Display for Step {
                 target,
                 address,
                 port,
+                ..
             } => {
                 let socket_address = SocketAddr::new(*address, *port);
                 write!(f, "set address of {target} to {socket_address}")

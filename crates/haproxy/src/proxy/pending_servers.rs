@@ -1,18 +1,21 @@
-//! Withholds traffic from new servers until they have passed one health check.
+//! Withholds traffic from a server until its address has passed one health check.
 //!
-//! HAProxy considers a new server up before its first check, so the agent marks the server down. The server is then
-//! *pending*. HAProxy itself would bring the server up only after `rise` successful checks. To save time, the agent
-//! marks the server up (*admits* it) after the first successful check. If the agent dies while a server is pending,
-//! HAProxy still brings the server up after `rise` checks.
+//! HAProxy considers a new server up before its first check, and keeps a server up when its address changes. The agent
+//! therefore marks such a server down. The server is then *pending*. HAProxy itself would bring the server up only after
+//! `rise` successful checks. To save time, the agent marks the server up (*admits* it) after the first successful check.
+//! If the agent dies while a server is pending, HAProxy still brings the server up after `rise` checks.
 //!
-//! Waiting must never leave a backend without a server, so there are three exceptions:
+//! Waiting must never leave a backend without a server, nor move its traffic to the backups ([`Turnover`]):
 //!
-//! - If no other server of the backend can take requests, a new server gets traffic immediately.
-//! - When the last usable server leaves, the pending servers that have not failed a check are admitted. If the agent
-//!   takes that server out of service, it admits them first.
-//! - The servers of a new backend are not marked down, except for [`DownServers`]. If the backend takes over existing
-//!   routes, the agent waits for the servers' first checks before it *publishes* the backend, which makes the backend
-//!   available to routes.
+//! - If a plan removes the last servers that have the traffic, the agent first waits briefly for the pending checks.
+//! - If no other server can keep the traffic, the untested servers get it until they fail a check. The agent admits them
+//!   before it takes the last server out of service.
+//!
+//! The servers of a new backend are not marked down, except for [`DownServers`]. If the backend takes over existing
+//! routes, the agent waits for the servers' first checks before it *publishes* the backend, which makes the backend
+//! available to routes.
+
+mod turnover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,24 +23,41 @@ use std::time::{Duration, Instant};
 use hafleet_model::with_causes;
 use hafleet_statistics::{Row, RowKind, Statistics};
 
+use self::turnover::{Admission, Turnover};
 use super::Proxy;
 use super::runtime_apply::commands;
 use crate::down_servers::DownServers;
 use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::render::RenderedConfig;
-use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
+use crate::runtime::{AdminState, RuntimeError, RuntimeSocket, Session};
 
 /// A server's polling interval is the time that it has been pending, divided by this number: 6 s after one minute.
 /// Polling slows down because each poll briefly blocks an HAProxy that has many servers.
 const POLL_BACKOFF_DIVISOR: u32 = 10;
 
-/// The longest wait for check results before a new backend is published. HAProxy starts the first check within 1 s.
+/// The longest wait for check results during a plan. HAProxy starts the first check of a new server within 1 s.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_CHECK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The pending servers, each with the schedule on which the agent polls its status.
 #[derive(Debug, Default)]
-pub(super) struct PendingServers(BTreeMap<ServerRef, PollTimer>);
+pub(super) struct PendingServers(BTreeMap<ServerRef, PendingServer>);
+
+#[derive(Debug)]
+struct PendingServer {
+    timer: PollTimer,
+    /// The `check_status` of the previous address, if the address has changed. HAProxy reports it until the next check.
+    stale_result: Option<String>,
+}
+
+/// The decisions of [`PendingServers::prepare`] for one plan.
+#[derive(Debug)]
+pub(super) struct Holds<'a> {
+    /// The servers that the plan must mark down.
+    pub(super) servers: BTreeSet<ServerRef>,
+    /// The backends whose first checks the plan awaits before it moves traffic.
+    awaited_backends: BTreeSet<&'a str>,
+    turnovers: BTreeMap<&'a str, Turnover<'a>>,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct PollTimer {
@@ -56,23 +76,37 @@ impl PollTimer {
 
 impl PendingServers {
     pub(super) fn track(&mut self, targets: impl IntoIterator<Item = ServerRef>) {
+        for target in targets {
+            self.insert(target, None);
+        }
+    }
+
+    fn insert(&mut self, target: ServerRef, stale_result: Option<String>) {
         let now = Instant::now();
         let timer = PollTimer {
             pending_since: now,
             last_polled: now,
         };
-        self.0
-            .extend(targets.into_iter().map(|target| (target, timer)));
+        let server = PendingServer {
+            timer,
+            stale_result,
+        };
+        self.0.insert(target, server);
     }
 
     pub(super) fn contains(&self, target: &ServerRef) -> bool {
         self.0.contains_key(target)
     }
 
+    fn backends(&self) -> BTreeSet<String> {
+        let backends = self.0.keys().map(ServerRef::backend);
+        backends.map(str::to_owned).collect()
+    }
+
     /// Returns the backends that are due for a poll, and records the poll.
     fn take_due_backends(&mut self, now: Instant) -> BTreeSet<String> {
         let mut backends = BTreeSet::new();
-        for (target, timer) in &mut self.0 {
+        for (target, PendingServer { timer, .. }) in &mut self.0 {
             if timer.is_due(now) {
                 timer.last_polled = now;
                 backends.insert(target.backend().to_owned());
@@ -84,15 +118,15 @@ impl PendingServers {
     /// Returns the pending servers of `backend` that have passed a check according to `server_stats`. Stops tracking
     /// those servers, and also any that are already up, in maintenance or deleted.
     fn take_passed(&mut self, backend: &str, server_stats: &Statistics) -> Vec<ServerRef> {
+        let rows = server_stats.rows().filter(|row| row.proxy() == backend);
+        let rows: BTreeMap<_, _> = rows.map(|row| (row.service(), row)).collect();
         let mut passed = Vec::new();
-        self.0.retain(|target, _| {
+        self.0.retain(|target, server| {
             if target.backend() != backend {
                 return true;
             }
-            let mut rows = server_stats.rows_of_kind(RowKind::Server);
-            let row = rows.find(|row| server_ref(*row) == *target);
-            match row.map(CheckProgress::from_row) {
-                Some(CheckProgress::Pending) => true,
+            match rows.get(target.name()).map(|row| server.progress(*row)) {
+                Some(CheckProgress::Untested | CheckProgress::Failed) => true,
                 Some(CheckProgress::Passed) => {
                     passed.push(target.clone());
                     false
@@ -103,176 +137,243 @@ impl PendingServers {
         passed
     }
 
-    /// Admits the pending servers that are needed once `steps` have published backends and taken servers out of service.
-    /// Call this before the first such step.
+    fn is_untested(&self, row: Row<'_>) -> bool {
+        let server = self.0.get(&server_ref(row));
+        server.is_some_and(|server| server.progress(row) == CheckProgress::Untested)
+    }
+
+    /// Returns the pending `servers` that await their first check and stay in service.
+    fn untested<'r>(&self, servers: &'r Statistics, turnover: &Turnover<'_>) -> Vec<Row<'r>> {
+        let staying = servers.rows().filter(|row| !turnover.is_departing(*row));
+        staying.filter(|row| self.is_untested(*row)).collect()
+    }
+
+    /// Selects and tracks the servers of existing backends that become pending. Call this before the first of `steps`.
+    pub(super) async fn prepare<'a>(
+        &mut self,
+        socket: &RuntimeSocket,
+        steps: &'a [Step],
+        rendered: &RenderedConfig,
+    ) -> Result<Holds<'a>, RuntimeError> {
+        let mut holds = Holds {
+            servers: BTreeSet::new(),
+            awaited_backends: BTreeSet::new(),
+            turnovers: Turnover::by_backend(steps, rendered),
+        };
+        let with_pending = self.backends();
+        let affected = holds.turnovers.iter().filter(|(name, turnover)| {
+            turnover.has_new_addresses() || with_pending.contains(**name)
+        });
+        let affected: Vec<_> = affected.collect();
+        if affected.is_empty() {
+            return Ok(holds);
+        }
+        let backend_stats = query_backends(socket).await?;
+        for (&name, turnover) in affected {
+            let Some(id) = backend_id(&backend_stats, name) else {
+                // The plan adds the backend.
+                continue;
+            };
+            let primary_count = backend_stats
+                .backend(name)
+                .and_then(|row| row.number("act"));
+            if !turnover.spares_a_primary(primary_count.unwrap_or_default()) {
+                let servers = self.admit_passed(socket, name, id).await?;
+                match turnover.admission(&servers, &self.untested(&servers, turnover)) {
+                    Admission::Immediate => continue,
+                    Admission::Pending => {}
+                    Admission::Awaited => {
+                        holds.awaited_backends.insert(name);
+                    }
+                }
+                for server in turnover.moving(&servers) {
+                    self.insert(server_ref(server), Some(check_result(server).to_owned()));
+                    holds.servers.insert(server_ref(server));
+                }
+            }
+            for &target in &turnover.added {
+                self.insert(target.clone(), None);
+                holds.servers.insert(target.clone());
+            }
+        }
+        Ok(holds)
+    }
+
+    /// Waits for first checks where that is worthwhile. Then admits the pending servers that are needed once `steps`
+    /// have published backends and taken servers out of service. Call this before the first such step.
     pub(super) async fn admit_before(
         &mut self,
         socket: &RuntimeSocket,
         steps: &[Step],
+        holds: &Holds<'_>,
     ) -> Result<(), RuntimeError> {
-        let leaving = steps.iter().filter_map(Step::server_taken_out_of_service);
-        let leaving: BTreeSet<_> = leaving.collect();
+        let mut awaited = backends_to_check(steps);
+        awaited.extend(&holds.awaited_backends);
+        self.wait_for_first_checks(socket, awaited).await?;
+
         let published = steps.iter().filter_map(|step| match step {
             Step::PublishBackend(name) => Some(name.as_str()),
             _ => None,
         });
-        let shrinking = leaving.iter().map(|target| target.backend());
-        let affected: BTreeSet<_> = shrinking.chain(published).collect();
-        let backends = self.0.keys().map(ServerRef::backend);
-        let backends = backends.filter(|backend| affected.contains(backend));
-        let backends = backends.map(str::to_owned).collect();
-        self.admit(socket, backends, &leaving).await
+        let published: BTreeSet<_> = published.collect();
+        let mut backends = self.backends();
+        backends.retain(|name| {
+            let turnover = holds.turnovers.get(name.as_str());
+            published.contains(name.as_str()) || turnover.is_some_and(Turnover::has_departures)
+        });
+        self.admit(socket, backends, &holds.turnovers).await
     }
 
-    /// Admits the pending servers of `backends` that have passed a check. If a backend then has no usable server other
-    /// than those in `leaving`, also admits its servers that await their first check.
-    async fn admit(
-        &mut self,
+    /// Waits for the first health check of every server in `backends`, for at most [`FIRST_CHECK_TIMEOUT`]. One check is
+    /// enough, because HAProxy marks a new server down as soon as its first check fails.
+    async fn wait_for_first_checks(
+        &self,
         socket: &RuntimeSocket,
-        backends: BTreeSet<String>,
-        leaving: &BTreeSet<&ServerRef>,
+        backends: BTreeSet<&str>,
     ) -> Result<(), RuntimeError> {
         if backends.is_empty() {
             return Ok(());
         }
-        let command = show_backend_stats();
-        let backend_stats =
-            parse_statistics(&socket.raw_stat(RowKind::Backend.mask()).await?, &command)?;
+        let deadline = Instant::now() + FIRST_CHECK_TIMEOUT;
+        let backend_stats = query_backends(socket).await?;
+        let ids = backends.into_iter();
+        let ids: Vec<_> = ids
+            .filter_map(|name| backend_id(&backend_stats, name))
+            .collect();
+        // A server in maintenance is never checked.
+        let is_awaited = |row: Row<'_>| {
+            (row.is_untested() || self.is_untested(row)) && !row.status().starts_with("MAINT")
+        };
+        for id in ids {
+            while Instant::now() < deadline {
+                let servers = query_servers(socket, id).await?;
+                if !servers.rows().any(is_awaited) {
+                    break;
+                }
+                tokio::time::sleep(FIRST_CHECK_POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Admits the pending servers of `backends` that have passed a check, and the untested ones that are
+    /// [needed](Turnover::needed).
+    async fn admit(
+        &mut self,
+        socket: &RuntimeSocket,
+        backends: BTreeSet<String>,
+        turnovers: &BTreeMap<&str, Turnover<'_>>,
+    ) -> Result<(), RuntimeError> {
+        if backends.is_empty() {
+            return Ok(());
+        }
+        let backend_stats = query_backends(socket).await?;
+        let (unchanged, mut needed) = (Turnover::default(), Vec::new());
         for name in backends {
-            let Some(id) = backend_stats
-                .backend(&name)
-                .and_then(|row| row.number("iid"))
-            else {
+            let Some(id) = backend_id(&backend_stats, &name) else {
                 // The backend has been removed.
                 self.0.retain(|target, _| target.backend() != name);
                 continue;
             };
-            let mut servers = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
-            let passed = self.take_passed(&name, &servers);
-            let untested = servers.rows().filter(|row| row.is_untested());
-            let mut untested: Vec<_> = untested.map(server_ref).collect();
-            untested.retain(|target| self.contains(target) && !leaving.contains(target));
-            mark_up(socket, &passed).await?;
-            if untested.is_empty() {
-                continue;
-            }
-            if !passed.is_empty() {
-                // An admitted server is not usable if it is draining, and only its new status shows that.
-                servers = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
-            }
-            if !has_usable_server(&servers, leaving) {
-                mark_up(socket, &untested).await?;
-                for target in &untested {
-                    self.0.remove(target);
+            let turnover = turnovers.get(name.as_str()).unwrap_or(&unchanged);
+            let servers = self.admit_passed(socket, &name, id).await?;
+            let rows = turnover.needed(&servers, self.untested(&servers, turnover));
+            needed.extend(rows.into_iter().map(server_ref));
+        }
+        self.admit_untested(socket, needed).await
+    }
+
+    /// Admits the pending servers of a backend that have passed a check. Returns the resulting state of its servers.
+    async fn admit_passed(
+        &mut self,
+        socket: &RuntimeSocket,
+        backend: &str,
+        id: u64,
+    ) -> Result<Statistics, RuntimeError> {
+        let servers = query_servers(socket, id).await?;
+        let passed = self.take_passed(backend, &servers);
+        if passed.is_empty() {
+            return Ok(servers);
+        }
+        let mut session = socket.session().await?;
+        for target in passed {
+            execute(&mut session, &Step::MarkUp { target }).await?;
+        }
+        // An admitted server is not usable if it is draining, and only its new status shows that.
+        query_servers(socket, id).await
+    }
+
+    /// Admits `targets` until they fail one check. HAProxy treats a server that leaves maintenance in that way, whereas
+    /// a server that is marked up needs `fall` failed checks.
+    async fn admit_untested(
+        &mut self,
+        socket: &RuntimeSocket,
+        targets: Vec<ServerRef>,
+    ) -> Result<(), RuntimeError> {
+        if targets.is_empty() {
+            return Ok(());
+        }
+        // `show stat` does not reveal whether a down server is also draining.
+        let states = socket.servers_state().await?;
+        let mut session = socket.session().await?;
+        for target in targets {
+            if let Some(server) = states.get(target.backend(), target.name()) {
+                for state in [AdminState::Maint, server.admin()] {
+                    let target = target.clone();
+                    execute(&mut session, &Step::SetState { target, state }).await?;
                 }
             }
+            self.0.remove(&target);
         }
         Ok(())
     }
 }
 
-async fn mark_up(socket: &RuntimeSocket, targets: &[ServerRef]) -> Result<(), RuntimeError> {
-    for target in targets.iter().cloned() {
-        for command in commands(&Step::MarkUp { target })? {
-            socket.execute(&command).await?;
-        }
-    }
-    Ok(())
-}
-
-fn server_ref(server: Row<'_>) -> ServerRef {
-    ServerRef::new(server.proxy(), server.service())
-}
-
-/// Returns whether HAProxy balances new requests to any of `servers` that is not `leaving`.
-fn has_usable_server(servers: &Statistics, leaving: &BTreeSet<&ServerRef>) -> bool {
-    servers.rows().any(|server| {
-        let is_up = server.status().starts_with("UP") || server.status() == "no check";
-        is_up && server.number("weight") != Some(0) && !leaving.contains(&server_ref(server))
-    })
-}
-
-/// The progress of a pending server's health checks, derived from its status in `show stat`.
+/// The progress of a pending server's health checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CheckProgress {
+    /// No check of the current address is known to have finished.
+    Untested,
     /// No check has passed yet.
-    Pending,
+    Failed,
     /// One check has passed, but not yet `rise` checks.
     Passed,
     /// The server is up, or an operator has taken it out of service.
     NoLongerPending,
 }
 
-impl CheckProgress {
-    fn from_row(row: Row<'_>) -> Self {
-        let check_status = row.field("check_status").unwrap_or_default();
+impl PendingServer {
+    /// Derives the progress from the server's `row` in `show stat`.
+    fn progress(&self, row: Row<'_>) -> CheckProgress {
+        let result = check_result(row);
+        let is_success = result.ends_with("OK");
+        // A success at the new address would also have changed the status. The same failure as at the previous address
+        // is ambiguous, and counts as stale so that the backend can fail open.
+        let stale_result = self.stale_result.as_deref();
+        let is_stale = stale_result.is_some_and(|stale| is_success || stale == result);
         match row.status() {
-            // The first check passed just before `hold_back` marked the server down.
-            "DOWN" if check_status.ends_with("OK") => Self::Passed,
-            "DOWN" => Self::Pending,
             // For example, `DOWN 1/3` means that one of three required checks has passed.
-            status if status.starts_with("DOWN ") && status.contains('/') => Self::Passed,
+            status if status.starts_with("DOWN ") && status.contains('/') => CheckProgress::Passed,
             // `hold_back` drains a new server temporarily, so a draining server may still be waiting for its check.
-            status if status.starts_with("DRAIN") => Self::Pending,
-            _ => Self::NoLongerPending,
+            status if status != "DOWN" && !status.starts_with("DRAIN") => {
+                CheckProgress::NoLongerPending
+            }
+            _ if row.is_untested() || is_stale => CheckProgress::Untested,
+            // The first check passed just before `hold_back` marked the server down.
+            _ if is_success => CheckProgress::Passed,
+            _ => CheckProgress::Failed,
         }
     }
 }
 
-/// Returns the new servers in `steps` that must get no traffic until they pass a health check.
-///
-/// These are the servers that have a health check and join an existing backend. A server is exempt if no other server
-/// of its backend remains in service after `steps`.
-pub(super) async fn servers_to_hold(
-    socket: &RuntimeSocket,
-    steps: &[Step],
-) -> Result<BTreeSet<ServerRef>, RuntimeError> {
-    let mut checked_by_backend: BTreeMap<&str, Vec<&ServerRef>> = BTreeMap::new();
-    for step in steps {
-        if let Step::AddServer {
-            target,
-            is_checked: true,
-            ..
-        } = step
-        {
-            let servers = checked_by_backend.entry(target.backend()).or_default();
-            servers.push(target);
-        }
-    }
-    for step in steps {
-        if let Step::AddBackend { name, .. } = step {
-            checked_by_backend.remove(name.as_str());
-        }
-    }
-    let mut to_hold = BTreeSet::new();
-    if checked_by_backend.is_empty() {
-        return Ok(to_hold);
-    }
-    let leaving = steps.iter().filter_map(Step::server_taken_out_of_service);
-    let leaving: BTreeSet<_> = leaving.collect();
-    let mut leaving_counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for target in &leaving {
-        *leaving_counts.entry(target.backend()).or_default() += 1;
-    }
-    let command = show_backend_stats();
-    let backend_stats = parse_statistics(&socket.query(&command).await?, &command)?;
-    for (name, servers) in checked_by_backend {
-        let number = |column| backend_stats.backend(name)?.number(column);
-        let usable_count = number("act").unwrap_or_default() + number("bck").unwrap_or_default();
-        let leaving_count = leaving_counts.get(name).copied().unwrap_or(0);
-        // The counts usually suffice. Otherwise it matters whether the leaving servers are the usable ones.
-        let keeps_server = match number("iid") {
-            _ if usable_count > leaving_count => true,
-            Some(id) if usable_count > 0 => {
-                let rows = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
-                has_usable_server(&rows, &leaving)
-            }
-            _ => false,
-        };
-        if keeps_server {
-            to_hold.extend(servers.into_iter().cloned());
-        }
-    }
-    Ok(to_hold)
+/// Returns the result of the last finished check, without the prefix that marks a running check.
+fn check_result(server: Row<'_>) -> &str {
+    let check_status = server.field("check_status").unwrap_or_default();
+    check_status.trim_start_matches("* ")
+}
+
+fn server_ref(server: Row<'_>) -> ServerRef {
+    ServerRef::new(server.proxy(), server.service())
 }
 
 /// Returns the new servers in `steps` that are among the [`DownServers`] of the process, and are not `held` already. A
@@ -321,7 +422,7 @@ pub(super) async fn servers_known_down(
 ///
 /// - Requests of existing routes may move to the new backend.
 /// - The backend has several servers, so that traffic can avoid a server that fails its check.
-pub(super) fn backends_to_check(steps: &[Step]) -> BTreeSet<&str> {
+fn backends_to_check(steps: &[Step]) -> BTreeSet<&str> {
     if !may_move_traffic(steps) {
         return BTreeSet::new();
     }
@@ -365,56 +466,34 @@ fn may_move_traffic(steps: &[Step]) -> bool {
     added_keys.iter().any(extends_served_host) || steps.iter().any(changes_entries)
 }
 
-/// Waits for the first health check of every server in `backends`, for at most [`FIRST_CHECK_TIMEOUT`]. One check is
-/// enough, because HAProxy marks a new server down as soon as its first check fails.
-pub(super) async fn wait_for_first_checks(
-    socket: &RuntimeSocket,
-    backends: BTreeSet<&str>,
-) -> Result<(), RuntimeError> {
-    if backends.is_empty() {
-        return Ok(());
-    }
-    let deadline = Instant::now() + FIRST_CHECK_TIMEOUT;
-    let command = show_backend_stats();
-    let backend_stats = parse_statistics(&socket.query(&command).await?, &command)?;
-    for name in backends {
-        // `iid` is the backend's numeric ID.
-        let Some(id) = backend_stats
-            .backend(name)
-            .and_then(|row| row.number("iid"))
-        else {
-            continue;
-        };
-        while Instant::now() < deadline {
-            let servers = parse_statistics(&socket.raw_server_stat(id).await?, &command)?;
-            // A server in maintenance is never checked.
-            let is_awaited = |row: Row<'_>| row.is_untested() && !row.status().starts_with("MAINT");
-            if !servers.rows().any(is_awaited) {
-                break;
-            }
-            tokio::time::sleep(FIRST_CHECK_POLL_INTERVAL).await;
-        }
-    }
-    Ok(())
-}
-
-/// Marks the new server `target` as down. The server starts in maintenance, and is first moved to the drain state, in
-/// which it gets no traffic until it is marked down. The caller sets the server to ready afterwards.
+/// Marks a held server down if `step` would otherwise send traffic to its untested address. Call this before `step`.
 pub(super) async fn hold_back(
     session: &mut Session,
-    target: &ServerRef,
+    step: &Step,
+    holds: &Holds<'_>,
 ) -> Result<(), RuntimeError> {
-    let drain = Step::SetState {
-        target: target.clone(),
-        state: AdminState::Drain,
-    };
-    let mark_down = Step::MarkDown {
-        target: target.clone(),
-    };
-    for step in [drain, mark_down] {
-        for command in commands(&step)? {
-            session.execute(&command).await?;
+    let target = match step {
+        Step::SetAddress { target, .. } if holds.servers.contains(target) => target.clone(),
+        Step::SetState {
+            target,
+            state: AdminState::Ready,
+        } if holds.servers.contains(target) => {
+            // A server in maintenance cannot be marked down. In the drain state it can, and it still gets no traffic.
+            let drain = Step::SetState {
+                target: target.clone(),
+                state: AdminState::Drain,
+            };
+            execute(session, &drain).await?;
+            target.clone()
         }
+        _ => return Ok(()),
+    };
+    execute(session, &Step::MarkDown { target }).await
+}
+
+async fn execute(session: &mut Session, step: &Step) -> Result<(), RuntimeError> {
+    for command in commands(step)? {
+        session.execute(&command).await?;
     }
     Ok(())
 }
@@ -430,22 +509,33 @@ impl Proxy {
             return;
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let leaving = BTreeSet::new();
-        if let Err(error) = self.pending_servers.admit(&socket, due, &leaving).await {
+        let turnovers = BTreeMap::new();
+        if let Err(error) = self.pending_servers.admit(&socket, due, &turnovers).await {
             // This is harmless, because HAProxy marks the servers up itself after `rise` checks.
             tracing::warn!(error = %with_causes(&error), "failed to mark new servers as up; they wait for further health checks");
         }
     }
 }
 
-fn show_backend_stats() -> Command {
-    Command::with_type_mask("show stat -1", RowKind::Backend.mask())
+async fn query_backends(socket: &RuntimeSocket) -> Result<Statistics, RuntimeError> {
+    parse_statistics(&socket.raw_stat(RowKind::Backend.mask()).await?)
 }
 
-/// Parses the output of any `show stat` command. `command` is used only in the error message.
-fn parse_statistics(page: &str, command: &Command) -> Result<Statistics, RuntimeError> {
+/// Returns the numeric ID of the backend `name`, or `None` if HAProxy does not have that backend.
+fn backend_id(backend_stats: &Statistics, name: &str) -> Option<u64> {
+    backend_stats.backend(name)?.number("iid")
+}
+
+async fn query_servers(
+    socket: &RuntimeSocket,
+    backend_id: u64,
+) -> Result<Statistics, RuntimeError> {
+    parse_statistics(&socket.raw_server_stat(backend_id, None).await?)
+}
+
+fn parse_statistics(page: &str) -> Result<Statistics, RuntimeError> {
     Statistics::parse(page).map_err(|error| RuntimeError::Malformed {
-        command: command.to_string(),
+        command: "show stat".to_owned(),
         reason: error.to_string(),
     })
 }
@@ -489,6 +579,26 @@ mod tests {
     }
 
     #[test]
+    fn result_of_the_previous_address_is_ignored() {
+        for (previous, status, current, expected) in [
+            ("L7OK", "DOWN", "* L7OK", CheckProgress::Untested),
+            ("L7OK", "DOWN", "L4CON", CheckProgress::Failed),
+            ("L7OK", "DOWN 1/2", "L7OK", CheckProgress::Passed),
+            ("L4CON", "DOWN", "L4CON", CheckProgress::Untested),
+            ("L4CON", "DOWN", "L7STS", CheckProgress::Failed),
+        ] {
+            let rows =
+                format!("# pxname,svname,status,check_status,type,\napp,a,{status},{current},2,\n");
+            let servers = Statistics::parse(&rows).unwrap();
+            let target = ServerRef::new("app", "a");
+            let mut pending = PendingServers::default();
+            pending.insert(target.clone(), Some(previous.to_owned()));
+            let progress = pending.0[&target].progress(servers.server("app", "a").unwrap());
+            assert_eq!(progress, expected, "{previous}, then {current}");
+        }
+    }
+
+    #[test]
     fn polling_backs_off() {
         let started_at = Instant::now();
         let mut pending = PendingServers::default();
@@ -518,8 +628,8 @@ mod tests {
         let mut pending = PendingServers::default();
         pending.track([ServerRef::new("removed", "new"), remaining.clone()]);
         let socket = RuntimeSocket::new(&path);
-        let leaving = BTreeSet::new();
-        let admit = pending.admit(&socket, ["removed".to_owned()].into(), &leaving);
+        let turnovers = BTreeMap::new();
+        let admit = pending.admit(&socket, ["removed".to_owned()].into(), &turnovers);
         tokio::join!(admit, respond).0.unwrap();
         assert_eq!(pending.0.into_keys().collect::<Vec<_>>(), [remaining]);
     }

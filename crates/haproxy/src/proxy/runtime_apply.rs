@@ -20,9 +20,10 @@ use super::adopt::ActiveProcess;
 use super::pending_removals::PendingRemovals;
 use super::resolve_step::resolve_arguments;
 use super::{ApplyError, Proxy, pending_servers, runtime_state};
+use crate::files::UnsyncedFiles;
 use crate::plan::{self, AppliedConfig, Plan, ServerRef, Step};
 use crate::render::RenderedConfig;
-use crate::runtime::{AdminState, Command, PatternRef, RuntimeError, RuntimeSocket, Session};
+use crate::runtime::{Command, PatternRef, RuntimeError, RuntimeSocket, Session};
 
 /// How long an accepted command may take to have an effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -138,16 +139,20 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        // Select the new servers that the loop below holds back (marks down) until they pass a health check.
-        // Meanwhile, the other servers in their backends serve the traffic.
-        let mut held = pending_servers::servers_to_hold(&socket, steps).await?;
+        // Select the servers that the loop below holds back (marks down) until they pass a health check. Meanwhile, the
+        // other servers in their backends serve the traffic.
+        let mut holds = self
+            .pending_servers
+            .prepare(&socket, steps, rendered)
+            .await?;
         if let Some(applied) = &current.applied {
+            let held = &holds.servers;
             let known_down =
-                pending_servers::servers_known_down(&socket, steps, &held, applied, rendered)
+                pending_servers::servers_known_down(&socket, steps, held, applied, rendered)
                     .await?;
-            held.extend(known_down);
+            self.pending_servers.track(known_down.iter().cloned());
+            holds.servers.extend(known_down);
         }
-        self.pending_servers.track(held.iter().cloned());
         let mut removed = Removals::default();
         let maps_root = self.inspector.files().maps_root();
         // A plan adds all servers before it *publishes* a backend (makes it available to routes) or takes a server out
@@ -157,17 +162,14 @@ impl Proxy {
         });
         for (index, step) in steps.iter().enumerate() {
             if first_switch == Some(index) {
-                let backends = pending_servers::backends_to_check(steps);
-                pending_servers::wait_for_first_checks(&socket, backends).await?;
-                self.pending_servers.admit_before(&socket, steps).await?;
+                self.pending_servers
+                    .admit_before(&socket, steps, &holds)
+                    .await?;
             }
-            if let Step::SetState { target, state } = step
-                && *state == AdminState::Ready
-                && held.contains(target)
-            {
-                pending_servers::hold_back(&mut session, target).await?;
-            }
+            pending_servers::hold_back(&mut session, step, &holds).await?;
             match step {
+                // The plan marks a down server up at its new address, but a held server must pass a check first.
+                Step::MarkUp { target } if holds.servers.contains(target) => {}
                 Step::EditFile { name, edit } => {
                     self.edit_file(&socket, current.process, name, edit).await?;
                 }

@@ -1,8 +1,9 @@
-//! A new server receives traffic only after it passes a health check, unless no other server of its backend is up.
+//! A new address receives traffic only after it passes a health check, unless no other server can keep the traffic.
 //!
 //! The agent marks a new server as down, and marks it as up after its first successful check. HAProxy's `check_status`
 //! is `L4OK` after a successful TCP check, and `L4CON` after a refused connection.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use hafleet_haproxy::runtime::{AdminState, Command};
@@ -149,6 +150,16 @@ const ENDLESS_CHECK: &str = "{type: http, path: /health, interval: 100s}";
 
 /// Starts a server that responds with `name`, but never responds to a health check. Returns its port.
 async fn spawn_unchecked_app(name: String) -> u16 {
+    spawn_app_with_check_response(name, "").await
+}
+
+/// Starts a server that responds with `name`, but fails [`ENDLESS_CHECK`] immediately. Returns its port.
+async fn spawn_failing_app(name: &str) -> u16 {
+    let response = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n";
+    spawn_app_with_check_response(name.to_owned(), response).await
+}
+
+async fn spawn_app_with_check_response(name: String, check_response: &'static str) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -157,9 +168,9 @@ async fn spawn_unchecked_app(name: String) -> u16 {
             let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{name}");
             tokio::spawn(async move {
                 while let Ok(request @ [_, ..]) = read_request(&mut stream).await.as_deref() {
-                    if !String::from_utf8_lossy(request).contains("/health") {
-                        let _ = stream.write_all(response.as_bytes()).await;
-                    }
+                    let is_check = String::from_utf8_lossy(request).contains("/health");
+                    let response = if is_check { check_response } else { &response };
+                    let _ = stream.write_all(response.as_bytes()).await;
                 }
             });
         }
@@ -183,12 +194,27 @@ enum Departure {
     State(AdminState),
 }
 
+/// Returns a spec with [`ENDLESS_CHECK`]. A server named `spare` is a backup.
+fn endless_spec(client_timeout_secs: u16, servers: &[(&str, u16)]) -> String {
+    spec(client_timeout_secs, servers)
+        .replace(CHECK, ENDLESS_CHECK)
+        .replace("name: spare", "backup: true, name: spare")
+}
+
+/// Returns the names in the responses to enough requests to reach every usable server.
+async fn serving() -> Vec<String> {
+    let mut names = BTreeSet::new();
+    for _ in 0..6 {
+        names.insert(served_by(web(), "x", "/").await);
+    }
+    names.into_iter().collect()
+}
+
 #[test]
 fn pending_server_is_admitted_when_the_last_usable_server_leaves() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        let spec =
-            |timeout, servers: &[(&str, u16)]| spec(timeout, servers).replace(CHECK, ENDLESS_CHECK);
+        let spec = endless_spec;
         let mut timeout = 10;
         let mut old = ("s10".to_owned(), spawn_unchecked_app("s10".into()).await);
         apply(&mut proxy, &spec(timeout, &[(&old.0, old.1)]), 1).await;
@@ -247,6 +273,126 @@ fn pending_server_is_admitted_when_the_last_usable_server_leaves() {
         mark_down(&home, &format!("app/{}", old.0)).await;
         proxy.observe().await;
         assert_eq!(served_by(web(), "x", "/").await, "last");
+    });
+}
+
+#[test]
+fn new_address_waits_for_a_check_while_others_serve() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let mut ports = Vec::new();
+        for name in ["0", "1", "2", "3", "4", "5", "6"] {
+            ports.push(spawn_unchecked_app(name.to_owned()).await);
+        }
+        // Each case has the client timeout, whose change forces a reload, and the apps behind the three servers.
+        let cases: [(u16, [usize; 3], &[&str]); 6] = [
+            (10, [0, 1, 2], &["0", "1", "2"]),
+            // Addresses that are already up need no check under another name.
+            (10, [1, 0, 2], &["0", "1", "2"]),
+            (11, [0, 1, 2], &["0", "1", "2"]),
+            (12, [0, 1, 3], &["0", "1"]),
+            (12, [0, 4, 5], &["0"]),
+            // No working server is left, so the new addresses serve immediately.
+            (12, [6, 2, 3], &["2", "3", "6"]),
+        ];
+        for (timeout, apps, expected) in cases {
+            let [a, b, c] = apps.map(|app| ports[app]);
+            let servers = [("a", a), ("b", b), ("c", c)];
+            apply(&mut proxy, &endless_spec(timeout, &servers), 1).await;
+            proxy.observe().await;
+            assert_eq!(serving().await, expected, "{apps:?}");
+        }
+    });
+}
+
+#[test]
+fn new_address_is_admitted_after_one_check_or_when_needed() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let spec = |a, b| spec(10, &[("a", a), ("b", b)]).replace("interval: 4s", "interval: 2s");
+        let [one, two, three, four] = [
+            spawn_app("one").await.port(),
+            spawn_app("two").await.port(),
+            spawn_app("three").await.port(),
+            spawn_app("four").await.port(),
+        ];
+        apply(&mut proxy, &spec(one, two), 1).await;
+        let running = socket(&home, 1);
+        wait_until_up(&mut proxy, &running, "b").await;
+
+        // HAProxy still reports the successful check of the previous address.
+        apply(&mut proxy, &spec(one, three), 2).await;
+        proxy.observe().await;
+        assert_eq!(serving().await, ["one"]);
+        wait_until_up(&mut proxy, &running, "b").await;
+        assert_eq!(serving().await, ["one", "three"]);
+
+        apply(&mut proxy, &spec(one, four), 3).await;
+        mark_down(&home, "app/a").await;
+        proxy.observe().await;
+        assert!(serving().await.contains(&"four".to_owned()));
+    });
+}
+
+#[test]
+fn removed_servers_serve_until_their_replacements_are_checked() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let old = ("old", spawn_app("old").await.port());
+        let good = ("good", spawn_app("good").await.port());
+        let spare = ("spare", spawn_app("spare").await.port());
+        let bad = ("bad", spawn_failing_app("bad").await);
+        let worse = ("worse", spawn_failing_app("worse").await);
+        apply(&mut proxy, &endless_spec(10, &[old, spare]), 1).await;
+        let traffic = Traffic::start(web(), 2);
+        for (servers, expected) in [
+            (&[bad, good, spare][..], "good"),
+            (&[worse, spare], "spare"),
+        ] {
+            let outcome = apply(&mut proxy, &endless_spec(10, servers), 2).await;
+            // An HAProxy that cannot add servers at runtime cannot check them before the old servers leave.
+            if outcome.change == ApplyMethod::Runtime {
+                assert_eq!(serving().await, [expected]);
+            }
+        }
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+    });
+}
+
+#[test]
+fn rolling_update_of_the_only_primary_avoids_the_backup() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let spare = ("spare", spawn_unchecked_app("spare".into()).await);
+        let mut old = ("a", spawn_unchecked_app("a".into()).await);
+        apply(&mut proxy, &endless_spec(10, &[old, spare]), 1).await;
+        let drained = |timeout, old: (&str, u16), new: (&str, u16)| {
+            let name = format!("name: {},", old.0);
+            endless_spec(timeout, &[old, new, spare]).replace(&name, &format!("{name} weight: 0,"))
+        };
+        // The second update also changes the timeout, which forces a reload.
+        for (name, timeout) in [("b", 10), ("c", 11)] {
+            let new = (name, spawn_unchecked_app(name.into()).await);
+            apply(&mut proxy, &endless_spec(10, &[old, new, spare]), 2).await;
+            assert_eq!(serving().await, [old.0]);
+            apply(&mut proxy, &drained(timeout, old, new), 3).await;
+            assert_eq!(serving().await, [name]);
+            old = new;
+        }
+
+        // One failed check moves the traffic to the backup. The second check would take 100 s.
+        let bad = ("bad", spawn_failing_app("bad").await);
+        apply(&mut proxy, &endless_spec(11, &[old, bad, spare]), 4).await;
+        apply(&mut proxy, &drained(11, old, bad), 5).await;
+        wait_until("the backup serves", async || serving().await == ["spare"]).await;
+
+        // A backup that already has the traffic keeps it until a new primary has passed a check.
+        for (name, timeout) in [("d", 11), ("e", 12)] {
+            let new = (name, spawn_unchecked_app(name.into()).await);
+            apply(&mut proxy, &endless_spec(timeout, &[new, spare]), 6).await;
+            proxy.observe().await;
+            assert_eq!(serving().await, ["spare"]);
+        }
     });
 }
 
