@@ -1,4 +1,4 @@
-//! Disk faults. `FullDisk` and `ReadOnlyDisk` require a fleet built with `FleetBuilder::small_disks`.
+//! Disk faults. `FullDisk`, `UnwritableDisk` and `ReadOnlyDisk` require a fleet built with `FleetBuilder::small_disks`.
 
 use std::fmt;
 
@@ -34,6 +34,34 @@ impl Fault for FullDisk {
 
     fn recover(&mut self, runner: &FaultRunner) {
         disk::free_space(&runner.fleet().node(self.node).settings().data_dir());
+    }
+}
+
+/// Makes a node's disk read-only. Unlike [`ReadOnlyDisk`], it leaves the agent alone, so other faults can overlap it.
+#[derive(Debug)]
+pub struct UnwritableDisk {
+    node: usize,
+}
+
+impl UnwritableDisk {
+    pub fn new(node: usize) -> Self {
+        Self { node }
+    }
+}
+
+impl fmt::Display for UnwritableDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the disk of node {} becomes read-only", self.node)
+    }
+}
+
+impl Fault for UnwritableDisk {
+    fn inject(&mut self, runner: &FaultRunner) {
+        disk::make_read_only(&runner.fleet().node(self.node).settings().data_dir());
+    }
+
+    fn recover(&mut self, runner: &FaultRunner) {
+        disk::make_writable(&runner.fleet().node(self.node).settings().data_dir());
     }
 }
 

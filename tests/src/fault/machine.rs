@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::Fault;
 use crate::deadline::sleep;
 use crate::fault_runner::FaultRunner;
-use crate::fleet::Fleet;
+use crate::fleet::{Fleet, RouteLoss};
 use crate::vip::FREE_ADDRESSES;
 
 /// Cuts the power of machines. Their peers and clients receive no FIN or RST.
@@ -94,39 +94,53 @@ fn power_off(fleet: &Fleet, number: usize) -> bool {
     ran_vrrp
 }
 
-/// Makes a network from [`Fleet::route_to_outside`] unreachable for one node.
+/// Makes a network from [`Fleet::route_to_outside`] unreachable for some nodes.
 #[derive(Debug)]
 pub struct LostRoute {
-    node: usize,
+    nodes: Vec<usize>,
     network: &'static str,
+    loss: RouteLoss,
 }
 
 impl LostRoute {
-    pub fn new(node: usize, network: &'static str) -> Self {
-        Self { node, network }
+    pub fn new(nodes: &[usize], network: &'static str, loss: RouteLoss) -> Self {
+        Self {
+            nodes: nodes.to_vec(),
+            network,
+            loss,
+        }
     }
 }
 
 impl fmt::Display for LostRoute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "node {} loses its route to {}", self.node, self.network)
+        let Self {
+            nodes,
+            network,
+            loss,
+        } = self;
+        write!(
+            f,
+            "nodes {nodes:?} lose their route to {network} ({loss:?})"
+        )
     }
 }
 
 impl Fault for LostRoute {
     fn inject(&mut self, runner: &FaultRunner) {
-        let namespace = runner.fleet().node(self.node).namespace();
-        namespace.ip(&format!("route replace unreachable {}", self.network));
+        for node in &self.nodes {
+            runner.fleet().break_route(*node, self.network, self.loss);
+        }
     }
 
     fn recover(&mut self, runner: &FaultRunner) {
-        let gateway = runner.fleet().outside_address();
-        let namespace = runner.fleet().node(self.node).namespace();
-        namespace.ip(&format!("route replace {} via {gateway}", self.network));
+        for node in &self.nodes {
+            runner.fleet().restore_route(*node, self.network);
+        }
     }
 
     fn disrupted_nodes(&self) -> BTreeSet<usize> {
-        [self.node].into()
+        self.nodes.iter().copied().collect()
     }
 }
 

@@ -19,7 +19,7 @@ use crate::fault_runner::FaultRunner;
 
 pub use clock::ClockSkew;
 pub use corruption::{CorruptStore, Corruption};
-pub use disk::{BrokenDisk, FullDisk, ReadOnlyDisk};
+pub use disk::{BrokenDisk, FullDisk, ReadOnlyDisk, UnwritableDisk};
 pub use machine::{LostRoute, MissingFile, PowerLoss};
 pub use network::{
     Direction, FlappingLink, NetworkDelay, OneWayPartition, PacketLoss, Partition, delay_all_links,

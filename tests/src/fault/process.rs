@@ -10,7 +10,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use super::{Fault, FaultDuration};
 use crate::deadline::{sleep, wait_until};
 use crate::fault_runner::FaultRunner;
-use crate::fleet::FLEET_TIMEOUT;
+use crate::fleet::{FLEET_TIMEOUT, Fleet};
 use crate::node::Node;
 use crate::process::Process;
 
@@ -164,11 +164,41 @@ pub struct SuspendedHaproxy {
 }
 
 impl SuspendedHaproxy {
+    /// HAProxy is suspended after this time even without a change, because another fault may prevent writes.
+    const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
     pub fn new(node: usize) -> Self {
         Self {
             node,
             suspended: Vec::new(),
         }
+    }
+
+    pub fn suspend(&mut self, fleet: &Fleet) {
+        self.select_processes(fleet.node(self.node));
+        self.signal(Signal::STOP);
+    }
+
+    /// Waits until the agent starts to write the next configuration, and then suspends HAProxy.
+    pub fn suspend_during_reload(&mut self, fleet: &Fleet) {
+        let node = fleet.node(self.node);
+        // Listing processes is too slow to do once the reload has started.
+        self.select_processes(node);
+        let directory = node.settings().data_dir().join("haproxy");
+        let modified_at = || {
+            fs::metadata(&directory)
+                .and_then(|meta| meta.modified())
+                .ok()
+        };
+        let (before, start) = (modified_at(), Instant::now());
+        while modified_at() == before && start.elapsed() < Self::CHANGE_TIMEOUT {
+            sleep(Duration::from_millis(1));
+        }
+        self.signal(Signal::STOP);
+    }
+
+    pub fn resume(&self) {
+        self.signal(Signal::CONT);
     }
 
     fn select_processes(&mut self, node: &Node) {
@@ -193,12 +223,11 @@ impl fmt::Display for SuspendedHaproxy {
 
 impl Fault for SuspendedHaproxy {
     fn inject(&mut self, runner: &FaultRunner) {
-        self.select_processes(runner.fleet().node(self.node));
-        self.signal(Signal::STOP);
+        self.suspend(runner.fleet());
     }
 
     fn recover(&mut self, _: &FaultRunner) {
-        self.signal(Signal::CONT);
+        self.resume();
     }
 
     fn disrupted_nodes(&self) -> BTreeSet<usize> {
@@ -211,9 +240,6 @@ impl Fault for SuspendedHaproxy {
 pub struct HangDuringReload(SuspendedHaproxy);
 
 impl HangDuringReload {
-    /// HAProxy is suspended after this time even without a change, because another fault may prevent writes.
-    const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-
     pub fn new(node: usize) -> Self {
         Self(SuspendedHaproxy::new(node))
     }
@@ -227,20 +253,7 @@ impl fmt::Display for HangDuringReload {
 
 impl Fault for HangDuringReload {
     fn inject(&mut self, runner: &FaultRunner) {
-        let node = runner.fleet().node(self.0.node);
-        // Listing processes is too slow to do once the reload has started.
-        self.0.select_processes(node);
-        let directory = node.settings().data_dir().join("haproxy");
-        let modified_at = || {
-            fs::metadata(&directory)
-                .and_then(|meta| meta.modified())
-                .ok()
-        };
-        let (before, start) = (modified_at(), Instant::now());
-        while modified_at() == before && start.elapsed() < Self::CHANGE_TIMEOUT {
-            sleep(Duration::from_millis(1));
-        }
-        self.0.signal(Signal::STOP);
+        self.0.suspend_during_reload(runner.fleet());
     }
 
     fn recover(&mut self, runner: &FaultRunner) {

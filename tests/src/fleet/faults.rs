@@ -8,6 +8,18 @@ use crate::agent::AgentSettings;
 use crate::namespace::Namespace;
 use crate::node::Node;
 
+/// A gateway that no machine has, and the MAC address that nodes are given for it.
+const DEAD_GATEWAY: (&str, &str) = ("10.77.0.254", "02:00:00:00:00:fe");
+
+/// The way in which a node loses a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RouteLoss {
+    /// The route is gone, so connections fail immediately.
+    Unreachable,
+    /// Packets are dropped silently, so connections time out.
+    Silent,
+}
+
 impl Fleet {
     /// Kills the agent of node `number` with SIGKILL. Its HAProxy keeps running.
     pub fn kill_agent(&self, number: usize) {
@@ -67,6 +79,28 @@ impl Fleet {
 
     pub fn plug(&self, number: usize) {
         self.network.plug(self.node(number).address());
+    }
+
+    /// Makes a `network` from [`Fleet::route_to_outside`] unreachable for node `number`.
+    pub fn break_route(&self, number: usize, network: &str, loss: RouteLoss) {
+        let namespace = self.node(number).namespace();
+        let route = match loss {
+            RouteLoss::Unreachable => format!("unreachable {network}"),
+            RouteLoss::Silent => {
+                let (gateway, mac) = DEAD_GATEWAY;
+                namespace.ip(&format!(
+                    "neighbour replace {gateway} lladdr {mac} dev eth0"
+                ));
+                format!("{network} via {gateway}")
+            }
+        };
+        namespace.ip(&format!("route replace {route}"));
+    }
+
+    /// Undoes [`Fleet::break_route`].
+    pub fn restore_route(&self, number: usize, network: &str) {
+        let command = format!("route replace {network} via {OUTSIDE_ADDRESS}");
+        self.node(number).namespace().ip(&command);
     }
 
     /// Creates a second machine with the same ID as node `number` and a valid certificate. Does not start its agent.

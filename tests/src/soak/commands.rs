@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
+use super::entry::DNS_TTL;
 use super::exceptions::{Exception, LIMIT_AFTER_OBSTACLE};
 use super::lock;
 use super::node_faults::Target;
@@ -275,6 +276,14 @@ fn drain(world: &World, length: Duration, reboots: bool) {
             .log
             .open(SpanKind::Excuse(Exception::AddressMoves, Scope::Node(node)))
     });
+    if world.plan.only_disk_hinders_drain()
+        && run(world, &format!("node drain {id}")).code == Some(0)
+    {
+        let (_, limit, _) = Exception::AddressMoves.row();
+        wait_until("clients leave the drained node", limit + DNS_TTL, || {
+            !world.entry.nodes().contains(&node)
+        });
+    }
     let is_safe_to_stop = run(world, &format!("node drain {id} --wait 50s")).code == Some(0);
     if reboots && is_safe_to_stop {
         // No exception covers this, because hafleet has reported that no client uses the node.

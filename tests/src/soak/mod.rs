@@ -1,6 +1,6 @@
 //! The soak test, which judges a fleet by what its clients receive while random events overlap.
 //!
-//! An *episode* starts a new fleet, injects two or three *events*, and waits for the fleet to recover. A seed determines
+//! An *episode* starts a new fleet, injects two to five *events*, and waits for the fleet to recover. A seed determines
 //! its [`Plan`], but not the timing of the fleet's reactions. The checker uses only the true state: the events, the
 //! nodes that held the VIP, and the responses. `hafleet status` is an object of the checks, never their source.
 //!
@@ -149,12 +149,8 @@ fn check_recovery(world: &World) -> Vec<String> {
     let mut problems = Vec::new();
     for number in fleet.node_numbers() {
         if !fleet.node(number).is_agent_running() {
-            // An agent that is started on a full disk exits, and relies on its supervisor.
-            if !world
-                .plan
-                .node_faults()
-                .any(|fault| fault == NodeFault::FullDisk)
-            {
+            // An agent that is started on an unwritable disk exits, and relies on its supervisor.
+            if !world.plan.node_faults().any(NodeFault::blocks_writes) {
                 problems.push(format!("the agent of node {number} has exited"));
             }
             fleet.node(number).start_agent();

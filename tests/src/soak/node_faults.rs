@@ -15,6 +15,7 @@ use super::specs::LOCAL_CERTIFICATE;
 use super::world::World;
 use crate::deadline::sleep;
 use crate::fault::{self, Corruption, Direction, Fault};
+use crate::fleet::RouteLoss;
 
 const DAY_SECS: i64 = 86_400;
 
@@ -90,12 +91,17 @@ pub enum NodeFault {
     CorruptStore(Corruption),
     DuplicateNode,
     FullDisk,
+    /// A read-only disk under an agent that keeps running.
+    UnwritableDisk,
+    /// A read-only disk on which the agent restarts.
     ReadOnlyDisk,
     BrokenDisk {
         restarts: bool,
     },
     MissingFile,
-    LostRoute,
+    LostRoute(RouteLoss),
+    /// All nodes but the holder of the VIP lose their route, whatever the target is.
+    StandbysLoseRoute,
     KilledHaproxy,
     SuspendedHaproxy,
     HangDuringReload,
@@ -190,7 +196,7 @@ impl NodeFault {
             (2, Self::ReadOnlyDisk),
             (2, Self::BrokenDisk { restarts: flag }),
             (3, Self::MissingFile),
-            (3, Self::LostRoute),
+            (3, Self::LostRoute(RouteLoss::Unreachable)),
             (4, Self::KilledHaproxy),
             (1, Self::SuspendedHaproxy),
             (3, Self::HangDuringReload),
@@ -221,8 +227,8 @@ impl NodeFault {
             | Self::FdExhaustion
             | Self::ClockSkew { .. } => Part::Agent,
             Self::KilledHaproxy | Self::SuspendedHaproxy | Self::HangDuringReload => Part::Haproxy,
-            Self::FullDisk => Part::Disk,
-            Self::MissingFile | Self::LostRoute => Part::Environment,
+            Self::FullDisk | Self::UnwritableDisk => Part::Disk,
+            Self::MissingFile | Self::LostRoute(_) | Self::StandbysLoseRoute => Part::Environment,
             Self::PowerLoss | Self::LateReturn | Self::SitePowerLoss { .. } => Part::Power,
             Self::Partition {
                 forces_writes: true,
@@ -237,6 +243,11 @@ impl NodeFault {
     /// Returns whether the harness can inject both faults at the same time.
     pub(super) fn can_overlap(self, other: Self) -> bool {
         let is_site = |fault| matches!(fault, Self::SitePowerLoss { .. });
+        let disrupts_both = self.exception().is_some() && other.exception().is_some();
+        if disrupts_both && [self, other].contains(&Self::StandbysLoseRoute) {
+            // No node might be left to serve.
+            return false;
+        }
         match (self.part(), other.part()) {
             (Part::Fleet, _) | (_, Part::Fleet) => false,
             (Part::Power, Part::Power) => is_site(self) != is_site(other),
@@ -255,8 +266,20 @@ impl NodeFault {
         )
     }
 
+    pub(super) fn cuts_power(self) -> bool {
+        self.part() == Part::Power
+    }
+
+    /// Returns whether the fault only prevents writes to the disk.
+    pub(super) fn blocks_writes(self) -> bool {
+        self.part() == Part::Disk
+    }
+
     pub(super) fn remounts_disk(self) -> bool {
-        matches!(self, Self::ReadOnlyDisk | Self::BrokenDisk { .. })
+        matches!(
+            self,
+            Self::UnwritableDisk | Self::ReadOnlyDisk | Self::BrokenDisk { .. }
+        )
     }
 
     /// Returns whether the fault shows only when the spec changes.
@@ -271,12 +294,11 @@ impl NodeFault {
     /// Returns the exception that covers the nodes in [`Fault::disrupted_nodes`].
     pub(super) fn exception(self) -> Option<Exception> {
         match self {
-            Self::LostRoute | Self::SuspendedHaproxy | Self::HangDuringReload => {
-                Some(Exception::NodeStalls)
-            }
-            _ if self == Self::KilledHaproxy || self.part() == Part::Power => {
-                Some(Exception::NodeStops)
-            }
+            Self::LostRoute(_)
+            | Self::StandbysLoseRoute
+            | Self::SuspendedHaproxy
+            | Self::HangDuringReload => Some(Exception::NodeStalls),
+            _ if self == Self::KilledHaproxy || self.cuts_power() => Some(Exception::NodeStops),
             _ => None,
         }
     }
@@ -404,9 +426,18 @@ impl NodeFault {
                 Box::new(fault::BrokenDisk::new(node).with_restart())
             }
             Self::FullDisk => Box::new(fault::FullDisk::new(node)),
+            Self::UnwritableDisk => Box::new(fault::UnwritableDisk::new(node)),
             Self::ReadOnlyDisk => Box::new(fault::ReadOnlyDisk::new(node)),
             Self::MissingFile => Box::new(fault::MissingFile::new(node, LOCAL_CERTIFICATE)),
-            Self::LostRoute => Box::new(fault::LostRoute::new(node, SERVER_NETWORK)),
+            Self::LostRoute(loss) => Box::new(fault::LostRoute::new(&[node], SERVER_NETWORK, loss)),
+            Self::StandbysLoseRoute => {
+                let standbys = world.fleet().all_except(&[Target::Serving.resolve(world)]);
+                Box::new(fault::LostRoute::new(
+                    &standbys,
+                    SERVER_NETWORK,
+                    RouteLoss::Unreachable,
+                ))
+            }
             Self::KilledHaproxy => Box::new(fault::KilledHaproxy::new(node)),
             Self::SuspendedHaproxy => Box::new(fault::SuspendedHaproxy::new(node)),
             Self::HangDuringReload => Box::new(fault::HangDuringReload::new(node)),

@@ -12,6 +12,7 @@ use super::commands::Command;
 use super::dependency_faults::DependencyFault;
 use super::node_faults::{NodeFault, Target};
 use super::sources::Source;
+use crate::fleet::RouteLoss;
 
 /// An optional part of a fleet or of its routine operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +57,22 @@ const FEATURES: [(Feature, f64); 11] = [
     (Feature::Pipeline, 0.4),
 ];
 
+const DRAIN: Action = Action::Command(Command::Drain);
+const CRASH: Action = Action::Node(NodeFault::KilledHaproxy);
+
+/// Faults that hinder a failover, each with an action that needs one and a relative weight. Independent draws would
+/// rarely combine them, so some episodes get one of these pairs in addition. Pairs that are seldom feasible have a
+/// higher weight.
+const FAILOVER_PAIRS: [(u32, (NodeFault, Action)); 7] = [
+    (1, (NodeFault::LostRoute(RouteLoss::Unreachable), DRAIN)),
+    (2, (NodeFault::LostRoute(RouteLoss::Silent), DRAIN)),
+    (8, (NodeFault::StandbysLoseRoute, DRAIN)),
+    (1, (NodeFault::FullDisk, DRAIN)),
+    (2, (NodeFault::FullDisk, CRASH)),
+    (6, (NodeFault::UnwritableDisk, DRAIN)),
+    (9, (NodeFault::UnwritableDisk, CRASH)),
+];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     Command(Command),
@@ -98,8 +115,50 @@ impl Plan {
                 let independent = [Feature::RollingUpdates, Feature::KeepHealthy].into_iter();
                 plan.features
                     .extend(independent.filter(|_| rng.random_bool(0.4)));
+                // New choices go last, so that a seed keeps its other events.
+                if rng.random_bool(0.4) && !plan.node_faults().any(NodeFault::cuts_power) {
+                    plan.add_failover_pair(rng);
+                }
                 return plan;
             }
+        }
+    }
+
+    /// Adds one of the [`FAILOVER_PAIRS`], unless none can run together with the other events.
+    fn add_failover_pair(&mut self, rng: &mut StdRng) {
+        let delay = Duration::from_millis(rng.random_range(10_000..15_000));
+        let with_pair = |(fault, action): (NodeFault, Action)| {
+            // The fault outlasts the drain's `--wait`, so that the VIP has no reason to move later.
+            let length = if fault == NodeFault::StandbysLoseRoute {
+                55
+            } else {
+                40
+            };
+            let mut plan = self.clone();
+            for (action, start, length) in [
+                (Action::Node(fault), Duration::ZERO, length),
+                (action, delay, 25),
+            ] {
+                if self.events.iter().all(|event| event.action != action) {
+                    let length = Duration::from_secs(length);
+                    plan.events.push(Event {
+                        action,
+                        start,
+                        length,
+                    });
+                    plan.features.extend(action.needed_feature());
+                }
+            }
+            plan.events.sort_by_key(|event| event.start);
+            plan
+        };
+        let plans = FAILOVER_PAIRS.map(|(weight, pair)| (weight, with_pair(pair)));
+        let feasible: Vec<_> = plans
+            .iter()
+            .filter(|(_, plan)| plan.is_feasible())
+            .collect();
+        if let Ok((_, plan)) = feasible.choose_weighted(rng, |(weight, _)| *weight) {
+            self.clone_from(plan);
         }
     }
 
@@ -157,12 +216,18 @@ impl Plan {
     /// Returns whether the harness can run and judge all events together.
     fn is_feasible(&self) -> bool {
         let faults: Vec<_> = self.node_faults().collect();
-        let overlap = match faults[..] {
-            [first, second] => !first.can_overlap(second),
-            _ => false,
-        };
+        let overlap = faults.iter().enumerate().any(|(index, fault)| {
+            faults[..index]
+                .iter()
+                .any(|earlier| !earlier.can_overlap(*fault))
+        });
         let reboots = self.commands().any(|command| command == Command::Reboot);
         let reboot_overlaps = reboots && faults.iter().any(|fault| fault.controls_processes());
+        // Two drains and a fault could leave no node in service.
+        let drains_twice = reboots && self.commands().any(|command| command == Command::Drain);
+        // DNS keeps at least half of the nodes, even if they cannot serve.
+        let keeps_standbys =
+            faults.contains(&NodeFault::StandbysLoseRoute) && !self.has(Feature::Vip);
         // Agents with their own resolver do not see new mounts.
         let remounts = faults.iter().any(|fault| fault.remounts_disk());
         let misses_mount = remounts && self.needs_system_resolver();
@@ -176,7 +241,13 @@ impl Plan {
         let switch_fails = switches
             && actions
                 .any(|action| matches!(action, Action::Dependency(DependencyFault::Source { .. })));
-        !(overlap || reboot_overlaps || misses_mount || cannot_skew || switch_fails)
+        !(overlap
+            || reboot_overlaps
+            || drains_twice
+            || keeps_standbys
+            || misses_mount
+            || cannot_skew
+            || switch_fails)
     }
 
     /// Returns `false` if `action` breaks something that this episode never uses.
@@ -212,6 +283,16 @@ impl Plan {
             Action::Node(fault) => Some(fault),
             _ => None,
         })
+    }
+
+    /// Returns whether a disk is unwritable, and no other event can delay or undo a drain.
+    pub(super) fn only_disk_hinders_drain(&self) -> bool {
+        let is_allowed = |event: &Event| match event.action {
+            Action::Node(fault) => fault.blocks_writes(),
+            Action::Command(command) => command != Command::Restore,
+            Action::Dependency(fault) => fault != DependencyFault::DnsProviderDown,
+        };
+        self.node_faults().next().is_some() && self.events.iter().all(is_allowed)
     }
 
     pub(super) fn skews_clock(&self) -> bool {
@@ -273,11 +354,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seed_determines_two_or_three_overlapping_events() {
+    fn seed_determines_two_to_five_overlapping_events() {
         for seed in 0..500 {
             let plan = Plan::from_seed(seed, 3);
             assert_eq!(plan, Plan::from_seed(seed, 3));
-            assert!((2..=3).contains(&plan.events.len()), "{plan}");
+            assert!((2..=5).contains(&plan.events.len()), "{plan}");
             let last_start = plan.events.iter().map(|event| event.start).max();
             let first_end = plan
                 .events
@@ -285,6 +366,19 @@ mod tests {
                 .map(|event| event.start + event.length)
                 .min();
             assert!(last_start < first_end, "{plan}");
+        }
+    }
+
+    #[test]
+    fn each_failover_pair_occurs_regularly() {
+        let plans: Vec<_> = (0..1_000).map(|seed| Plan::from_seed(seed, 3)).collect();
+        for (_, (fault, action)) in FAILOVER_PAIRS {
+            let has_pair = |plan: &&Plan| {
+                plan.node_faults().any(|other| other == fault)
+                    && plan.events.iter().any(|event| event.action == action)
+            };
+            let count = plans.iter().filter(has_pair).count();
+            assert!(count >= 10, "{fault:?} with {action:?}: {count}");
         }
     }
 }
