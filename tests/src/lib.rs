@@ -47,6 +47,7 @@
 //! # Feature fixtures
 //!
 //! - [`vip`], [`elastic_ip`], [`dns_fleet`]: fleets with VIPs, Elastic IPs or DNS records.
+//! - [`serving`]: a fleet with VIPs and a DNS record, whose nodes can lose their route to the servers.
 //! - [`elb`]: a fleet that is managed through the ELB-compatible API.
 //! - [`teams`]: teams, their members and their parts.
 //! - [`demo`]: `hafleet demo`.
@@ -107,6 +108,7 @@ pub mod released;
 pub mod request;
 pub mod scratch;
 pub mod server_list;
+pub mod serving;
 pub mod site;
 pub mod soak;
 pub mod spec;

@@ -1,7 +1,8 @@
 //! Runs `hafleet vrrp` (the keepalived supervisor) on test nodes, and finds the nodes that hold a virtual IP (VIP).
 
-use std::fs::OpenOptions;
+use std::fs::{self, File, OpenOptions};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use crate::fleet::Fleet;
@@ -39,6 +40,45 @@ impl Fleet {
         numbers
             .filter(|number| has_address(self.node(*number).namespace(), address))
             .collect()
+    }
+}
+
+/// A record of the kernel's address events on each node. Unlike polling, it cannot miss a brief holder.
+#[derive(Debug)]
+pub struct AddressLog {
+    /// The output of each node's `ip monitor`.
+    files: Vec<PathBuf>,
+}
+
+impl AddressLog {
+    /// Starts recording until the fleet is dropped. Call this well before keepalived starts.
+    pub fn start(fleet: &Fleet) -> Self {
+        let monitor = |number| {
+            let path = fleet.scratch().new_path("addresses");
+            let mut command = Command::new("ip");
+            command
+                .args(["-oneline", "monitor", "address"])
+                .stdin(Stdio::null())
+                .stdout(File::create(&path).expect("file should be writable"));
+            drop(fleet.node(number).namespace().spawn(&mut command));
+            path
+        };
+        let files = fleet.node_numbers().into_iter().map(monitor).collect();
+        Self { files }
+    }
+
+    /// Returns how often any node has acquired `address`.
+    pub fn acquisitions(&self, address: Ipv4Addr) -> usize {
+        let pattern = format!(" inet {address}/");
+        let count = |path: &PathBuf| {
+            let text = fs::read_to_string(path).expect("file should be readable");
+            let events = text.lines().filter(|line| line.contains(&pattern));
+            let mut is_held: Vec<_> = events.map(|line| !line.starts_with("Deleted")).collect();
+            // Refreshing an address also causes an event.
+            is_held.dedup();
+            is_held.into_iter().filter(|is_held| *is_held).count()
+        };
+        self.files.iter().map(count).sum()
     }
 }
 

@@ -61,7 +61,7 @@ struct Arguments {
     /// Rounds for the `node` group; some parts run a fraction of them
     #[arg(long, env = "RELOADS", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     reloads: u32,
-    /// Duration in seconds of the false-alarm stress test in the `addresses` group
+    /// Duration in seconds of the false-alarm stress tests in the `addresses` group
     #[arg(long, env = "ALARMS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
     alarms: u32,
     /// In groups with several parts, run only those whose names contain this text, such as `50 nodes` or `certificates`
@@ -158,6 +158,11 @@ impl Group {
             Self::Reach => reach::measure(scale),
             Self::Addresses => {
                 let mut results = addresses::measure(scale, &arguments.part);
+                results.extend(addresses::serving::measure(
+                    scale,
+                    arguments.alarms,
+                    &arguments.part,
+                ));
                 // `--part` selects benchmarks by a substring of their name. These benchmarks are named "leader".
                 let is_leader_part_selected = "leader".contains(&*arguments.part);
                 if is_leader_part_selected {

@@ -72,16 +72,49 @@ impl Clients {
     }
 }
 
+/// Opens a connection to `target` every 20 ms, until all of them have been served promptly for three seconds. Returns
+/// the start of that period, or `None` if there is no such period within `timeout`.
+pub(super) fn wait_for_recovery(
+    namespace: &Namespace,
+    target: SocketAddr,
+    timeout: Duration,
+) -> Option<Instant> {
+    const INTERVAL: Duration = Duration::from_millis(20);
+    const PROMPT: Duration = Duration::from_secs(1);
+    const CALM: Duration = Duration::from_secs(3);
+    let probe = async {
+        let started = Instant::now();
+        let (mut in_flight, mut served_since) = (JoinSet::new(), started);
+        let mut ticks = tokio::time::interval(INTERVAL);
+        while served_since.elapsed() < CALM + PROMPT {
+            if served_since > started + timeout {
+                return None;
+            }
+            ticks.tick().await;
+            in_flight.spawn(send_request(target, PROMPT));
+            while let Some(Ok(request)) = in_flight.try_join_next() {
+                if request.is_lost {
+                    served_since = served_since.max(request.started + INTERVAL);
+                }
+            }
+        }
+        Some(served_since)
+    };
+    namespace.run(|| runtime().block_on(probe))
+}
+
+async fn send_request(target: SocketAddr, timeout: Duration) -> RequestOutcome {
+    let started = Instant::now();
+    let is_lost = http_get(target, "/", timeout).await.is_err();
+    RequestOutcome { started, is_lost }
+}
+
 async fn send_requests(target: SocketAddr, rate: u32, stopped: &AtomicBool) -> Vec<RequestOutcome> {
     let (mut in_flight, mut finished) = (JoinSet::new(), Vec::new());
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
     while !stopped.load(Ordering::Relaxed) {
         ticks.tick().await;
-        in_flight.spawn(async move {
-            let started = Instant::now();
-            let is_lost = http_get(target, "/", REQUEST_TIMEOUT).await.is_err();
-            RequestOutcome { started, is_lost }
-        });
+        in_flight.spawn(send_request(target, REQUEST_TIMEOUT));
         while let Some(Ok(request)) = in_flight.try_join_next() {
             finished.push(request);
         }

@@ -1,11 +1,13 @@
 //! Measures VIP failover with real keepalived processes: failover time, lost requests, duplicate holders and spurious
 //! moves.
 //!
-//! The *holder* is the node that currently has the VIP. The [`elastic`] module measures the failover of Elastic IPs.
+//! The *holder* is the node that currently has the VIP. The [`elastic`] module measures the failover of Elastic IPs,
+//! and [`serving`] measures failover from nodes that run but cannot serve.
 
 mod clients;
 mod elastic;
 mod holder_monitor;
+pub(crate) mod serving;
 
 use std::net::IpAddr;
 use std::process::Child;
