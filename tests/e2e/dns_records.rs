@@ -32,7 +32,11 @@ fn held_back_reasons(list: &v1::ListDnsResponse) -> String {
 #[test]
 #[ignore = "needs root"]
 fn records_track_the_nodes_in_service() {
-    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
+    let dns_fleet = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
+        crate::keep_hung_haproxy(settings);
+    });
+    dns_fleet.publish(NO_EXTRA_RECORD_FIELDS);
+    dns_fleet.wait_published(&[1, 2, 3]);
     let fleet = &dns_fleet.fleet;
     let follower = fleet.wait_follower();
     let others = dns_fleet.others(follower);

@@ -128,3 +128,10 @@ const CHECK_UNKNOWN: i32 = 3;
 const ANSWER_NO: &str = "n\n";
 /// The argument of `DnsFleet::start` and `DnsFleet::publish` for a DNS record with default settings.
 const NO_EXTRA_RECORD_FIELDS: &str = "";
+
+/// Stops an agent from replacing a hung HAProxy, for tests that need the hang to last.
+fn keep_hung_haproxy(settings: &mut hafleet_tests::agent::AgentSettings) {
+    settings
+        .haproxy_lines
+        .push("hang_timeout = \"0s\"".to_owned());
+}

@@ -158,7 +158,10 @@ fn unsplit_connection_limit_applies_per_process_even_without_agents() {
 #[test]
 #[ignore = "needs root"]
 fn connection_limit_is_redistributed_while_a_nodes_haproxy_is_down() {
-    let fleet = Fleet::builder().nodes(2).start();
+    let fleet = Fleet::builder()
+        .nodes(2)
+        .settings(crate::keep_hung_haproxy)
+        .start();
     let mut server = StalledServer::start(&fleet);
     fleet.apply_and_wait(1, &server.spec("first", "{fleet: 6}"));
     wait_per_node_limit(&fleet, &[1, 2], 3);

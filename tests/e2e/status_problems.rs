@@ -273,7 +273,10 @@ fn reports_haproxy_without_pcre_until_it_is_replaced() {
 #[test]
 #[ignore = "needs root"]
 fn full_runtime_socket_backlog_causes_no_reload() {
-    let fleet = Fleet::builder().nodes(1).start();
+    let fleet = Fleet::builder()
+        .nodes(1)
+        .settings(crate::keep_hung_haproxy)
+        .start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
     let node = fleet.node(1);
     let haproxy = node.wait_single_haproxy();
@@ -297,8 +300,27 @@ fn full_runtime_socket_backlog_causes_no_reload() {
 
 #[test]
 #[ignore = "needs root"]
+fn hung_haproxy_is_replaced_even_during_an_apply() {
+    let fleet = Fleet::builder().nodes(1).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let node = fleet.node(1);
+    let hung = node.wait_single_haproxy();
+    hung.signal(Signal::STOP);
+    fleet.apply(1, &fleet.spec("second"));
+    wait_problem(&fleet, "haproxy-down", |_| true);
+
+    wait_healthy(&fleet);
+    assert_ne!(node.wait_single_haproxy(), hung);
+    assert_eq!(fleet.count_served(20), 20);
+    let log = node.log_tail(usize::MAX);
+    assert!(log.contains("killed a hung HAProxy process"), "{log}");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     let fleet = Fleet::builder().nodes(1).settings(|settings| {
+        crate::keep_hung_haproxy(settings);
         let binary = copy_of_haproxy(&settings.home);
         settings.haproxy_lines.push(format!("binary = {binary:?}"));
     });

@@ -10,6 +10,7 @@
 //! A *substitute* is a spec that runs instead of the fleet's spec. It is either a rollout's candidate or a *local
 //! configuration*, which an operator has set for this node only.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use futures_util::future::OptionFuture;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_cluster::Cluster;
 use hafleet_haproxy::{
-    ApplyError, ApplyOutcome, Inspector, Plan, ProcessId, Proxy, RestoreOutcome,
+    ApplyError, ApplyOutcome, Hang, Inspector, Plan, ProcessId, Proxy, RestoreOutcome,
 };
 use hafleet_kit::{Backoff, Stopwatch, block_in_place};
 use hafleet_model::report::{ApplyMethod, ApplyState, DataPlane, DataPlaneHealth, EndpointsState};
@@ -120,6 +121,8 @@ pub struct DataPlaneLoop {
     was_serving: bool,
     /// Whether the loop woke up because `observed_process` has exited, hung or recovered.
     has_health_changed: bool,
+    /// Changes when HAProxy hangs, and when the hang ends.
+    hang: watch::Receiver<Option<Hang>>,
 }
 
 impl DataPlaneLoop {
@@ -158,6 +161,7 @@ impl DataPlaneLoop {
             local_config,
             candidate: None,
             running_candidate: None,
+            hang: proxy.watch_hang(),
             proxy,
             cluster,
             spec,
@@ -188,6 +192,76 @@ impl DataPlaneLoop {
             was_serving: false,
             has_health_changed: false,
         }
+    }
+
+    async fn run_round(&mut self, activation: Activation) -> Outcome {
+        // Report HAProxy's health first, because a restart or an apply may be slow or fail.
+        let has_health_changed = std::mem::take(&mut self.has_health_changed);
+        if has_health_changed {
+            // HAProxy itself may have caused the rejection.
+            self.fallback.retry_now();
+        } else if activation == Activation::Change {
+            self.fallback.reset_backoff();
+        }
+        if activation == Activation::Timer || has_health_changed {
+            let is_up = self.check_health().await.health == DataPlaneHealth::Up;
+            let is_apply_due = !is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL)
+                || self.fallback.is_retry_due()
+                || self.proxy.newly_resolved_host().is_some();
+            if is_up && !is_apply_due {
+                // If an input has just changed too, its watch channel is still marked as changed and starts the next
+                // round.
+                return Outcome::Done;
+            }
+        }
+
+        // This round covers all changes so far. `desired_document` marks the spec and local configuration as seen.
+        self.secrets.mark_unchanged();
+        self.endpoints.mark_unchanged();
+        self.overrides.mark_unchanged();
+        self.keys.mark_unchanged();
+        self.host_addresses.mark_unchanged();
+        if activation == Activation::Retry {
+            self.composer.clear_rejections();
+        }
+        let (document, substitute) = self.desired_document();
+        let Some(document) = document else {
+            // Clear any reported substitute, and keep HAProxy running with its last configuration.
+            self.publish_substitute(None, &Outcome::Done);
+            self.check_health().await;
+            self.restart_if_stopped().await;
+            return Outcome::Idle("the fleet has no spec yet");
+        };
+
+        let is_input_change = activation == Activation::Change && !has_health_changed;
+        let skip_drift_check =
+            is_input_change && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL);
+        let mut outcome = self.apply_desired(&document, skip_drift_check).await;
+        self.publish_substitute(substitute.as_ref(), &outcome);
+        if let Some(SpecSubstitute::Local(_)) = substitute {
+            self.record_local_config_outcome(&document, &outcome);
+        }
+        if let Some(running) = self.fallback.spec() {
+            outcome = self.apply_fallback(&running, skip_drift_check).await;
+        }
+        if matches!(outcome, Outcome::Failed(_)) {
+            // Keep the previous configuration serving, as completely as possible.
+            self.restart_if_stopped().await;
+            self.restore_omitted_resources().await;
+            self.refresh_certificates().await;
+        }
+
+        // Reuse a recent health check, so that a burst of changes causes no more checks than the timer would.
+        let is_routine_change = skip_drift_check && self.observed_process == self.proxy.process();
+        let can_skip_health_check = is_routine_change
+            && outcome == Outcome::Done
+            && is_recent(self.last_health_check, SCHEDULE.interval);
+        if can_skip_health_check {
+            self.publish_observation();
+        } else {
+            self.check_health().await;
+        }
+        outcome
     }
 
     /// Applies and reports the desired spec, `document`, unless it was rejected and no retry is due.
@@ -691,79 +765,35 @@ impl Reconcile for DataPlaneLoop {
             Ok(()) = self.reload_requests.changed() => false,
             () = wait_until(self.composer.next_expiry()) => false,
             Some(()) = exited => true,
+            Ok(()) = self.hang.changed() => true,
             () = serving_changed(self.proxy.inspector(), self.was_serving) => true,
         };
     }
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
-        // Report HAProxy's health first, because a restart or an apply may be slow or fail.
-        let has_health_changed = std::mem::take(&mut self.has_health_changed);
-        if has_health_changed {
-            // HAProxy itself may have caused the rejection.
-            self.fallback.retry_now();
-        } else if activation == Activation::Change {
-            self.fallback.reset_backoff();
+        let reporter = report_hangs(self.hang.clone(), self.cluster.clone());
+        tokio::select! {
+            outcome = self.run_round(activation) => outcome,
+            never = reporter => match never {},
         }
-        if activation == Activation::Timer || has_health_changed {
-            let is_up = self.check_health().await.health == DataPlaneHealth::Up;
-            let is_apply_due = !is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL)
-                || self.fallback.is_retry_due()
-                || self.proxy.newly_resolved_host().is_some();
-            if is_up && !is_apply_due {
-                // If an input has just changed too, its watch channel is still marked as changed and starts the next
-                // round.
-                return Outcome::Done;
-            }
-        }
-
-        // This round covers all changes so far. `desired_document` marks the spec and local configuration as seen.
-        self.secrets.mark_unchanged();
-        self.endpoints.mark_unchanged();
-        self.overrides.mark_unchanged();
-        self.keys.mark_unchanged();
-        self.host_addresses.mark_unchanged();
-        if activation == Activation::Retry {
-            self.composer.clear_rejections();
-        }
-        let (document, substitute) = self.desired_document();
-        let Some(document) = document else {
-            // Clear any reported substitute, and keep HAProxy running with its last configuration.
-            self.publish_substitute(None, &Outcome::Done);
-            self.check_health().await;
-            self.restart_if_stopped().await;
-            return Outcome::Idle("the fleet has no spec yet");
-        };
-
-        let is_input_change = activation == Activation::Change && !has_health_changed;
-        let skip_drift_check =
-            is_input_change && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL);
-        let mut outcome = self.apply_desired(&document, skip_drift_check).await;
-        self.publish_substitute(substitute.as_ref(), &outcome);
-        if let Some(SpecSubstitute::Local(_)) = substitute {
-            self.record_local_config_outcome(&document, &outcome);
-        }
-        if let Some(running) = self.fallback.spec() {
-            outcome = self.apply_fallback(&running, skip_drift_check).await;
-        }
-        if matches!(outcome, Outcome::Failed(_)) {
-            // Keep the previous configuration serving, as completely as possible.
-            self.restart_if_stopped().await;
-            self.restore_omitted_resources().await;
-            self.refresh_certificates().await;
-        }
-
-        // Reuse a recent health check, so that a burst of changes causes no more checks than the timer would.
-        let is_routine_change = skip_drift_check && self.observed_process == self.proxy.process();
-        let can_skip_health_check = is_routine_change
-            && outcome == Outcome::Done
-            && is_recent(self.last_health_check, SCHEDULE.interval);
-        if can_skip_health_check {
-            self.publish_observation();
-        } else {
-            self.check_health().await;
-        }
-        outcome
     }
+}
+
+/// Reports HAProxy as down whenever it hangs. A round is slow to do so, because each of its queries has to time out.
+/// The end of a hang starts another round, which reports HAProxy's health again.
+async fn report_hangs(mut hangs: watch::Receiver<Option<Hang>>, cluster: Cluster) -> Infallible {
+    hangs.mark_changed();
+    while hangs.changed().await.is_ok() {
+        let Some(Hang { pid, reason }) = *hangs.borrow_and_update() else {
+            continue;
+        };
+        cluster.update_report(|report| {
+            report.data_plane.health = DataPlaneHealth::Down;
+            report.data_plane.pid = Some(pid);
+            report.data_plane.stall_reason = Some(reason);
+        });
+    }
+    std::future::pending().await
 }
 
 /// Waits until HAProxy stops or resumes serving.

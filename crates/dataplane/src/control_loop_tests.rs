@@ -70,6 +70,33 @@ async fn health_changes_start_a_round_without_the_timer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hang_is_reported_while_a_round_is_stuck() {
+    let (mut control_loop, _directory) = control_loop().await;
+    control_loop.reconcile(Activation::Start).await;
+    let pid = control_loop.proxy.process().unwrap().pid;
+    let mut stop = std::process::Command::new("sh");
+    stop.arg("-c").arg(format!("kill -STOP {pid}"));
+    assert!(stop.status().unwrap().success());
+
+    let mut view = control_loop.cluster.view();
+    let reported_down = view.wait_for(|view| {
+        view.local_member().unwrap().report.data_plane.health == DataPlaneHealth::Down
+    });
+    // The round's first query times out after 5 s.
+    let round = tokio::time::timeout(
+        Duration::from_millis(4_900),
+        control_loop.reconcile(Activation::Retry),
+    );
+    let was_reported = tokio::select! {
+        _ = round => false,
+        result = reported_down => result.is_ok(),
+    };
+
+    control_loop.proxy.stop(Duration::ZERO).await;
+    assert!(was_reported);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_coinciding_with_timer_is_not_lost() {
     let (mut control_loop, _directory) = control_loop().await;
 

@@ -57,7 +57,7 @@ pub use plan::{Plan, Step};
 pub use process::{ProcessId, ProcessMode, ServiceError, StartError};
 pub use proxy::capture;
 pub use proxy::{
-    ApplyError, ApplyOutcome, BlockCounts, BlockError, Blocker, HandoverChoice, Inspector,
+    ApplyError, ApplyOutcome, BlockCounts, BlockError, Blocker, HandoverChoice, Hang, Inspector,
     LogEvent, ManualStates, NodeTraffic, OldProcess, OpenError, PlanError, Proxy, RawStats,
     RestoreOutcome, Settings, VerifyError,
 };

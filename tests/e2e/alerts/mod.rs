@@ -97,6 +97,7 @@ fn monitored_fleet() -> FleetBuilder {
 fn monitored_fleet_with(extra_config: impl Fn(&AgentSettings) -> String + 'static) -> FleetBuilder {
     Fleet::builder().settings(move |settings| {
         enable_monitoring(settings);
+        crate::keep_hung_haproxy(settings);
         let extra_config = extra_config(settings);
         settings.extra_sections.push(extra_config);
     })

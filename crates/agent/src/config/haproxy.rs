@@ -49,6 +49,9 @@ pub struct HaproxyConfig {
     /// How long to wait for pending TCP handshakes before stopping the old process. Only some handover methods wait.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
+    /// How long HAProxy may hang before the agent kills and replaces it. Zero disables that.
+    #[serde(default = "default_hang_timeout")]
+    pub hang_timeout: TimeSpan,
 }
 
 fn default_certificate_dir() -> PathBuf {
@@ -58,6 +61,11 @@ fn default_certificate_dir() -> PathBuf {
 /// An interval of 2 s merges a burst of changes into one or two reloads, so that old processes do not accumulate.
 fn default_reload_min_interval() -> TimeSpan {
     TimeSpan::from_secs(2)
+}
+
+/// Killing HAProxy drops its connections, which would survive a short stall. VIPs and DNS fail over sooner.
+fn default_hang_timeout() -> TimeSpan {
+    TimeSpan::from_secs(10)
 }
 
 /// A pending handshake completes within one round trip, and 200 ms exceeds the round-trip time of nearly all clients.

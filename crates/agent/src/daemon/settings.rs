@@ -54,6 +54,8 @@ pub(crate) fn haproxy_settings(config: &Config) -> Settings {
         handover: config.haproxy.handover,
         firewall: config.haproxy.firewall,
         settle: config.haproxy.settle.duration(),
+        hang_timeout: Some(config.haproxy.hang_timeout.duration())
+            .filter(|timeout| !timeout.is_zero()),
         secrets_dir: config.haproxy.secrets_dir.clone(),
         hidden: secret_files(config),
         ..Settings::new(

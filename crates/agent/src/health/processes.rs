@@ -18,18 +18,22 @@ const MAX_APPLY_LAG_MS: i64 = 60_000;
 /// A node with this many old HAProxy processes gets a warning. A few are normal after reloads if some clients are slow.
 const OLD_PROCESS_THRESHOLD: u32 = 5;
 
-/// Reports that HAProxy is not serving. If its process is suspended or hung, the remedy is for an operator to send a
-/// signal, because the agent cannot replace such a process.
+/// Reports that HAProxy is not serving. If its process is suspended or hung, the remedy is a signal, for cases in which
+/// the agent does not kill the process.
 fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     let id = &report.id;
     let (pid, stall_reason) = (report.data_plane.pid, report.data_plane.stall_reason);
     let (cause, remedy) = match (pid.zip(stall_reason), &report.apply) {
         (Some((pid, StallReason::Stopped)), _) => (
-            format!("Process {pid} is suspended (SIGSTOP); SIGCONT resumes it"),
+            format!(
+                "Process {pid} is suspended (SIGSTOP). Unless it resumes within `haproxy.hang_timeout`, the agent replaces it"
+            ),
             format!("`kill -CONT {pid}` on the node"),
         ),
         (Some((pid, StallReason::Unresponsive)), _) => (
-            format!("Process {pid} is unresponsive. The agent starts a new process once it exits"),
+            format!(
+                "Process {pid} is hung or overloaded. The agent replaces a hung process after `haproxy.hang_timeout`"
+            ),
             format!("`kill -KILL {pid}` on the node"),
         ),
         (Some((pid, StallReason::Other)), _) => (

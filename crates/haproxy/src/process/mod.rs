@@ -9,6 +9,7 @@ mod identity;
 mod proc_net;
 mod service;
 mod sock_diag;
+mod stall;
 mod start;
 
 pub(crate) use applied::{
@@ -19,11 +20,12 @@ pub use identity::ProcessId;
 pub(crate) use identity::{adopt_daemons, all_processes, reap_daemons};
 pub use proc_net::ListeningSocket;
 pub(crate) use proc_net::{
-    client_connection_counts, first_closed, foreign_listeners, holds_socket, listening,
-    listening_in_namespace, listening_or_expected, max_rtt, port_owner, still_open,
+    client_connection_counts, first_closed, foreign_listeners, has_listeners, holds_socket,
+    listening, listening_in_namespace, listening_or_expected, max_rtt, port_owner, still_open,
 };
 pub use service::{ProcessMode, ServiceError};
 pub(crate) use service::{call as call_service, find_by_config, reload_master};
 pub(crate) use sock_diag::peer_socket;
+pub(crate) use stall::Stall;
 pub use start::StartError;
 pub(crate) use start::{StartOptions, haproxy_environment, try_start};

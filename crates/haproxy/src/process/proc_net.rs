@@ -215,6 +215,11 @@ pub(crate) fn listening_in_namespace(pid: u32) -> Vec<SocketAddr> {
     listeners.map(|(_, address)| address).collect()
 }
 
+/// Returns whether `process` listens on a TCP port. Returns `false` if the process cannot be inspected.
+pub(crate) fn has_listeners(process: ProcessId) -> bool {
+    !listening_in_namespace(process.pid).is_empty()
+}
+
 /// Reads all listening sockets in the network namespace of `process`, keyed by inode. `process` is a PID or `self`.
 fn listening_in_proc(process: &str) -> BTreeMap<u64, SocketAddr> {
     ["tcp", "tcp6"]

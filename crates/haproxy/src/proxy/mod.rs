@@ -44,6 +44,7 @@ mod settings;
 mod traffic;
 mod unresolved_servers;
 mod verify;
+mod watchdog;
 
 use std::time::{Duration, Instant};
 
@@ -79,6 +80,7 @@ pub use restore::RestoreOutcome;
 pub use settings::Settings;
 pub use traffic::NodeTraffic;
 pub use verify::VerifyError;
+pub use watchdog::Hang;
 
 use adopt::ActiveProcess;
 use exits::ExitHistory;
@@ -88,6 +90,7 @@ use pending_removals::PendingRemovals;
 use pending_servers::PendingServers;
 use restore::RestartBackoff;
 use unresolved_servers::UnresolvedServers;
+use watchdog::Watchdog;
 
 /// How long to wait for a previous agent to release the directory lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -140,6 +143,7 @@ pub struct Proxy {
     needs_recovery: bool,
     restarts: RestartBackoff,
     exits: ExitHistory,
+    watchdog: Watchdog,
     /// The cached version of the binary on disk, which a package upgrade can change while HAProxy runs.
     installed_version: InstalledVersion,
     host_scan: Option<HostScan>,
@@ -152,7 +156,7 @@ pub struct Proxy {
 
 impl Proxy {
     /// Locates the HAProxy binary, locks the data directory, and removes leftover firewall rules. If a previous agent's
-    /// HAProxy is still running, adopts it.
+    /// HAProxy is still running, adopts it. Hung processes are killed until the `Proxy` is dropped.
     ///
     /// # Errors
     /// Fails if there is no usable HAProxy binary or the directory cannot be used.
@@ -194,6 +198,7 @@ impl Proxy {
             current_rx,
         );
         let mut proxy = Self {
+            watchdog: Watchdog::spawn(inspector.clone()),
             inspector,
             binary,
             current,
@@ -261,6 +266,11 @@ impl Proxy {
     pub fn process(&self) -> Option<ProcessId> {
         let current = self.current.borrow();
         current.as_ref().map(|current| current.process)
+    }
+
+    /// Returns a channel that reports whether the active process hangs. It is updated even during an apply.
+    pub fn watch_hang(&self) -> watch::Receiver<Option<Hang>> {
+        self.watchdog.watch_hang()
     }
 
     pub fn drift(&self) -> Vec<String> {

@@ -127,11 +127,13 @@ impl Proxy {
         let old = self.inspector.live_process();
         // The old process's blocklist counters disappear with it. Read them now, which adds them to the agent's totals.
         Blocker::new(self.inspector()).counts().await;
+        self.watchdog.set_reloading(true);
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await
         } else {
             self.replace_directly(&next, old).await
         };
+        self.watchdog.set_reloading(false);
         self.clean_up_firewall().await;
         self.remove_stale_files();
         replaced
@@ -280,6 +282,16 @@ impl Proxy {
         if let Err(error @ HandoverError::Signal { .. }) = close_result {
             let _ = prepared.close_window().await;
             return Err(error.into());
+        }
+        if matches!(close_result, Ok(false)) {
+            // The old process is stopping, so the node would have no HAProxy if the new process failed to bind.
+            let pid = old.process.pid;
+            tracing::error!(
+                pid,
+                "killing an old HAProxy process that has not closed the ports that the new one needs"
+            );
+            let _ = old.process.signal(Signal::KILL);
+            let _ = tokio::time::timeout(ABORT_TIMEOUT, old.process.wait_for_exit()).await;
         }
         self.retire(old.process, old.process_number);
         self.stopwatch.start("start the new process");

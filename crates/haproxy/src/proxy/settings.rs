@@ -40,6 +40,8 @@ pub struct Settings {
     pub start_timeout: Duration,
     /// How long a new process may take to respond and accept connections.
     pub verify_timeout: Duration,
+    /// How long the active process may hang before it is killed. With `None`, a hang is only reported.
+    pub hang_timeout: Option<Duration>,
     /// The node for which configurations are rendered.
     pub node: NodeContext,
     /// The sandbox for template expansion and validation.
@@ -69,6 +71,7 @@ impl Settings {
             settle: Duration::from_millis(50),
             start_timeout: Duration::from_secs(60),
             verify_timeout: Duration::from_secs(10),
+            hang_timeout: Some(Duration::from_secs(10)),
             node,
             sandbox,
             hidden: Vec::new(),

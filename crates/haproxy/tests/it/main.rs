@@ -25,6 +25,7 @@ mod file_drift;
 mod files;
 mod firewall;
 mod handover;
+mod hangs;
 mod haproxy_cfg;
 mod harness;
 mod hashing;

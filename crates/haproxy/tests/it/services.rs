@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use hafleet_haproxy::{ApplyError, ProcessMode, Proxy, ServiceError, Settings};
 use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
+use rustix::process::Signal;
 
+use crate::hangs::HANG_TIMEOUT;
 use crate::harness::{
-    Home, apply, apply_err, is_running, render_spec, revision, sandboxed_as_root,
+    Home, apply, apply_err, is_running, kill, render_spec, revision, sandboxed_as_root,
     wait_for_old_processes, wait_until,
 };
 use crate::web::{Traffic, served_by, spawn_app};
@@ -239,6 +241,38 @@ async fn assert_systemd_manages_master(start: &str) {
         "a",
         "the agent does not stop a service's HAProxy"
     );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hung_worker_and_master_are_replaced() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let (dir, config) = create_service_dir(&home);
+        if !install_fake_systemctl(&dir, &config, START_DAEMON) {
+            return;
+        }
+        let unit = "haproxy.service".to_owned();
+        let mut settings = settings(&home, &config, ProcessMode::Systemd { unit });
+        settings.hang_timeout = Some(HANG_TIMEOUT);
+        let mut proxy = Proxy::open(settings).await.unwrap();
+        let port = spawn_app("a").await.port();
+        apply(&mut proxy, &spec(port, 100, ""), 1).await;
+        for does_master_hang in [false, true] {
+            let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
+            let master: u32 = master.trim().parse().unwrap();
+            let worker = proxy.process().unwrap().pid;
+            if does_master_hang {
+                kill(master, Signal::STOP);
+            }
+            kill(worker, Signal::STOP);
+            wait_until("the service is restarted", async || {
+                !is_running(master) && proxy.restore_last().await.unwrap().is_some()
+            })
+            .await;
+            assert_eq!(served_by(web(), "x", "/").await, "a");
+        }
+    });
 }
 
 /// Writes a minimal init script that reloads with `-sf`.
