@@ -181,7 +181,8 @@ impl Cluster {
         self.shared.documents.revocation_check()
     }
 
-    /// Subscribes to the newest revision of a document.
+    /// Subscribes to the newest revision of a document. While this node's disk fails, a revision of the endpoints,
+    /// overrides or blocklist may be only in memory.
     pub fn document(&self, kind: DocumentKind) -> watch::Receiver<Option<Arc<Document>>> {
         self.shared.documents.watch(kind)
     }

@@ -82,6 +82,8 @@ impl Documents {
     /// If `ancestry` is too short to find a common ancestor, the result is normally `NeedsAncestry`. The caller sets
     /// `is_ancestry_final` if the peer cannot supply a longer ancestry. Local revisions then become conflicts unless
     /// `ancestry` proves that `document` descends from them.
+    ///
+    /// If the store fails, this node may still act on `document` (see `unstored`).
     pub fn adopt(
         &self,
         document: Document,
@@ -91,12 +93,26 @@ impl Documents {
         if !self.revocation_check.is_finished() {
             return Err(AdoptError::RevocationCheckPending);
         }
-        let (kind, revision_id) = (document.kind(), document.revision_id());
+        let revision_id = document.revision_id();
         if !document.missing_attachments().is_empty() {
             return Err(AdoptError::MissingAttachments(revision_id));
         }
         check_ancestry(revision_id, ancestry)?;
         check_parent(document.header(), ancestry)?;
+        let result = self.store_revision(document.clone(), ancestry, is_ancestry_final);
+        if matches!(result, Err(AdoptError::Store(_))) {
+            self.follow_unstored(document, ancestry);
+        }
+        result
+    }
+
+    fn store_revision(
+        &self,
+        document: Document,
+        ancestry: &[RevisionId],
+        is_ancestry_final: bool,
+    ) -> Result<AdoptOutcome, AdoptError> {
+        let (kind, revision_id) = (document.kind(), document.revision_id());
         let highest_term = self.highest_term()?;
         if is_far_above(revision_id.revision.term, highest_term) {
             return Err(AdoptError::ImplausibleTerm {

@@ -17,7 +17,10 @@ use crate::store::{Conflict, StoreChange, StoreError};
 pub(super) struct DocumentCache {
     pub(super) kind: DocumentKind,
     pub(super) history: Mutex<History>,
+    /// The newest stored revision. Change it only with [`Self::set_newest`].
     pub(super) newest: watch::Sender<Option<Arc<Document>>>,
+    /// The revision that this node acts on: `newest`, or a newer revision that the store has failed to persist.
+    pub(super) effective: watch::Sender<Option<Arc<Document>>>,
     pub(super) conflicts: watch::Sender<ConflictSet>,
     /// The size of each revision whose body (text) is stored.
     pub(super) sizes: Mutex<BTreeMap<RevisionId, RevisionSize>>,
@@ -29,6 +32,15 @@ pub(super) struct DocumentCache {
 }
 
 impl DocumentCache {
+    /// Sets the newest stored revision. It also becomes effective, unless an unstored revision is still newer.
+    pub(super) fn set_newest(&self, newest: Option<Arc<Document>>) {
+        let id = |document: &Option<Arc<Document>>| document.as_deref().map(Document::revision_id);
+        let previous = self.newest.send_replace(newest.clone());
+        if id(&self.effective.borrow()) <= id(&previous).max(id(&newest)) {
+            self.effective.send_replace(newest);
+        }
+    }
+
     /// Updates [`Self::missing`] after `change`. A revision is no longer missing once it is stored (`put`) or deleted
     /// (`trimmed`). Pass `None` after a failed change, which may or may not have reached the disk.
     pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
@@ -53,6 +65,7 @@ impl DocumentCache {
         let newest = newest
             .map(|newest| add_stored_attachments(store, newest))
             .transpose()?;
+        let newest = newest.map(Arc::new);
         let conflicts = store.conflicts(kind)?;
         let headers = records.iter().filter_map(|record| record.header.as_ref());
         let headers = headers.chain(conflicts.iter().map(|conflict| &conflict.header));
@@ -61,7 +74,8 @@ impl DocumentCache {
         Ok(Self {
             kind,
             history: Mutex::new(History::new(revision_ids)),
-            newest: watch::Sender::new(newest.map(Arc::new)),
+            effective: watch::Sender::new(newest.clone()),
+            newest: watch::Sender::new(newest),
             conflicts: watch::Sender::new(ConflictSet::new(conflicts)),
             sizes: Mutex::new(sizes),
             missing: Mutex::default(),

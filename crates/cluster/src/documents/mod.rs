@@ -17,6 +17,7 @@ mod adoption;
 mod cache;
 mod origin;
 mod retention;
+mod unstored;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -153,10 +154,12 @@ impl Documents {
         &self.revocation_check
     }
 
+    /// Subscribes to the revision that this node acts on. While the disk fails, that revision may be unstored.
     pub fn watch(&self, kind: DocumentKind) -> watch::Receiver<Option<Arc<Document>>> {
-        self.cache(kind).newest.subscribe()
+        self.cache(kind).effective.subscribe()
     }
 
+    /// Returns the newest stored revision.
     pub fn newest(&self, kind: DocumentKind) -> Option<Arc<Document>> {
         self.cache(kind).newest.borrow().clone()
     }
@@ -330,6 +333,9 @@ impl Documents {
         build: impl FnOnce(Option<RevisionId>) -> Result<Document, E>,
     ) -> Result<Arc<Document>, E> {
         let mut history = self.lock_for_update(kind)?;
+        // The leader has already fetched what its peers store, so an unstored revision is lost. Writers must not base
+        // their next attempt on that revision.
+        self.forget_unstored(kind);
         let document = build(history.head())?;
         let mut new_history = history.clone();
         // `Adoption` describes the ancestors and conflicts that a revision adds. A child of the head adds neither.
@@ -423,9 +429,7 @@ impl Documents {
 
     fn publish(&self, kind: DocumentKind, document: Document) -> Arc<Document> {
         let document = Arc::new(document);
-        self.cache(kind)
-            .newest
-            .send_replace(Some(Arc::clone(&document)));
+        self.cache(kind).set_newest(Some(Arc::clone(&document)));
         self.changed.notify_one();
         document
     }
@@ -469,7 +473,7 @@ impl Documents {
         if cache.needs_reload.load(Ordering::Relaxed) {
             let reloaded = DocumentCache::load(&*self.store, kind)?;
             *history = reloaded.history.into_inner();
-            cache.newest.send_replace(reloaded.newest.borrow().clone());
+            cache.set_newest(reloaded.newest.borrow().clone());
             cache
                 .conflicts
                 .send_replace(reloaded.conflicts.borrow().clone());

@@ -103,7 +103,8 @@ impl Documents {
             }
             self.commit(kind, &change)?;
             *history = History::default();
-            self.cache(kind).newest.send_replace(None);
+            self.forget_unstored(kind);
+            self.cache(kind).set_newest(None);
         }
         self.set_fleet_id(fleet_id)
     }

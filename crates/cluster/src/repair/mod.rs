@@ -73,8 +73,13 @@ pub(crate) async fn fetch_missing_attachments(
         return Ok(document);
     }
     let documents = Arc::clone(documents);
-    let document = offload(move || documents.add_attachments(document)).await;
-    let document = document.ok_or(RepairError::Stopping)??;
+    // If the store is unreadable, fetch all files from the peer.
+    let add_stored = move || {
+        documents
+            .add_attachments(document.clone())
+            .unwrap_or(document)
+    };
+    let document = offload(add_stored).await.ok_or(RepairError::Stopping)?;
     let attachments = peer
         .fetch_attachments(&document.missing_attachments())
         .await?;

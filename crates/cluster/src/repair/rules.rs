@@ -100,6 +100,8 @@ pub struct RepairState {
     /// The end of the backoff after a failed fetch.
     retry_at: Option<Instant>,
     backoff: Backoff,
+    /// The revision that the last failed fetch received but could not store.
+    unstored: Option<RevisionId>,
     /// The peers that were live at the last backfill.
     backfill_peers: Vec<NodeId>,
     /// The missing revisions that all `backfill_peers` have reported as not found.
@@ -121,6 +123,7 @@ impl RepairState {
             target: None,
             retry_at: None,
             backoff: Backoff::new(poll_interval * 2, MAX_BACKOFF),
+            unstored: None,
             backfill_peers: Vec::new(),
             unobtainable: HashSet::new(),
         }
@@ -147,6 +150,8 @@ impl RepairState {
             first_seen_at,
         });
         let grace_ends_at = first_seen_at + self.push_grace_period;
+        // This node acts even on revisions that it cannot store, so a disk error does not delay the next revision.
+        let retry_at = retry_at.filter(|_| self.unstored.is_none_or(|id| id == revision_id));
         let due = retry_at.map_or(grace_ends_at, |retry_at| retry_at.max(grace_ends_at));
         if now < due {
             return RepairAction::Wait(Some(due - now));
@@ -235,6 +240,7 @@ impl RepairState {
             self.unobtainable.insert(revision_id);
             return;
         }
+        self.unstored = matches!(error, RepairError::Store(_)).then_some(revision_id);
         let delay = self.backoff.next_delay();
         self.retry_at = Some(now + delay);
         tracing::warn!(%kind, %error, pause = ?delay, "failed to catch up; will retry");

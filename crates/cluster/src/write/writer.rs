@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hafleet_model::report::NodeCondition;
 use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
@@ -33,6 +34,8 @@ use crate::vote::TermVote;
 
 /// The delay before a temporarily unavailable peer is queried again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a write waits for a leader with a failed disk to step down. That takes up to 6 s.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(crate) struct Writer {
@@ -59,6 +62,38 @@ pub(crate) struct LastWrite {
 
 impl Writer {
     pub(crate) async fn write(&self, request: WriteRequest) -> Result<WriteReceipt, WriteError> {
+        let kind = request.kind;
+        match self.write_as_leader(request).await {
+            // `NotLeader` makes the caller retry with the next leader. A failed write may still have reached the disk,
+            // so this is limited to the overrides, such as drains, which are safe to repeat.
+            Err(WriteError::Store(error))
+                if kind == DocumentKind::Overrides && self.wait_for_step_down().await =>
+            {
+                Err(WriteError::NotLeader {
+                    leader: None,
+                    reason: error.to_string(),
+                })
+            }
+            result => result,
+        }
+    }
+
+    /// Waits until this node has stepped down because of its disk, and returns whether it has. Returns `false`
+    /// immediately if the peers with working disks are not a quorum.
+    async fn wait_for_step_down(&self) -> bool {
+        let can_peers_commit = |view: &View| {
+            let reports = view.live_peers().map(|peer| &peer.report);
+            let disk_failure = NodeCondition::DiskWriteFailure;
+            let writable = reports.filter(|report| !report.conditions.contains_key(&disk_failure));
+            view.forms_quorum(writable.map(|report| &report.id))
+        };
+        let mut view = self.view.clone();
+        let decided = view.wait_for(|view| !view.leadership.is_leader() || !can_peers_commit(view));
+        let decided = tokio::time::timeout(STEP_DOWN_TIMEOUT, decided).await;
+        matches!(decided, Ok(Ok(view)) if can_peers_commit(&view))
+    }
+
+    async fn write_as_leader(&self, request: WriteRequest) -> Result<WriteReceipt, WriteError> {
         let [spec, endpoints, overrides, secrets, blocks] = &self.prepared_terms;
         let prepared_term = match request.kind {
             DocumentKind::Spec => spec,
