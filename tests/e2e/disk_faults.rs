@@ -3,6 +3,9 @@
 //! A [`FaultRunner`] injects faults under traffic, and checks that no request and no acknowledged write is lost.
 //! `disk::abort_file_system` makes a node's file system read-only until `disk::repair`.
 
+use std::fs;
+use std::path::Path;
+
 use hafleet_tests::fault::{BrokenDisk, Fault};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{FaultRunner, Fleet, disk, wait_for};
@@ -121,10 +124,52 @@ fn first_start_on_a_full_disk_completes_once_space_is_freed() {
     let follower = fleet.wait_follower();
     let data_dir = fleet.node(follower).settings().data_dir();
     fleet.kill_agent(follower);
-    std::fs::remove_file(data_dir.join("state.redb")).expect("the stopped agent's store");
+    fs::remove_file(data_dir.join("state.redb")).expect("the stopped agent's store");
     disk::fill(&data_dir);
     fleet.node(follower).start_agent();
     fleet.node(follower).wait_logged("No space left on device");
     disk::free_space(&data_dir);
     fleet.apply_and_wait(fleet.wait_leader(), &fleet.spec("space-freed"));
+}
+
+fn check_restart_after_an_interrupted_apply(break_disk: impl FnOnce(&Path)) {
+    let fleet = Fleet::builder().nodes(1).small_disks().start();
+    fleet.apply_and_wait(1, &fleet.spec("recorded"));
+    let node = fleet.node(1);
+    let data_dir = node.settings().data_dir();
+    fleet.kill_agent(1);
+    node.wait_single_haproxy().kill();
+
+    // Recreate the files of an agent that died after writing a new configuration.
+    let config = data_dir.join("haproxy/haproxy.cfg");
+    let text = fs::read_to_string(&config).expect("the configuration exists");
+    fs::rename(&config, config.with_extension("cfg.previous")).expect("the disk works");
+    fs::write(&config, text.replace("recorded", "interrupted")).expect("the disk works");
+    break_disk(&data_dir);
+
+    node.start_agent();
+    fleet.wait_served("recorded");
+    // The next agent must find that process, and restart it too.
+    fleet.restart_agent(1);
+    let haproxy = node.wait_single_haproxy();
+    haproxy.kill();
+    wait_for("HAProxy has exited", FLEET_TIMEOUT, || {
+        let has_exited = !haproxy.is_running();
+        has_exited.then_some(()).ok_or("it runs".to_owned())
+    });
+    fleet.wait_served("recorded");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn haproxy_restarts_on_a_full_disk_after_an_interrupted_apply() {
+    check_restart_after_an_interrupted_apply(|data_dir| {
+        disk::fill(data_dir);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn haproxy_restarts_on_a_read_only_disk_after_an_interrupted_apply() {
+    check_restart_after_an_interrupted_apply(disk::make_read_only);
 }

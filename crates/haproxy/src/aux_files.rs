@@ -126,7 +126,13 @@ impl Files {
 
     /// Empties the server state file. It has content only during a reload.
     pub(crate) fn clear_server_state(&self) -> Result<(), FileError> {
-        replace_if_changed(&self.server_state_path(), state_file::EMPTY)
+        let path = self.server_state_path();
+        replace_if_changed(&path, state_file::EMPTY).or_else(|error| {
+            // A full disk still allows truncation. HAProxy ignores a file that has only its first line, the version.
+            let version_length = state_file::EMPTY.find('\n').map_or(0, |end| end + 1);
+            let truncated = file::open(&path).and_then(|file| file.set_len(version_length as u64));
+            truncated.map_err(|_| error)
+        })
     }
 
     /// Removes map directories that neither the current configuration (`rendered`) nor the previous one refers to.

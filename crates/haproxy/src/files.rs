@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use hafleet_kit::file::{self, UnsyncedFile};
+use hafleet_model::with_causes;
 use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -86,6 +87,16 @@ pub fn is_in_use(dir: &Path) -> bool {
     lock.is_ok_and(|lock| rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared).is_err())
 }
 
+/// Opens the file that [`is_in_use`] tests, creating it if necessary. On a read-only disk, opens the existing file for
+/// reading, which suffices to lock it.
+pub fn open_lock_file(dir: &Path) -> io::Result<File> {
+    let path = dir.join("lock");
+    file::create(&path, file::PUBLIC).or_else(|error| match error.kind() {
+        io::ErrorKind::ReadOnlyFilesystem if path.is_file() => File::open(&path),
+        _ => Err(error),
+    })
+}
+
 impl Files {
     /// Like [`Self::acquire`], but always resolves symbolic links.
     pub(crate) fn open(dir: &Path, runtime_dir: &Path) -> Result<Self, FileError> {
@@ -112,8 +123,7 @@ impl Files {
         };
         let (dir, runtime_dir) = (absolute(dir)?, absolute(runtime_dir)?);
         check_runtime_dir(&runtime_dir)?;
-        let path = dir.join("lock");
-        let lock = file::create(&path, file::PUBLIC).map_err(FileError::io("creating", &path))?;
+        let lock = open_lock_file(&dir).map_err(FileError::io("creating", &dir.join("lock")))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| FileError::InUse { path: dir.clone() })?;
         let files = Self {
@@ -125,7 +135,9 @@ impl Files {
             _lock: lock,
         };
         files.remove_temporary_files();
-        files.clear_server_state()?;
+        if let Err(error) = files.clear_server_state() {
+            tracing::warn!(error = %with_causes(&error), "failed to clear the server state file");
+        }
         Ok(files)
     }
 
@@ -158,13 +170,20 @@ impl Files {
         self.dir.join("drop-syn")
     }
 
+    /// Returns the PID file for a process that is about to start. HAProxy exits if it cannot create that file, so the
+    /// path is in the runtime directory while the agent's directory rejects new files.
     pub(crate) fn pid_file(&self, process_number: u64) -> PathBuf {
-        self.dir.join(format!("haproxy-{process_number}.pid"))
+        let dir = match tempfile::tempfile_in(&self.dir) {
+            Ok(_) => &self.dir,
+            Err(_) => &self.runtime_dir,
+        };
+        dir.join(format!("haproxy-{process_number}.pid"))
     }
 
-    /// Returns the number of the process whose PID file is `path`, or `None` if the file is not in this directory.
+    /// Returns the number of the process whose PID file is `path`, or `None` if the file is not one of this instance.
     pub(crate) fn process_number_of(&self, path: &Path) -> Option<u64> {
-        if path.parent()? != self.dir {
+        let parent = path.parent()?;
+        if parent != self.dir && parent != self.runtime_dir {
             return None;
         }
         let name = path.file_name()?.to_str()?;
@@ -179,7 +198,7 @@ impl Files {
             .join(format!("haproxy-{process_number}.sock"))
     }
 
-    fn backup_path(&self) -> PathBuf {
+    pub(crate) fn backup_path(&self) -> PathBuf {
         self.dir.join("haproxy.cfg.previous")
     }
 
@@ -232,12 +251,19 @@ impl Files {
     }
 
     /// Restores the backup made by [`Self::replace_config`]. If there is no backup, removes the configuration file,
-    /// because that file did not exist before the replacement.
+    /// because that file did not exist before the replacement. Works on a full disk too.
     pub(crate) fn restore_config(&self) -> Result<(), FileError> {
         // Copy the exact bytes. A user may have written the original file, in an encoding other than UTF-8.
         let previous = self.backup_path();
         match fs::read(&previous) {
-            Ok(content) => self.write_config_bytes(&content),
+            Ok(content) => self.write_config_bytes(&content).or_else(|error| {
+                // A hard link needs no free space.
+                let temporary = previous.with_extension("new");
+                let linked = file::hard_link(&previous, &temporary)
+                    .and_then(|()| file::rename(&temporary, &self.config));
+                let _ = file::remove(&temporary);
+                linked.map_err(|_| error)
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => remove(&self.config()),
             Err(error) => Err(FileError::io("reading", &previous)(error)),
         }

@@ -51,7 +51,7 @@ pub(crate) use hafleet_haproxy_config::{partial, patterns};
 pub use binary::{Binary, BinaryError, Version};
 pub use certificates::{Certificates, FleetCertificate, InstalledCertificate};
 pub use check::{CheckError, ToolError};
-pub use files::{FileError, is_in_use};
+pub use files::{FileError, is_in_use, open_lock_file};
 pub use handover::{FirewallChoice, HandoverError, SelectedHandover, Strategy};
 pub use plan::{Plan, Step};
 pub use process::{ProcessId, ProcessMode, ServiceError, StartError};

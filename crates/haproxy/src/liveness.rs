@@ -48,7 +48,8 @@ impl LivenessProbe {
     pub async fn probe(&mut self) -> Liveness {
         let modified = std::fs::metadata(&self.state_path).and_then(|metadata| metadata.modified());
         let modified = modified.ok();
-        if modified != self.modified || modified.is_none() {
+        // If the file is missing, keep the last socket. HAProxy may be serving while its disk is unmounted.
+        if modified.is_some() && modified != self.modified {
             let recorded = std::fs::read(&self.state_path).ok();
             let recorded =
                 recorded.and_then(|text| serde_json::from_slice::<RecordedSocket>(&text).ok());

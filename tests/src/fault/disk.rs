@@ -65,7 +65,8 @@ impl Fault for UnwritableDisk {
     }
 }
 
-/// Makes a node's disk read-only. A running agent must report the error. A restarted agent must log the error and exit.
+/// Makes a node's disk read-only. A running agent must report the error. A restarted agent must log the error, and
+/// rejoin its fleet once the disk is writable.
 #[derive(Debug)]
 pub struct ReadOnlyDisk {
     node: usize,
@@ -93,18 +94,12 @@ impl Fault for ReadOnlyDisk {
             "the node should report why it cannot apply specs: {apply:?}"
         );
         fleet.restart_agent(self.node);
-        let log = node.wait_agent_exit();
-        assert!(
-            log.contains("Read-only file system")
-                && log.contains("make it writable by the agent's user"),
-            "the agent should log that it cannot write:\n{log}"
-        );
+        node.wait_logged("the disk is mounted read-only");
+        node.wait_logged("managing HAProxy in standalone mode");
     }
 
     fn recover(&mut self, runner: &FaultRunner) {
-        let node = runner.fleet().node(self.node);
-        disk::make_writable(&node.settings().data_dir());
-        node.start_agent();
+        disk::make_writable(&runner.fleet().node(self.node).settings().data_dir());
     }
 }
 

@@ -15,17 +15,23 @@ use crate::ports::bind;
 use crate::trust::joins::Enrollment;
 use crate::trust::{intermediate_ca, node_certificate};
 
+/// Creates the agent's directories, and checks that they are writable. A node that has run HAProxy before needs only a
+/// writable runtime directory to restart it, so its other directories may be on a read-only disk.
 pub(crate) fn create_directories(config: &Config) -> Result<(), AgentError> {
-    for path in [
-        &config.data_dir,
-        &config.data_dir.join("haproxy"),
-        &config.haproxy.files_in(&config.data_dir),
-        &config.haproxy.runtime_dir,
+    let files_dir = config.haproxy.files_in(&config.data_dir);
+    let has_run_haproxy = files_dir.join("applied.json").exists();
+    for (path, may_be_read_only) in [
+        (&config.data_dir, has_run_haproxy),
+        (&config.data_dir.join("haproxy"), has_run_haproxy),
+        (&files_dir, has_run_haproxy),
+        (&config.haproxy.runtime_dir, false),
     ] {
-        create_writable_dir(path).map_err(|source| AgentError::Directory {
-            path: path.display().to_string(),
-            source,
-        })?;
+        if let Err(source) = create_writable_dir(path)
+            && !(may_be_read_only && source.kind() == std::io::ErrorKind::ReadOnlyFilesystem)
+        {
+            let path = path.display().to_string();
+            return Err(AgentError::Directory { path, source });
+        }
     }
     Ok(())
 }

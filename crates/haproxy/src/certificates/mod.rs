@@ -103,7 +103,11 @@ impl Certificates {
     /// Existing files are not loaded.
     pub(crate) fn open(dir: &Path) -> Result<Self, FileError> {
         let dir = dir.to_owned();
-        let result = file::create_private_dir(&dir);
+        let result = file::create_private_dir(&dir).or_else(|error| match error.kind() {
+            // An earlier agent has restricted the directory.
+            io::ErrorKind::ReadOnlyFilesystem if dir.is_dir() => Ok(()),
+            _ => Err(error),
+        });
         result.map_err(FileError::io("restricting access to", &dir))?;
         remove_candidates(&dir);
         let shared = Shared {

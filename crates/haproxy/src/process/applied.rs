@@ -96,11 +96,12 @@ pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), F
 /// A process is recognised by the command line that [`super::try_start`] builds. It is therefore found even if the
 /// agent died before recording it. Processes in containers are excluded, even if they use the same paths.
 pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
-    let config = files.config();
+    // On a read-only disk, HAProxy may have been restarted from the backup.
+    let configs = [files.config(), files.backup_path()];
     let mut processes: Vec<_> = all_processes()
         .filter_map(|process| {
             let (process_config, pid_file) = agent_start_paths(process)?;
-            if process_config != config || !shares_pid_namespace(process) {
+            if !configs.contains(&process_config) || !shares_pid_namespace(process) {
                 return None;
             }
             let process_number = files.process_number_of(&pid_file)?;

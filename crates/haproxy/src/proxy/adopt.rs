@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_model::{Digest, Revision};
+use hafleet_model::{Digest, Revision, with_causes};
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
 
@@ -285,7 +285,7 @@ async fn newest_serving(files: &Files, managed: &[ManagedProcess]) -> Option<Act
     None
 }
 
-/// Restores the recorded configuration file if an interrupted apply has replaced it.
+/// Restores the recorded configuration file if an interrupted apply has replaced it, and if the disk allows that.
 pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     match read_applied(files)? {
         AppliedStateFile::Applied(state) => restore_recorded_config(files, &state).map(drop),
@@ -296,18 +296,30 @@ pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
 /// Reverts a `haproxy.cfg` that an agent wrote but did not activate before it died. In that case, the digest in `state`
 /// matches the saved copy of the previous file, and that copy is restored.
 ///
-/// Returns the text of the discarded file, or `None` if nothing was reverted.
+/// Returns the text of the unactivated file, or `None` if there is none. A read-only disk leaves that file in place.
 fn restore_recorded_config(
     files: &Files,
     state: &AppliedState,
 ) -> Result<Option<String>, FileError> {
-    let is_recorded = |text: Option<&str>| {
-        text.is_some_and(|text| Digest::of(text.as_bytes()) == state.file_digest)
-    };
     let text = files.read_config()?;
-    if is_recorded(text.as_deref()) || !is_recorded(files.read_previous()?.as_deref()) {
+    if recorded_backup(files, state, text.as_deref())?.is_none() {
         return Ok(None);
     }
-    files.restore_config()?;
+    if let Err(error) = files.restore_config() {
+        tracing::warn!(error = %with_causes(&error), "failed to restore the last good configuration");
+    }
     Ok(Some(text.unwrap_or_default()))
+}
+
+/// Returns the text of the backup if `state` records that text, and not `config`, the text of `haproxy.cfg`.
+pub(super) fn recorded_backup(
+    files: &Files,
+    state: &AppliedState,
+    config: Option<&str>,
+) -> Result<Option<String>, FileError> {
+    let is_recorded = |text: &str| Digest::of(text.as_bytes()) == state.file_digest;
+    if config.is_some_and(is_recorded) {
+        return Ok(None);
+    }
+    Ok(files.read_previous()?.filter(|text| is_recorded(text)))
 }

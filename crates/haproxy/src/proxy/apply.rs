@@ -160,7 +160,7 @@ impl Proxy {
         // If the apply fails or is cancelled, this flag stays set and makes the next apply clean up.
         self.needs_recovery = true;
         let outcome = self.execute_and_clean_up(plan, rendered, revision).await?;
-        self.needs_recovery = false;
+        self.needs_recovery = self.has_unsaved_changes;
         Ok(outcome)
     }
 

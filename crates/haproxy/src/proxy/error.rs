@@ -63,6 +63,14 @@ pub enum ApplyError {
 }
 
 impl ApplyError {
+    /// Returns whether a file operation failed, as it does on a full or read-only disk.
+    pub(super) fn is_disk_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::Files(FileError::Io { .. }) | Self::Tool(ToolError::Write { .. })
+        )
+    }
+
     /// Returns whether retrying the same configuration is futile until an operator changes something.
     pub fn is_permanent(&self) -> bool {
         match self {

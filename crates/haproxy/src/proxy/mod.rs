@@ -141,6 +141,8 @@ pub struct Proxy {
     interrupted_config: Option<String>,
     /// Whether the next apply must first clean up, because the last apply may have failed or been cancelled.
     needs_recovery: bool,
+    /// Whether the active process has runtime changes that the disk has rejected. Each apply tries again to save them.
+    has_unsaved_changes: bool,
     restarts: RestartBackoff,
     exits: ExitHistory,
     watchdog: Watchdog,
@@ -214,6 +216,7 @@ impl Proxy {
             has_taken_over: false,
             interrupted_config: adopted.interrupted_config,
             needs_recovery: true,
+            has_unsaved_changes: false,
             restarts: RestartBackoff::default(),
             exits: ExitHistory::default(),
             installed_version: InstalledVersion::default(),

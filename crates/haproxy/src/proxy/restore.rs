@@ -7,7 +7,7 @@
 //! The *prelude* is the start of the configuration file, and sets local paths such as the runtime socket. The agent
 //! starts HAProxy either directly or through *the service*, which an init system or another supervisor runs.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -182,7 +182,13 @@ impl Proxy {
             AppliedStateFile::Missing => return Ok(None),
             AppliedStateFile::Unreadable(_) => None,
         };
-        let Some(text) = files.read_config()? else {
+        // On a read-only disk, the file may still have the text of an interrupted apply.
+        let config = files.read_config()?;
+        let backup = match &recorded {
+            Some(recorded) => adopt::recorded_backup(files, recorded, config.as_deref())?,
+            None => None,
+        };
+        let Some(text) = backup.or(config) else {
             return Ok(None);
         };
         let process_number = match &recorded {
@@ -271,7 +277,7 @@ impl Proxy {
         text: &str,
     ) -> Result<StartedProcess, ApplyError> {
         let files = self.inspector.files();
-        let (config, pid_file) = (files.config(), files.pid_file(last.process_number));
+        let (mut config, pid_file) = (files.config(), files.pid_file(last.process_number));
         let mut unavailable = UnavailableBinds::default();
         // Detect port conflicts before the start. HAProxy would report no error if another HAProxy of the same OS user
         // holds the port, and the two processes would share it.
@@ -281,7 +287,7 @@ impl Proxy {
         for _ in 0..MAX_START_ATTEMPTS {
             // Temporarily remove the unavailable binds from the file. Once HAProxy runs, `text` is written back.
             let startup_text = unavailable.remove_from(text);
-            self.write_startup_text(last, &startup_text)?;
+            config = self.write_startup_text(last, &startup_text)?;
             let started = try_start(StartOptions {
                 binary: &self.binary().path,
                 config: &config,
@@ -318,16 +324,28 @@ impl Proxy {
         Err(StartError::from_stderr(&stderr, &config, &rendered).into())
     }
 
-    /// Writes `startup_text` to the configuration file. Ensures that `last.text` survives in the backup file.
-    fn write_startup_text(&self, last: &LastConfig, startup_text: &str) -> Result<(), FileError> {
+    /// Writes `startup_text` to the configuration file, and returns the file to start from. If the write fails, that is
+    /// the backup file, provided that it has the same text. Ensures that `last.text` survives in the backup file.
+    fn write_startup_text(
+        &self,
+        last: &LastConfig,
+        startup_text: &str,
+    ) -> Result<PathBuf, FileError> {
         let files = self.inspector.files();
-        match files.read_config()? {
+        let written = match files.read_config()? {
             // Avoid an unnecessary write, because the disk may be full.
             Some(on_disk) if on_disk == startup_text => Ok(()),
             // The file still has the original text, so use `replace_config`, which makes a backup.
             Some(on_disk) if on_disk == last.text => files.replace_config(startup_text),
             // The file has the text of an earlier attempt, which must not become the backup.
             _ => files.overwrite_config(startup_text),
+        };
+        match written {
+            Ok(()) => Ok(files.config()),
+            Err(_) if files.read_previous()?.as_deref() == Some(startup_text) => {
+                Ok(files.backup_path())
+            }
+            Err(error) => Err(error),
         }
     }
 
@@ -498,7 +516,7 @@ fn foreign_config_error() -> StartError {
 }
 
 /// Returns the runtime socket that the prelude of `text` declares.
-fn socket_in(text: &str) -> Option<std::path::PathBuf> {
+fn socket_in(text: &str) -> Option<PathBuf> {
     Prelude::value(Prelude::split_file(text)?.0, "stats socket")
 }
 

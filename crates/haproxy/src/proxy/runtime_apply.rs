@@ -41,6 +41,9 @@ impl Proxy {
     ///
     /// `haproxy.cfg` is written before the commands are sent. If the agent dies in between, the restarted agent finds
     /// that the file does not match the applied configuration, and restores the previous file.
+    ///
+    /// A full or read-only disk fails the apply only if `revision` is new. Other changes, such as discovered servers,
+    /// still reach the process, and a later apply saves them.
     pub(super) async fn apply_at_runtime(
         &mut self,
         rendered: &RenderedConfig,
@@ -56,25 +59,22 @@ impl Proxy {
         self.stopwatch.start("write the configuration");
         let text = self.config_text(rendered, &current.socket)?;
         let was_already_on_disk = self.inspector.files().read_config()?.as_ref() == Some(&text);
-        if !was_already_on_disk && !is_known_valid(&current, rendered) {
-            self.stopwatch.start("check with HAProxy");
-            self.inspector.check_cached(rendered).await?;
-            // Resume timing the phase that the validation interrupted.
-            self.stopwatch.start("write the configuration");
-        }
-        let mut unsynced_writes = self.write_aux_files(rendered)?;
-        if !was_already_on_disk {
-            let files = self.inspector.files();
-            files.replace_config_deferred(&text, &mut unsynced_writes)?;
-        }
+        let new_text = (!was_already_on_disk).then_some(text.as_str());
+        let is_tolerated =
+            |error: &ApplyError| error.is_disk_failure() && current.revision == Some(revision);
+        let written = match self.write_files(&current, rendered, new_text).await {
+            Err(error) if !is_tolerated(&error) => return Err(error),
+            written => written,
+        };
+        let has_replaced_file = written.is_ok() && !was_already_on_disk;
 
         // Sync the files only after sending the commands, so that a slow disk does not delay the change.
         self.stopwatch.start("tell the running process");
         let result = self.run_steps(&current, rendered, &plan.steps).await;
         self.stopwatch.start("note what runs");
-        unsynced_writes.sync()?;
+        let synced = written.and_then(|mut files| files.sync().map_err(ApplyError::from));
         if let Err(error) = result {
-            if !was_already_on_disk {
+            if has_replaced_file {
                 self.restore_file();
             }
             let reason = format!("{}: {}", plan.reason, with_causes(&error));
@@ -93,11 +93,47 @@ impl Proxy {
         };
         let has_state_changed =
             updated.applied != current.applied || updated.revision != current.revision;
-        if has_state_changed || !was_already_on_disk {
-            self.persist_state(&updated, revision, &text)?;
+        let needs_saving = has_state_changed || !was_already_on_disk || self.has_unsaved_changes;
+        let saved = synced.and_then(|()| match needs_saving {
+            true => self.persist_state(&updated, revision, &text),
+            false => Ok(()),
+        });
+        match saved {
+            Ok(()) => self.has_unsaved_changes = false,
+            Err(error) if is_tolerated(&error) => {
+                if !std::mem::replace(&mut self.has_unsaved_changes, true) {
+                    tracing::warn!(error = %with_causes(&error), "cannot save the configuration; applying changes only through the Runtime API");
+                }
+                if has_replaced_file {
+                    self.restore_file();
+                }
+            }
+            Err(error) => return Err(error),
         }
         self.current.send_replace(Some(updated));
         Ok(plan)
+    }
+
+    /// Writes the files of `rendered` without syncing them. `new_text` is the text of `haproxy.cfg`, if it changes. That
+    /// text is validated first, unless it is known to be valid.
+    async fn write_files(
+        &mut self,
+        current: &ActiveProcess,
+        rendered: &RenderedConfig,
+        new_text: Option<&str>,
+    ) -> Result<UnsyncedFiles, ApplyError> {
+        if new_text.is_some() && !is_known_valid(current, rendered) {
+            self.stopwatch.start("check with HAProxy");
+            self.inspector.check_cached(rendered).await?;
+            // Resume timing the phase that the validation interrupted.
+            self.stopwatch.start("write the configuration");
+        }
+        let mut unsynced_writes = self.write_aux_files(rendered)?;
+        if let Some(text) = new_text {
+            let files = self.inspector.files();
+            files.replace_config_deferred(text, &mut unsynced_writes)?;
+        }
+        Ok(unsynced_writes)
     }
 
     /// Returns what the process runs after `plan`: `rendered`, plus the servers and backends whose removal is pending.
