@@ -61,6 +61,22 @@ impl ScratchDir {
     }
 }
 
+impl Drop for ScratchDir {
+    /// Removes the runtime directories of killed VRRP supervisors, which are named after their data directories.
+    fn drop(&mut self) {
+        let name = self.path().file_name().unwrap_or_default();
+        for entry in fs::read_dir("/dev/shm").into_iter().flatten().flatten() {
+            let entry_name = entry.file_name();
+            if entry_name
+                .to_string_lossy()
+                .contains(&*name.to_string_lossy())
+            {
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+}
+
 impl Default for ScratchDir {
     fn default() -> Self {
         Self::new()

@@ -1,6 +1,7 @@
 //! Failover of virtual IPs (VIPs) between load balancers, with real keepalived processes. A VIP's *holder* is the node
 //! that currently has the address.
 
+mod disks;
 mod networks;
 
 use std::collections::BTreeMap;

@@ -164,10 +164,13 @@ impl VrrpController {
         let vips = self.select_instances(spec, &view);
         self.update_added_vips(&vips, &view);
 
-        // Report a missing supervisor even if the write fails, and return the error afterwards.
+        // Failover must continue on a full disk, so a write error is returned only at the end.
         let write_result = self.write_configuration(&vips);
         self.update_supervisor_status(&vips);
-        write_result?;
+        if !self.files.configuration().exists() && !vips.is_empty() {
+            // keepalived cannot start, so this node must not offer to hold VIPs.
+            return write_result;
+        }
 
         let drained = self.fleet.overrides.unexpired().nodes;
         let drained: BTreeSet<_> = drained.into_keys().collect();
@@ -183,7 +186,8 @@ impl VrrpController {
         self.held = self.held_vips(&vips, &hosts);
         self.update_report(&vips);
         self.update_ranks(&vips, &view, &hosts, drained.contains(&self.fleet.node))
-            .map_err(|error| format!("cannot write the VRRP priorities: {error}"))
+            .map_err(|error| format!("cannot write the VRRP priorities: {error}"))?;
+        write_result
     }
 
     fn update_supervisor_status(&mut self, vips: &[VrrpInstance]) {
@@ -393,7 +397,7 @@ impl VrrpController {
                 }
                 _ => continue,
             };
-            write_if_changed(&self.files.rank_file(vip.address), rank_adjustment(rank))?;
+            self.files.write_rank(vip.address, rank_adjustment(rank))?;
         }
         Ok(())
     }

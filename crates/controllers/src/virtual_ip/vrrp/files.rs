@@ -2,22 +2,32 @@
 //! keepalived. Either process keeps working while the other is down.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use hafleet_kit::file;
+use hafleet_haproxy::open_lock_file;
+use hafleet_kit::{block_in_place, file};
 use rustix::fs::FlockOperation;
 
-const RANK_FILE_PREFIX: &str = "place-";
+use super::runtime_dir::RuntimeDir;
 
-/// The paths in the `vrrp` subdirectory of a node's data directory.
+const RANK_FILE_PREFIX: &str = "place-";
+/// The size of a disk sector. A file up to this size has all its space allocated, and is overwritten atomically.
+const SECTOR_BYTES: usize = 512;
+
+/// The paths in the `vrrp` subdirectory of a node's data directory, or in its [`RuntimeDir`].
 #[derive(Debug, Clone)]
 pub(crate) struct VrrpFiles(PathBuf);
 
 impl VrrpFiles {
     pub(crate) fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("vrrp"))
+    }
+
+    pub(super) fn in_directory(directory: PathBuf) -> Self {
+        Self(directory)
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -29,6 +39,16 @@ impl VrrpFiles {
         self.0.join("keepalived.conf")
     }
 
+    /// Returns the path of the supervisor's copy of the configuration, which keepalived loads.
+    pub(super) fn loaded_configuration(&self) -> PathBuf {
+        self.0.join("loaded.conf")
+    }
+
+    /// Returns the PID files of keepalived's parent process and its VRRP process.
+    pub(super) fn pid_files(&self) -> [PathBuf; 2] {
+        ["keepalived.pid", "vrrp.pid"].map(|name| self.0.join(name))
+    }
+
     /// Returns the file with the VRRP priority adjustment for HAProxy's health. The supervisor writes it.
     pub(super) fn health_file(&self) -> PathBuf {
         self.0.join("serves")
@@ -38,6 +58,17 @@ impl VrrpFiles {
     /// `address`. The agent writes it.
     pub(super) fn rank_file(&self, address: IpAddr) -> PathBuf {
         self.0.join(format!("{RANK_FILE_PREFIX}{address}"))
+    }
+
+    /// Writes the rank file of `address`, both on disk and in the supervisor's [`RuntimeDir`]. Either write suffices.
+    pub(super) fn write_rank(&self, address: IpAddr, adjustment: &str) -> io::Result<()> {
+        let is_in_memory = RuntimeDir::new(self)
+            .existing()
+            .is_some_and(|files| write_if_changed(&files.rank_file(address), adjustment).is_ok());
+        match write_if_changed(&self.rank_file(address), adjustment) {
+            Err(error) if !is_in_memory => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the VIPs that have a rank file.
@@ -73,18 +104,28 @@ impl VrrpFiles {
     /// [`hafleet_haproxy::is_in_use`]. Fails with [`io::ErrorKind::WouldBlock`] if another supervisor holds the lock.
     pub(super) fn lock(&self) -> io::Result<fs::File> {
         file::create_dir_all(&self.0)?;
-        let lock = file::create(&self.0.join("lock"), file::PUBLIC)?;
+        let lock = open_lock_file(&self.0)?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
         Ok(lock)
     }
 }
 
 /// Writes `text` to `path` unless the file already contains it. Returns whether the file was written.
+///
+/// On a full disk, a small file is overwritten in place, and padded with spaces to its previous length.
 pub(super) fn write_if_changed(path: &Path, text: &str) -> io::Result<bool> {
-    if fs::read(path).is_ok_and(|current| current == text.as_bytes()) {
+    let current = fs::read_to_string(path).ok();
+    if current.as_deref().map(str::trim_end) == Some(text.trim_end()) {
         return Ok(false);
     }
-    file::write(path, text.as_bytes(), file::PUBLIC)?;
+    if let Err(error) = file::write(path, text.as_bytes(), file::PUBLIC) {
+        let length = current.map_or(0, |current| current.len());
+        if length.max(text.len()) > SECTOR_BYTES {
+            return Err(error);
+        }
+        let padded = format!("{text:length$}");
+        block_in_place(|| file::open(path)?.write_all(padded.as_bytes())).map_err(|_| error)?;
+    }
     Ok(true)
 }
 

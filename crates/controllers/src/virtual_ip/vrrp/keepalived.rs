@@ -69,6 +69,12 @@ pub(super) fn unicast_sources_in(configuration: &str) -> impl Iterator<Item = Ip
     lines.filter_map(|line| line.trim().strip_prefix("unicast_src_ip ")?.parse().ok())
 }
 
+/// Returns the output of [`render_configuration`] for the files `from`, with its track files moved to `to`.
+pub(super) fn with_track_files_in(configuration: &str, from: &VrrpFiles, to: &VrrpFiles) -> String {
+    let prefix = |files: &VrrpFiles| format!("file \"{}/", files.directory().display());
+    configuration.replace(&prefix(from), &prefix(to))
+}
+
 /// A node's claim to a VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rank {

@@ -9,4 +9,5 @@ mod id_conflicts;
 mod keepalived;
 pub mod monitor;
 mod peers;
+mod runtime_dir;
 pub mod supervisor;

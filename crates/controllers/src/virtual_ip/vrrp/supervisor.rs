@@ -3,29 +3,34 @@
 //! keepalived tracks files that each contain an *adjustment*, a number that changes this node's VRRP priority. The
 //! supervisor writes one such file for HAProxy's health. The agent writes one per VIP for this node's *rank*, its
 //! position in the VIP's failover order.
+//!
+//! keepalived runs from a [`RuntimeDir`] in memory, so no failover needs the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::unix::net::UnixDatagram;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use std::{fs, io};
 
 use hafleet_dataplane::has_address;
-use hafleet_haproxy::ProcessId;
 use hafleet_haproxy::liveness::{Liveness, LivenessProbe};
+use hafleet_haproxy::{ProcessId, is_in_use};
 use hafleet_kit::{Backoff, file};
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
 use super::id_conflicts::{self, IdConflictDetector};
 use super::keepalived::{
     HEALTHY_ADJUSTMENT, UNRANKED_ADJUSTMENT, unicast_sources_in, virtual_routers_in,
+    with_track_files_in,
 };
+use super::runtime_dir::RuntimeDir;
 
 /// The interval at which keepalived's configuration file, the machine's addresses and HAProxy are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -38,6 +43,8 @@ const UNRESPONSIVE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const MIN_UPTIME_FOR_IMMEDIATE_RESTART: Duration = Duration::from_secs(3);
 /// How long keepalived may take to release its VIPs before it is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long keepalived keeps running after the whole VRRP directory has disappeared, as it does during a remount.
+const UNMOUNTED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum VrrpError {
@@ -68,42 +75,42 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
         }
         _ => file_error(error),
     });
-    let _lock = lock?;
+    let lock = lock?;
     let mut signals = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
     let [Ok(terminate), Ok(interrupt)] = &mut signals else {
         return Err(file_error(io::Error::other(
             "cannot install signal handlers",
         )));
     };
-    reset_ranks(&files).map_err(file_error)?;
-    let mut keepalived = Keepalived::new(files.clone());
-    keepalived.clean_up_stale_processes().await;
-    let haproxy = LivenessProbe::new(haproxy_dir);
-    let result = tokio::select! {
-        result = keepalived.run() => result,
-        () = watch_haproxy(&files, haproxy) => Ok(()),
-        _ = terminate.recv() => Ok(()),
-        _ = interrupt.recv() => Ok(()),
+    let runtime_dir = RuntimeDir::new(&files);
+    let mut keepalived = Keepalived::new(files.clone(), lock);
+    let must_release_vips = watch::Sender::new(false);
+    let result = loop {
+        let runtime = runtime_dir.create();
+        keepalived.switch_to(runtime.clone()).await;
+        let haproxy = LivenessProbe::new(haproxy_dir);
+        tokio::select! {
+            result = keepalived.run(must_release_vips.subscribe()) => break result,
+            () = watch_haproxy(&runtime, haproxy, &must_release_vips) => break Ok(()),
+            () = runtime_dir.wait_until_removed(POLL_INTERVAL) => {
+                tracing::warn!("the runtime directory was removed; restarting keepalived");
+            }
+            _ = terminate.recv() => break Ok(()),
+            _ = interrupt.recv() => break Ok(()),
+        }
     };
     keepalived.stop().await;
+    runtime_dir.remove();
     result
 }
 
-/// Resets this node's rank for each VIP, unless the node is drained. A rank from an earlier run may be stale, and could
-/// make this node take the VIP from its current holder.
-fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
-    for address in files.ranked_addresses() {
-        let path = files.rank_file(address);
-        // A negative adjustment means that the node is drained.
-        if !fs::read(&path)?.starts_with(b"-") {
-            write_if_changed(&path, UNRANKED_ADJUSTMENT)?;
-        }
-    }
-    Ok(())
-}
-
-/// Polls HAProxy and writes the adjustment for its health.
-async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
+/// Polls HAProxy and writes the adjustment for its health. Sets `must_release_vips` while HAProxy is down and that
+/// write fails, because keepalived then keeps its high priority.
+async fn watch_haproxy(
+    files: &VrrpFiles,
+    mut haproxy: LivenessProbe,
+    must_release_vips: &watch::Sender<bool>,
+) {
     let mut last_healthy: Option<Instant> = None;
     loop {
         let liveness = haproxy.probe().await;
@@ -117,7 +124,9 @@ async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
         };
         let serves = last_healthy.is_some_and(|last_healthy| last_healthy.elapsed() < grace_period);
         let adjustment = if serves { HEALTHY_ADJUSTMENT } else { "0\n" };
-        match write_if_changed(&files.health_file(), adjustment) {
+        let written = write_if_changed(&files.health_file(), adjustment);
+        must_release_vips.send_replace(!serves && written.is_err());
+        match written {
             Ok(true) => tracing::info!(serves, "HAProxy"),
             Ok(false) => {}
             Err(error) => tracing::error!(%error, "cannot write HAProxy's health for keepalived"),
@@ -128,7 +137,16 @@ async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
 
 /// The keepalived child process, and the state needed to decide when to reload or restart it.
 struct Keepalived {
+    /// The files that the agent writes and reads.
     files: VrrpFiles,
+    /// The files that keepalived uses.
+    runtime: VrrpFiles,
+    /// The supervisor's lock on `files`.
+    _lock: fs::File,
+    /// When the agent's configuration was last read.
+    configuration_read_at: Instant,
+    /// The last content of each of the agent's rank files.
+    copied_ranks: BTreeMap<IpAddr, String>,
     /// The process and the last configuration that it was given.
     running: Option<(Child, String)>,
     restart_backoff: Backoff,
@@ -146,10 +164,14 @@ struct Keepalived {
 }
 
 impl Keepalived {
-    fn new(files: VrrpFiles) -> Self {
+    fn new(files: VrrpFiles, lock: fs::File) -> Self {
         Self {
             held: read_address_map(&files.held_file()),
+            runtime: files.clone(),
             files,
+            _lock: lock,
+            configuration_read_at: Instant::now(),
+            copied_ranks: BTreeMap::new(),
             running: None,
             interface_indexes: BTreeMap::new(),
             missing_sources: BTreeSet::new(),
@@ -160,10 +182,21 @@ impl Keepalived {
         }
     }
 
+    /// Stops any running keepalived, and prepares `runtime` for the next one.
+    async fn switch_to(&mut self, runtime: VrrpFiles) {
+        self.stop().await;
+        self.runtime = runtime;
+        self.clean_up_stale_processes().await;
+        self.reset_ranks();
+    }
+
     /// Supervises keepalived. Returns only if keepalived cannot be started.
-    async fn run(&mut self) -> Result<(), VrrpError> {
+    async fn run(&mut self, must_release_vips: watch::Receiver<bool>) -> Result<(), VrrpError> {
         loop {
-            self.apply_configuration().await?;
+            let desired = self.read_configuration();
+            self.copy_ranks();
+            let desired = desired.filter(|_| !*must_release_vips.borrow());
+            self.apply_configuration(desired).await?;
             self.record_held_vips();
             self.record_id_conflicts();
             let Some((child, _)) = &mut self.running else {
@@ -184,10 +217,76 @@ impl Keepalived {
         }
     }
 
-    /// Starts, reloads or stops keepalived, if its configuration file or the machine's network requires that.
-    async fn apply_configuration(&mut self) -> Result<(), VrrpError> {
-        // The agent removes the file if this machine has no VIPs to hold.
-        let desired = fs::read_to_string(self.files.configuration()).ok();
+    /// Returns the agent's configuration, or `None` if this machine has no VIPs to hold. If the disk is unreadable or
+    /// unmounted, returns the running configuration.
+    fn read_configuration(&mut self) -> Option<String> {
+        let result = fs::read_to_string(self.files.configuration());
+        // An unmounted or remounted disk does not have the file that this process has locked.
+        let is_locked = is_in_use(self.files.directory());
+        match result {
+            Ok(text) => {
+                self.configuration_read_at = Instant::now();
+                if !is_locked && let Ok(lock) = self.files.lock() {
+                    self._lock = lock;
+                }
+                Some(text)
+            }
+            Err(error) => {
+                let is_removed = error.kind() == io::ErrorKind::NotFound
+                    && (is_locked || self.configuration_read_at.elapsed() > UNMOUNTED_GRACE_PERIOD);
+                let running = self.running.as_ref().filter(|_| !is_removed);
+                running.map(|(_, loaded)| loaded.clone())
+            }
+        }
+    }
+
+    /// Resets this node's rank for each VIP, unless the node is drained. A rank from an earlier run may be stale, and
+    /// could make this node take the VIP from its current holder.
+    fn reset_ranks(&mut self) {
+        // Copy first. The rank on a read-only disk cannot be reset, so it must not be copied later.
+        self.copied_ranks.clear();
+        self.copy_ranks();
+        for address in self.runtime.ranked_addresses() {
+            // A negative adjustment means that the node is drained.
+            let rank = fs::read(self.runtime.rank_file(address)).unwrap_or_default();
+            if !rank.starts_with(b"-")
+                && let Err(error) = self.files.write_rank(address, UNRANKED_ADJUSTMENT)
+            {
+                tracing::warn!(%address, %error, "cannot reset the VRRP priority");
+            }
+        }
+    }
+
+    /// Copies the ranks that have changed on disk to the runtime directory. An unchanged file is skipped, because the
+    /// runtime directory has a newer rank if the agent cannot write to the disk.
+    fn copy_ranks(&mut self) {
+        for address in self.files.ranked_addresses() {
+            if let Ok(rank) = fs::read_to_string(self.files.rank_file(address))
+                && self.copied_ranks.get(&address) != Some(&rank)
+                && write_if_changed(&self.runtime.rank_file(address), &rank).is_ok()
+            {
+                self.copied_ranks.insert(address, rank);
+            }
+        }
+    }
+
+    /// Writes the file that keepalived loads, and returns whether that succeeded.
+    fn write_configuration(&self, configuration: &str) -> bool {
+        let text = with_track_files_in(configuration, &self.files, &self.runtime);
+        let written = write_if_changed(&self.runtime.loaded_configuration(), &text);
+        written
+            .inspect_err(|error| tracing::error!(%error, "cannot write keepalived's configuration"))
+            .is_ok()
+    }
+
+    /// Starts, reloads or stops keepalived, if the `desired` configuration or the machine's network requires that.
+    async fn apply_configuration(&mut self, desired: Option<String>) -> Result<(), VrrpError> {
+        if desired
+            .as_deref()
+            .is_some_and(|desired| !self.write_configuration(desired))
+        {
+            return Ok(());
+        }
         if let Some(interface) = desired
             .as_deref()
             .and_then(|desired| self.recreated_interface(desired))
@@ -260,23 +359,18 @@ impl Keepalived {
     }
 
     fn command(&self) -> Command {
-        let [parent_pid_file, vrrp_pid_file] = self.pid_files();
+        let [parent_pid_file, vrrp_pid_file] = self.runtime.pid_files();
         let mut command = Command::new("keepalived");
         command
             .args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"])
             .arg("--use-file")
-            .arg(self.files.configuration())
+            .arg(self.runtime.loaded_configuration())
             .arg("--pid")
             .arg(parent_pid_file)
             .arg("--vrrp_pid")
             .arg(vrrp_pid_file)
             .stdin(Stdio::null());
         command
-    }
-
-    /// Returns the PID files of keepalived's parent process and its VRRP process.
-    fn pid_files(&self) -> [PathBuf; 2] {
-        ["keepalived.pid", "vrrp.pid"].map(|name| self.files.directory().join(name))
     }
 
     /// Reloads keepalived if the configuration is valid. An invalid file would make keepalived exit and leave its VIPs
@@ -315,13 +409,14 @@ impl Keepalived {
     /// Stops leftover keepalived processes and removes their PID files. keepalived refuses to start while a PID file
     /// names any running process, which after a reboot may be an unrelated program.
     async fn clean_up_stale_processes(&self) {
-        // A leftover keepalived is recognized by this path on its command line.
-        let config_path = self.files.configuration().into();
-        for path in self.pid_files() {
+        // Supervisors up to 0.4.0 ran keepalived from the files on disk.
+        let pid_files = [&self.runtime, &self.files].map(VrrpFiles::pid_files);
+        for path in pid_files.into_iter().flatten() {
             let stale = fs::read_to_string(&path).ok();
             let stale = stale.and_then(|pid| ProcessId::of(pid.trim().parse().ok()?));
+            // A leftover keepalived is recognized by the file's path on its command line.
             if let Some(stale) = stale
-                && stale.command_line().contains(&config_path)
+                && stale.command_line().contains(&path.clone().into())
             {
                 terminate_process(stale).await;
             }
@@ -339,7 +434,7 @@ impl Keepalived {
             .collect();
         let text = serde_json::to_string(&held).unwrap_or_default();
         if let Err(error) = write_if_changed(&self.files.held_file(), &text) {
-            tracing::error!(%error, "cannot record the VIPs that this machine holds");
+            tracing::debug!(%error, "cannot record the VIPs that this machine holds");
         }
         self.held = held;
     }
@@ -348,7 +443,7 @@ impl Keepalived {
         let conflicts = id_conflicts::poll_all(&mut self.id_conflict_detectors);
         let text = serde_json::to_string(&conflicts).unwrap_or_default();
         if let Err(error) = write_if_changed(&self.files.id_conflicts_file(), &text) {
-            tracing::error!(%error, "cannot record VRRP ID conflicts");
+            tracing::debug!(%error, "cannot record VRRP ID conflicts");
         }
     }
 }
