@@ -1,6 +1,7 @@
 //! Servers that work stay in service until their replacements work. Clients send requests throughout, and none may fail.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
@@ -86,6 +87,63 @@ fn replacement_waits_for_the_checks_of_the_new_servers() {
     fleet.assert_routes_to(1, &old);
     list.write(addresses(&new));
     fleet.wait_routes_to(&[1], &new);
+    load.stop_expecting_no_errors();
+}
+
+/// Starts a server that accepts connections, but fails requests and health checks.
+fn start_failing_server(fleet: &Fleet, port: u16) -> BackendServer {
+    let response = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n".to_owned();
+    let address = (fleet.outside_address(), port).into();
+    BackendServer::start_with_response(fleet.outside(), address, response, Duration::ZERO)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn failing_server_of_a_new_source_gets_no_traffic() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let (old, mut new) = (fleet.start_servers([8101]), fleet.start_servers([8102]));
+    new.extend((8103..8106).map(|port| start_failing_server(&fleet, port)));
+    fleet.apply(1, &spec("app", &list_of(&fleet, &old), &[]));
+    fleet.wait_routes_to(&[1], &old);
+    let load = start_load(&fleet);
+
+    fleet.apply_and_wait(1, &spec("app", &list_of(&fleet, &new), &[]));
+    fleet.wait_routes_to(&[1], &new[..1]);
+    load.stop_expecting_no_errors();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn failing_new_address_and_backup_get_no_traffic() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let servers = fleet.start_servers(8101..8104);
+    let failing = start_failing_server(&fleet, 8104);
+    let list = ServerListFile::new(fleet.scratch());
+    let write = |servers: &[(&str, &BackendServer, u16)]| {
+        let entries = servers.iter().map(|(name, server, weight)| {
+            let (address, port) = (server.address().ip(), server.address().port());
+            serde_json::json!({"name": name, "address": address, "port": port, "weight": weight})
+        });
+        list.write_json(&entries.collect());
+    };
+    write(&[("a", &servers[0], 100), ("b", &servers[1], 100)]);
+    // The backup serves a maintenance page, so the load counts each of its responses as an error.
+    let backup = format!(
+        "    servers: [{{name: sorry, address: {}, port: 8104, backup: true, check: false}}]\n",
+        fleet.outside_address()
+    );
+    fleet.apply(1, &(spec("app", &list, &[]) + &backup));
+    fleet.wait_routes_to(&[1], &servers[..2]);
+    let load = start_load(&fleet);
+
+    write(&[("a", &servers[0], 100), ("b", &failing, 100)]);
+    fleet.wait_routes_to(&[1], &servers[..1]);
+    load.stop_expecting_no_errors();
+
+    // A rolling update replaces the only working primary.
+    let load = start_load(&fleet);
+    write(&[("a", &servers[0], 0), ("c", &servers[2], 100)]);
+    fleet.wait_routes_to(&[1], &servers[2..]);
     load.stop_expecting_no_errors();
 }
 

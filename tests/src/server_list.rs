@@ -41,7 +41,8 @@ impl ServerListFile {
         self.write_json(&servers.into_iter().map(to_json).collect());
     }
 
-    fn write_json(&self, list: &serde_json::Value) {
+    /// Replaces the list atomically with the JSON array `list`.
+    pub fn write_json(&self, list: &serde_json::Value) {
         let temporary_path = self.path.with_extension("next");
         fs::write(&temporary_path, list.to_string())
             .expect("temporary server list should be writable");

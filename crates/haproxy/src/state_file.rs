@@ -182,7 +182,7 @@ enum Readiness {
 /// The servers of one backend that are up and in service in the old process.
 #[derive(Debug, Default)]
 struct WorkingServers {
-    /// The IP address or host name, and the port, of each server.
+    /// The IP address or host name, and the port, of each server that has a health check.
     endpoints: BTreeSet<(String, u16)>,
     /// Whether a server other than a backup has the traffic.
     has_primary: bool,
@@ -196,7 +196,9 @@ impl WorkingServers {
         let mut working = Self::default();
         let states = running.in_backend(&backend.name);
         for state in states.filter(|state| state.is_up() && state.admin() == AdminState::Ready) {
-            working.endpoints.extend(running_endpoints(state));
+            if state.is_check_enabled() {
+                working.endpoints.extend(running_endpoints(state));
+            }
             working.has_primary |= state.weight > 0 && !backups.contains(&*state.name);
         }
         working

@@ -109,10 +109,10 @@ impl<'a> Turnover<'a> {
         self.readdressed.is_empty() && departing_count.is_ok_and(|count| count < primary_count)
     }
 
-    /// Returns the `servers` that become untested. A server does not if it gets the address of a usable server.
+    /// Returns the `servers` that become untested. A server does not if its new address is up under a health check.
     pub(super) fn moving<'r>(&self, servers: &'r Statistics) -> Vec<Row<'r>> {
-        let usable = servers.rows().filter(|server| is_usable(*server));
-        let working: BTreeSet<SocketAddr> = usable
+        let up = servers.rows().filter(|row| row.status().starts_with("UP"));
+        let working: BTreeSet<SocketAddr> = up
             .filter_map(|server| server.field("addr")?.parse().ok())
             .collect();
         let is_moving = |server: &Row<'_>| {
