@@ -14,7 +14,7 @@ use hafleet_tests::oidc::{CA_FILE, FakeIssuer, merge};
 use hafleet_tests::site::is_installed;
 use hafleet_tests::teams::Service;
 use hafleet_tests::{CommandOutput, Fleet, wait_until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     BLOCKED_CLIENT, VIP, assert_blocked, assert_rejected, assert_stored, previous_with,
@@ -25,6 +25,7 @@ const PART_PORT: u16 = 9001;
 const HOSTS: [&str; 2] = ["www.example.com", "shop.example.com"];
 /// An `agent.toml` section that 0.3.0 rejects.
 const NEW_AGENT_SECTION: &str = "[kubernetes.blue]\nkubeconfig = \"/dev/null\"";
+const ADMISSIONS: (&str, &str) = ("pki list", "/admissions");
 
 /// Returns a spec that uses no field added in 0.4.0. It has a VIP, an ACME certificate, a deny list and a rollout
 /// policy. Responses carry `marker` in their `x-marker` header, which shows which spec a node runs.
@@ -158,6 +159,22 @@ fn check_agent_config(fleet: &Fleet, previous: &Path, extra_section: &str) -> Co
     client.run_command(command)
 }
 
+/// Returns the entries of `pki list` that the fleet stores as admissions. This build also lists the users that the root
+/// CA certified, without `admitted_by`. It derives them from a separate record, which 0.4.0 does not read.
+fn stored_admissions(previous: &Path, fleet: &Fleet) -> Value {
+    let listed = read_stored(previous, fleet, &[ADMISSIONS]).remove(0);
+    let entries = listed.as_array().unwrap().iter();
+    let (derived, admitted): (Vec<_>, Vec<_>) =
+        entries.partition(|entry| entry["admitted_by"] == "");
+    let holders = |entries: &[&Value]| -> Value {
+        let entries = entries.iter();
+        entries.map(|entry| entry["holder"].clone()).collect()
+    };
+    assert_eq!(holders(&derived), json!(["person/ada", "person/shop-ci"]));
+    assert_eq!(holders(&admitted), json!(["person/bob", "person/eve"]));
+    json!(admitted)
+}
+
 /// Makes `ca` echo the `replaces` field of an ACME renewal order in its response. 0.3.0 requires that echo.
 fn echo_replaces_field(ca: &MockCa) {
     ca.intercept(|request, ca| {
@@ -199,13 +216,13 @@ fn documented_procedure_loses_no_requests_or_data() {
         ("file get deny.txt", "/content"),
     ];
     if !is_0_3 {
-        queries.extend([
-            ("part list", "/parts"),
-            ("pki list", "/admissions"),
-            ("rollout", "/rollout/digest"),
-        ]);
+        queries.extend([("part list", "/parts"), ("rollout", "/rollout/digest")]);
     }
     let mut stored = read_stored(&previous, fleet, &queries);
+    if !is_0_3 {
+        queries.push(ADMISSIONS);
+        stored.push(stored_admissions(&previous, fleet));
+    }
 
     // Follow the procedure under load. Applying the converted spec adds a revision, so record the history after that.
     let load = start_load(fleet, &[VIP]);
