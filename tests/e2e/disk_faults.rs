@@ -145,6 +145,8 @@ fn check_restart_after_an_interrupted_apply(break_disk: impl FnOnce(&Path)) {
     let text = fs::read_to_string(&config).expect("the configuration exists");
     fs::rename(&config, config.with_extension("cfg.previous")).expect("the disk works");
     fs::write(&config, text.replace("recorded", "interrupted")).expect("the disk works");
+    // The agent would free some space by deleting this file.
+    fs::remove_file(data_dir.join("haproxy/haproxy-1.pid")).expect("the PID file exists");
     break_disk(&data_dir);
 
     node.start_agent();

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::Child;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::backend::BackendServer;
@@ -146,7 +147,8 @@ fn failover_works_on_a_full_disk() {
 #[test]
 #[ignore = "needs root"]
 fn failover_works_on_a_read_only_disk() {
-    check_failover(disk::abort_file_system);
+    let abort = Once::new();
+    check_failover(|data_dir| abort.call_once(|| disk::abort_file_system(data_dir)));
 }
 
 #[test]
