@@ -82,6 +82,7 @@ mod rollouts;
 mod routing_tests;
 mod sandbox;
 mod secrets;
+mod serving;
 mod shared_limits;
 mod sign_in;
 mod soak;

@@ -1,0 +1,348 @@
+//! VIPs, Elastic IPs, DNS records, drains and rollouts while some nodes cannot serve.
+
+use std::net::Ipv4Addr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::elastic_ip::ElasticIpFleet;
+use hafleet_tests::fleet::{FLEET_TIMEOUT, RouteLoss};
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::serving::{
+    Moves, SERVER_NETWORK, SERVERS, ServingFleet, VIP, checked_spec, start_servers,
+};
+use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
+use hafleet_tests::{CommandOutput, Fleet, repeat_for, wait_for, wait_until};
+
+use super::{
+    CONDITION_OFF, FAST_CHECK, STABLE_PERIOD, UNAVAILABLE, enable_http, wait_cannot_serve,
+    wait_readiness, wait_result,
+};
+use crate::EXIT_FAILED;
+
+/// Long enough for the health checks, and then the fleet, to react to a fault.
+const REACTION_TIME: Duration = Duration::from_secs(10);
+/// Long enough for a VIP that the wrong node has taken to move again.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const NO_MOVES: Moves = Moves { vips: 0, dns: 0 };
+/// The frontend ports of the backends that [`with_extra_backends`] adds.
+const EXTRA_PORTS: [u16; 2] = [8081, 8082];
+
+fn pause(duration: Duration) {
+    repeat_for(Instant::now(), duration, || ());
+}
+
+fn node_command(fleet: &Fleet, verb: &str, number: usize, options: &[&str]) -> CommandOutput {
+    let command = ["node", verb, fleet.node(number).id()];
+    fleet.client().run(&[&command[..], options].concat())
+}
+
+fn start_load(fleet: &Fleet) -> Load {
+    let targets = vec![(VIP, TRAFFIC_PORT).into()];
+    Load::start(fleet.outside(), LoadPlan { targets, rate: 50 })
+}
+
+/// Drains node `number`, the only one that can serve. The drain must warn, and never report that the node is safe to
+/// stop. No client may be connected, because that alone would fail `--wait`.
+fn drain_last_serving_node(fleet: &Fleet, number: usize) {
+    node_command(fleet, "drain", number, &[])
+        .expect_code(0)
+        .expect_stderr(&["warning"]);
+    // This is several times the TTL of the DNS record.
+    let waited = node_command(fleet, "drain", number, &["--wait", "15s"]);
+    assert_ne!(waited.code, Some(0), "{waited}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn vip_and_dns_follow_the_nodes_that_can_serve() {
+    let (fixture, servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let fleet = fixture.fleet();
+
+    // A fault that all nodes share moves nothing.
+    let first = fixture.holder();
+    let mut restarted = None;
+    let moves = fixture.moves_during(|| {
+        drop(servers);
+        wait_result(fleet, first, TRAFFIC_PORT, UNAVAILABLE);
+        pause(REACTION_TIME);
+        restarted = Some(start_servers(fleet));
+        pause(REACTION_TIME);
+    });
+    assert_eq!(moves, NO_MOVES);
+
+    // The VIP and DNS leave a node without servers. It returns only after an uninterrupted stable period.
+    let others = fleet.all_except(&[first]);
+    fleet.break_route(first, SERVER_NETWORK, RouteLoss::Silent);
+    fixture.wait_served_on(VIP, &others);
+    fixture.dns.wait_published(&others);
+    pause(SETTLE_TIME);
+    let moves = fixture.moves_during(|| {
+        let load = start_load(fleet);
+        fleet.restore_route(first, SERVER_NETWORK);
+        pause(STABLE_PERIOD / 2);
+        fleet.break_route(first, SERVER_NETWORK, RouteLoss::Unreachable);
+        pause(STABLE_PERIOD / 4);
+        let restored_at = Instant::now();
+        fleet.restore_route(first, SERVER_NETWORK);
+        fixture.wait_settled();
+        let (returned_at, _) = fixture.dns_history().pop().unwrap();
+        let absence = returned_at - restored_at;
+        assert!(absence >= STABLE_PERIOD, "returned after {absence:?}");
+        load.stop_expecting_no_errors();
+    });
+    assert_eq!(moves, Moves { vips: 0, dns: 1 });
+
+    // If two of three nodes cannot serve, the VIP moves to the third, but DNS removes at most one.
+    let broken = [fixture.holder(), first];
+    let last = fleet.all_except(&broken)[0];
+    let earlier_changes = fixture.dns_history().len();
+    for number in broken {
+        fleet.break_route(number, SERVER_NETWORK, RouteLoss::Unreachable);
+    }
+    fixture.wait_served_on(VIP, &[last]);
+    wait_cannot_serve(fleet, &broken);
+    pause(REACTION_TIME);
+    for (_, published) in &fixture.dns_history()[earlier_changes..] {
+        assert!(
+            published.len() >= 2 && published.contains(&last),
+            "{published:?}"
+        );
+    }
+
+    // A drain leaves the clients on the last node that can serve.
+    let moves = fixture.moves_during(|| {
+        drain_last_serving_node(fleet, last);
+        let load = start_load(fleet);
+        pause(Duration::from_secs(2));
+        load.stop_expecting_no_errors();
+    });
+    assert_eq!(moves.vips, 0);
+    for (_, published) in &fixture.dns_history()[earlier_changes..] {
+        assert!(published.contains(&last), "{published:?}");
+    }
+
+    // The drain takes effect when another node can serve.
+    fleet.restore_route(first, SERVER_NETWORK);
+    fixture.wait_served_on(VIP, &[first]);
+    node_command(fleet, "drain", last, &["--wait", "60s"]).expect_code(0);
+    let (_, published) = fixture.dns_history().pop().unwrap();
+    assert!(
+        published.contains(&first) && !published.contains(&last),
+        "{published:?}"
+    );
+
+    // Draining every node stays allowed, and clients are still served.
+    for number in broken {
+        node_command(fleet, "drain", number, &[]).expect_code(0);
+    }
+    pause(REACTION_TIME);
+    fixture.wait_served_on(VIP, &[first, last]);
+}
+
+/// Returns a spec with `app`, and for each of `servers` a backend behind one of the [`EXTRA_PORTS`].
+fn with_extra_backends(servers: &[Ipv4Addr]) -> String {
+    let (mut frontends, mut backends) = ("frontends:\n".to_owned(), String::new());
+    for (port, server) in EXTRA_PORTS.iter().zip(servers) {
+        frontends += &format!(
+            "  - {{name: in{port}, binds: [{{port: {port}}}], default_backend: out{port}}}\n"
+        );
+        backends += &format!(
+            "  - {{name: out{port}, health_check: {FAST_CHECK}, servers: [{{name: s, address: {server}, port: 9100}}]}}\n"
+        );
+    }
+    checked_spec("extra", FAST_CHECK).replace("frontends:\n", &frontends) + &backends
+}
+
+/// Returns a template like [`with_extra_backends`], in which node `odd_node` has a closed port instead of `server`.
+fn node_dependent_template(odd_node: usize, server: Ipv4Addr) -> String {
+    let mut spec = format!(
+        "version: 1
+template: |
+  defaults
+      mode http
+      timeout connect 5s
+      timeout client 30s
+      timeout server 30s
+  listen app
+      bind :{TRAFFIC_PORT}
+      server s {} check inter 500
+",
+        SERVERS[0]
+    );
+    for port in EXTRA_PORTS {
+        spec += &format!(
+            "  listen out{port}
+      bind :{port}
+      server s {server}:{{{{ 9 if node.id == 'n{odd_node}' else 9100 }}}} check inter 500
+"
+        );
+    }
+    spec
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_a_majority_of_comparable_backends_takes_a_node_out_of_service() {
+    const OTHER_NETWORK: &str = "10.89.0.0/24";
+    const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 1);
+    let (fixture, _servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let fleet = fixture.fleet();
+    fleet.route_to_outside(OTHER_NETWORK);
+    let _other_server = BackendServer::start(fleet.outside(), (OTHER_SERVER, 9100).into(), "other");
+    let holder = fixture.holder();
+    let others = fleet.all_except(&[holder]);
+    let peer = fleet.node(others[0]).namespace();
+    let _sidecar = BackendServer::start(peer, (Ipv4Addr::LOCALHOST, 9100).into(), "sidecar");
+
+    // With each spec, the holder lacks the extra backends that its peer has, and must stay in service.
+    fleet.break_route(holder, OTHER_NETWORK, RouteLoss::Unreachable);
+    let two_of_three = with_extra_backends(&[OTHER_SERVER; 2]);
+    let loopback = with_extra_backends(&[Ipv4Addr::LOCALHOST; 2]);
+    let specs = [
+        ("a template", node_dependent_template(holder, OTHER_SERVER)),
+        ("exactly half", with_extra_backends(&[OTHER_SERVER])),
+        ("the condition off", two_of_three.clone() + CONDITION_OFF),
+        ("loopback servers", loopback.clone()),
+    ];
+    for (case, spec) in specs {
+        let moves = fixture.moves_during(|| {
+            fixture.apply(&spec);
+            wait_result(fleet, others[0], EXTRA_PORTS[0], Ok(()));
+            wait_result(fleet, holder, EXTRA_PORTS[0], UNAVAILABLE);
+            pause(REACTION_TIME);
+        });
+        assert_eq!(moves, NO_MOVES, "with {case}");
+    }
+
+    // Two of three backends are a majority.
+    fixture.apply(&two_of_three);
+    let holder = fixture.wait_served_on(VIP, &others);
+    fixture.dns.wait_published(&others);
+
+    // Exempt backends do not hide the loss of the only other backend.
+    fixture.apply(&loopback);
+    fixture.wait_settled();
+    let others = fleet.all_except(&[holder]);
+    fleet.break_route(holder, SERVER_NETWORK, RouteLoss::Unreachable);
+    fixture.wait_served_on(VIP, &others);
+    fixture.dns.wait_published(&others);
+
+    // The reports of dead peers are no evidence.
+    wait_readiness(fleet, holder, "503");
+    others.iter().for_each(|number| fleet.kill_agent(*number));
+    wait_readiness(fleet, holder, "200");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn elastic_ip_follows_the_nodes_that_can_serve() {
+    let elastic = ElasticIpFleet::start(1);
+    let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    fleet.route_to_outside(SERVER_NETWORK);
+    let _servers = start_servers(fleet);
+    let spec = checked_spec("first", FAST_CHECK);
+    fleet.apply_and_wait(1, &format!("{spec}addresses: [{{elastic_ip: {id}}}]\n"));
+    let first = elastic.wait_held_by(id, &fleet.node_numbers());
+    wait_until("the Elastic IP serves", FLEET_TIMEOUT, || {
+        elastic.responds(id)
+    });
+
+    fleet.break_route(first, SERVER_NETWORK, RouteLoss::Silent);
+    let second = elastic.wait_held_by(id, &fleet.all_except(&[first]));
+    wait_until("the Elastic IP serves again", FLEET_TIMEOUT, || {
+        elastic.responds(id)
+    });
+
+    let association = elastic.association(id);
+    let third = fleet.all_except(&[first, second])[0];
+    fleet.break_route(third, SERVER_NETWORK, RouteLoss::Unreachable);
+    wait_cannot_serve(fleet, &[first, third]);
+    drain_last_serving_node(fleet, second);
+    assert_eq!(elastic.association(id), association);
+    assert!(elastic.responds(id));
+
+    fleet.restore_route(third, SERVER_NETWORK);
+    elastic.wait_held_by(id, &[third]);
+    assert!(elastic.responds(id));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn canary_that_cannot_serve_fails_its_rollout() {
+    // The fleet promotes a candidate after an inconclusive wave.
+    let spec =
+        |marker, check| checked_spec(marker, check) + "rollout: {settle: 20s, patience: 30s}\n";
+    let (fixture, _servers) = ServingFleet::start(&spec("first", FAST_CHECK), 1, enable_http);
+    let fleet = fixture.fleet();
+    let _load = start_load(fleet);
+    let roll_out = |spec: String| {
+        fleet
+            .client()
+            .apply(&fixture.complete(&spec), &["--wait", "150s"])
+    };
+    // The analysis needs some traffic history.
+    pause(REACTION_TIME);
+
+    // The candidate is harmless, but the canary loses its route, and with it the traffic that would verify the change.
+    let (output, canary) = thread::scope(|scope| {
+        let command = scope.spawn(|| roll_out(spec("second", FAST_CHECK)));
+        let canary = wait_for("a canary runs the candidate", FLEET_TIMEOUT, || {
+            let runs_candidate = |number: &usize| {
+                let response = fleet.http_get(*number);
+                response.is_ok_and(|response| response.header(MARKER_HEADER) == Some("second"))
+            };
+            fleet
+                .node_numbers()
+                .into_iter()
+                .find(runs_candidate)
+                .ok_or("none does")
+        });
+        fleet.break_route(canary, SERVER_NETWORK, RouteLoss::Unreachable);
+        (command.join().unwrap(), canary)
+    });
+    output.expect_code(EXIT_FAILED);
+    fixture.wait_served_on(VIP, &fleet.all_except(&[canary]));
+    fleet.restore_route(canary, SERVER_NETWORK);
+    fleet.wait_served("first");
+    fixture.wait_settled();
+
+    // The candidate checks a closed port, so it takes the canary's servers down. No other node may run it.
+    let targets = fleet.all_except(&[fixture.holder()]).into_iter();
+    let targets = targets
+        .map(|number| fleet.node(number).traffic_address())
+        .collect();
+    let standby_load = Load::start(fleet.outside(), LoadPlan { targets, rate: 2 });
+    roll_out(spec("third", "{type: tcp, interval: 500ms, port: 9}")).expect_code(EXIT_FAILED);
+    standby_load.stop_expecting_no_errors();
+    fleet.wait_served("first");
+    fixture.wait_settled();
+}
+
+/// The standbys race for a released VIP, so one round rarely shows a wrong order.
+#[test]
+#[ignore = "needs root"]
+fn drain_moves_its_vip_once_and_no_other_vip() {
+    const ROUNDS: usize = 30;
+    let (fixture, _servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 2, enable_http);
+    let fleet = fixture.fleet();
+    for round in 0..ROUNDS {
+        let vips = [fixture.vips[round % 2], fixture.vips[(round + 1) % 2]];
+        let acquisitions = || vips.map(|vip| fixture.address_log.acquisitions(vip));
+        let [moved, other] = acquisitions();
+        let holders = vips.map(|vip| fixture.wait_served_on(vip, &fleet.node_numbers()));
+        node_command(fleet, "drain", holders[0], &[]).expect_code(0);
+        fixture.wait_served_on(vips[0], &fleet.all_except(&holders[..1]));
+        pause(SETTLE_TIME);
+        node_command(fleet, "undrain", holders[0], &[]).expect_code(0);
+        pause(SETTLE_TIME);
+        assert_eq!(
+            acquisitions(),
+            [moved + 1, other],
+            "round {round}: {vips:?} were on {holders:?}"
+        );
+    }
+}
