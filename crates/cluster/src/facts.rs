@@ -93,8 +93,8 @@ const GONE: &str = "gone";
 const ADMITTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
 
-/// The keys that affect leadership, liveness and failover, whose changes are pushed to all peers immediately.
-const URGENT_KEYS: [&str; 6] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR, SERVER_REACH];
+/// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
+const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR];
 /// The maximum number of nodes in [`Facts::gone`].
 pub(crate) const MAX_GONE: usize = 8;
 /// The maximum number of nodes in [`Facts::admitted`].
@@ -443,9 +443,17 @@ pub(crate) fn is_urgent(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
 ) -> bool {
+    // A lack of servers starts a failover. The other results can change often, and on all nodes at once.
+    let lacks_servers = |values: &BTreeMap<String, String>| {
+        let reach = values
+            .get(SERVER_REACH)
+            .map(|text| serde_json::from_str(text));
+        matches!(reach, Some(Ok(ServerReach::Lacking { .. })))
+    };
     URGENT_KEYS
         .iter()
         .any(|key| before.get(*key) != after.get(*key))
+        || lacks_servers(before) != lacks_servers(after)
 }
 
 /// Encodes as many backends as fit in one gossip value, and counts the others in `omitted_count`.
@@ -477,7 +485,7 @@ fn encode_flag(is_set: bool) -> Option<String> {
 fn shorten_reach(reach: &mut ServerReach) -> bool {
     match reach {
         ServerReach::Lacking { reason } => reason.pop().is_some(),
-        ServerReach::Pending | ServerReach::Adequate => false,
+        _ => false,
     }
 }
 

@@ -75,9 +75,9 @@ impl NodeObservation {
                 PublicationState::OutOfService("HAProxy is not responding")
             }
             // The agent does not report HAProxy as serving, but the leader's probe did not fail either.
-            (true, _) if !self.is_serving => PublicationState::Uncertain(
-                "agent has just started and has not finished its checks",
-            ),
+            (true, _) if !self.is_serving => {
+                PublicationState::Uncertain("agent has not confirmed HAProxy and its servers yet")
+            }
             (true, _) if self.lacks_servers => NO_SERVERS,
             (true, _) => PublicationState::InService,
         }

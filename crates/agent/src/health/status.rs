@@ -302,7 +302,8 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         )
     };
     let serving_fault = member.report.serving_fault();
-    let serving_fault = serving_fault.filter(|_| member.liveness.is_live() && !report.is_witness);
+    let serving_fault = serving_fault
+        .filter(|fault| fault.is_certain() && member.liveness.is_live() && !report.is_witness);
     let address = |kind| string_or_empty(report.addresses.get(&kind).map(IpAddr::to_string));
     let (liveness, reason) = match &member.liveness {
         Liveness::Live | Liveness::Suspect { .. } => (ApiLiveness::Live, ""),

@@ -36,9 +36,9 @@ use hafleet_controllers::dns::requests::DnsHandle;
 use hafleet_dataplane::LocalNode;
 use hafleet_gateways::lb_agent::read_token;
 use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, HttpIncoming, HttpPeer};
-use hafleet_model::report::{ApplyState, DataPlaneHealth};
+use hafleet_model::report::{ApplyState, DataPlaneHealth, ServingFault};
 use hafleet_model::{Digest, with_causes};
-use hafleet_state::Fleet;
+use hafleet_state::{Fleet, Substitutes};
 use http::{HeaderMap, StatusCode, Uri, header};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -194,11 +194,19 @@ async fn ready(State(state): State<Arc<HttpState>>, uri: Uri) -> Response {
         .contains_key(&handles.fleet.node);
     let mut parameters = uri.query().unwrap_or_default().split('&');
     if parameters.any(|parameter| parameter.split('=').next() == Some("servers")) {
-        return match report.serving_fault() {
+        let is_needed = || {
+            matches!(
+                handles.fleet.substitutes_for(&report.id),
+                Substitutes::Failing(_)
+            )
+        };
+        // A suspicion alone moves no clients.
+        return match report
+            .serving_fault()
+            .filter(|fault| *fault != ServingFault::ChecksFailing)
+        {
             Some(fault) => unready(&fault.to_string()),
-            None if is_drained && handles.fleet.last_resort_reason(&report.id).is_none() => {
-                unready("this node is drained")
-            }
+            None if is_drained && !is_needed() => unready("this node is drained"),
             None => "ready\n".into_response(),
         };
     }

@@ -102,8 +102,11 @@ impl NodeServiceState {
                 // exited, the node stays out of DNS until the agent is reachable again.
                 is_drained: is_drained || (is_live && report.is_stopping),
                 // HAProxy responds, but no probe can tell whether it has servers.
-                probe: (fault == Some(ServingFault::ServersUnchecked))
-                    .then_some(ProbeResult::Inconclusive),
+                probe: matches!(
+                    fault,
+                    Some(ServingFault::ServersUnchecked | ServingFault::ChecksFailing)
+                )
+                .then_some(ProbeResult::Inconclusive),
             },
         }
     }

@@ -79,12 +79,12 @@ pub async fn drain(
 }
 
 fn drain_warning(fleet: &Fleet, node: &NodeId) -> Option<String> {
-    let reason = match fleet.substitutes_for(node) {
-        Substitutes::Available => return None,
-        Substitutes::Failing(_) => fleet.last_resort_reason(node)?,
-        Substitutes::Absent => "no other node is in service".to_owned(),
-    };
-    Some(format!("{node} keeps its clients, because {reason}"))
+    match fleet.substitutes_for(node) {
+        Substitutes::Absent => Some(format!(
+            "{node} keeps its clients, because no other node is in service"
+        )),
+        _ => fleet.last_resort_reason(node),
+    }
 }
 
 pub async fn undrain(

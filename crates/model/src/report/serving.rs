@@ -13,6 +13,8 @@ use crate::document::DocumentKind;
 pub enum ServerReach {
     /// The agent has just started. It may not have the current servers, or their first health checks.
     Pending,
+    /// Most checks that pass on a peer fail on this node, but not yet for long.
+    Suspect,
     /// The node has no server up in most of the backends in which a peer has one, or had none a short time ago.
     Lacking { reason: String },
     /// No peer does better. This also stands for agents that do not compare, and for results of later versions.
@@ -35,12 +37,17 @@ pub enum ServingFault<'r> {
     HaproxyUnchecked,
     /// The agent has just started, and has not compared its servers yet.
     ServersUnchecked,
+    /// The node may be about to lose its servers.
+    ChecksFailing,
 }
 
 impl ServingFault<'_> {
     /// Returns whether the node is known to fail clients. Otherwise it keeps its clients, but gets no more.
     pub fn is_certain(self) -> bool {
-        !matches!(self, Self::HaproxyUnchecked | Self::ServersUnchecked)
+        !matches!(
+            self,
+            Self::HaproxyUnchecked | Self::ServersUnchecked | Self::ChecksFailing
+        )
     }
 }
 
@@ -54,6 +61,7 @@ impl fmt::Display for ServingFault<'_> {
             Self::NoServers(reason) => reason,
             Self::HaproxyUnchecked => "the agent has not checked HAProxy yet",
             Self::ServersUnchecked => "the agent has not checked the servers yet",
+            Self::ChecksFailing => "health checks fail that pass on other nodes",
         })
     }
 }
@@ -77,6 +85,7 @@ impl NodeReport {
             (DataPlaneHealth::Idle, _) => Some(ServingFault::HaproxyUnchecked),
             (_, ServerReach::Lacking { reason }) => Some(ServingFault::NoServers(reason)),
             (_, ServerReach::Pending) => Some(ServingFault::ServersUnchecked),
+            (_, ServerReach::Suspect) => Some(ServingFault::ChecksFailing),
             (_, ServerReach::Adequate) => None,
         }
     }

@@ -1,53 +1,55 @@
 //! Which nodes remain to serve the clients of a node that is drained or failing.
 
-use hafleet_cluster::Member;
 use hafleet_model::NodeId;
 
 use super::Fleet;
 
-/// The state of the nodes that could take over one node's clients: the other live load balancers that are not drained.
+/// Whether other load balancers can take over one node's clients. Each text names a node and gives its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Substitutes {
-    /// At least one of them is not known to fail clients.
+    /// A node that is not drained is known to serve.
     Available,
-    /// None of them can serve. The text gives the first one's reason.
+    /// A node that is not drained may serve, but there is no current evidence.
+    Unconfirmed(String),
+    /// All other nodes are drained or cannot serve, and at least one cannot.
     Failing(String),
-    /// There are none.
+    /// All other nodes are drained, or there are none.
     Absent,
 }
 
 impl Fleet {
     pub fn substitutes_for(&self, node: &NodeId) -> Substitutes {
         let (view, drained) = (self.view(), self.overrides.unexpired().nodes);
-        let is_substitute = |member: &&Member| {
-            let id = &member.report.id;
-            id != node && !member.report.is_witness && !drained.contains_key(id)
-        };
-        let mut substitutes = Substitutes::Absent;
-        for report in view
-            .live()
-            .filter(is_substitute)
-            .map(|member| &member.report)
-        {
-            let Some(fault) = report.serving_fault().filter(|fault| fault.is_certain()) else {
-                return Substitutes::Available;
-            };
-            if substitutes == Substitutes::Absent {
-                substitutes = Substitutes::Failing(format!("{}: {fault}", report.id));
+        let (mut unconfirmed, mut failing) = (None, None);
+        for member in view.members.iter().filter(|member| member.is_counted) {
+            let (id, fault) = (&member.report.id, member.report.serving_fault());
+            match fault {
+                _ if id == node || member.report.is_witness => {}
+                // The last report of an unreachable node counts too, so that a restart of its agent changes nothing.
+                Some(fault) if fault.is_certain() => failing = Some(format!("{id}: {fault}")),
+                _ if drained.contains_key(id) => {}
+                _ if !member.liveness.is_live() => {
+                    unconfirmed = Some(format!("{id}: the agent is unreachable"));
+                }
+                Some(fault) => unconfirmed = Some(format!("{id}: {fault}")),
+                None => return Substitutes::Available,
             }
         }
-        substitutes
+        let unconfirmed = unconfirmed.map(Substitutes::Unconfirmed);
+        let failing = failing.map(Substitutes::Failing);
+        unconfirmed.or(failing).unwrap_or(Substitutes::Absent)
     }
 
-    /// Returns why `node` must keep its clients even if it is drained: it can serve, and its substitutes cannot.
+    /// Returns why `node` is needed even if it is drained: it can serve, and no substitute is known to.
     pub fn last_resort_reason(&self, node: &NodeId) -> Option<String> {
         let view = self.view();
         let member = view.live().find(|member| member.report.id == *node)?;
         match self.substitutes_for(node) {
-            Substitutes::Failing(reason) if !member.report.cannot_serve() => {
-                Some(format!("no other node can serve ({reason})"))
-            }
-            _ => None,
+            _ if member.report.cannot_serve() => None,
+            Substitutes::Unconfirmed(reason) | Substitutes::Failing(reason) => Some(format!(
+                "{node} is still needed, because no other node is known to serve ({reason})"
+            )),
+            Substitutes::Available | Substitutes::Absent => None,
         }
     }
 }

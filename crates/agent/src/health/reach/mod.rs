@@ -21,12 +21,12 @@ use hafleet_kit::block_in_place;
 use hafleet_model::report::{ApplyState, DataPlaneHealth, NodeReport, ServerReach};
 use hafleet_model::{DocumentKind, NodeId};
 use hafleet_query::statistics::Columns;
-use hafleet_query::{PartialResultRequest, RowKind, Selection, ServerState, Statistics};
+use hafleet_query::{PartialResultRequest, RowKind, Selection, Statistics};
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, Substitutes, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use survey::{ADDRESS_COLUMN, Finding, Survey, is_working};
+use survey::{Finding, Survey, is_working};
 use verdict::{Circumstances, Verdict};
 
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(1_000);
@@ -117,10 +117,10 @@ impl ReachMonitor {
         let finding = if let Some(finding) = survey.finding_without_peers() {
             finding
         } else {
-            let tables = self.peer_servers(view).await;
+            let (tables, is_complete) = self.peer_servers(view).await;
             let peers = tables.iter();
             let peers = peers.map(|(id, table)| (id, Survey::new(table, is_declared)));
-            block_in_place(|| survey.compare(&peers.collect::<Vec<_>>(), is_declared))
+            block_in_place(|| survey.compare(&peers.collect::<Vec<_>>(), is_complete, is_declared))
         };
         let circumstances = Circumstances {
             is_up_to_date: self.is_up_to_date(report),
@@ -140,10 +140,7 @@ impl ReachMonitor {
             (ServerReach::Adequate, ..) if survey.is_empty() => {
                 (IDLE_INTERVAL, Trigger::Change(running_state(view)))
             }
-            (ServerReach::Pending, ..)
-            | (ServerReach::Adequate, Finding::Failing | Finding::Worse(_), _) => {
-                (URGENT_INTERVAL, Trigger::Always)
-            }
+            (ServerReach::Pending | ServerReach::Suspect, ..) => (URGENT_INTERVAL, Trigger::Always),
             _ => (OUTAGE_INTERVAL, Trigger::Always),
         };
         let rows = u32::try_from(statistics.len()).unwrap_or(u32::MAX);
@@ -152,32 +149,41 @@ impl ReachMonitor {
         Some(())
     }
 
-    /// Returns the server rows of the few peers that are most likely to do better, as far as they respond.
-    async fn peer_servers(&self, view: &View) -> Vec<(NodeId, Statistics)> {
-        let peers = view.live_peers().filter(|peer| {
-            peer.liveness == Liveness::Live && peer.report.data_plane.health == DataPlaneHealth::Up
-        });
-        let mut peers: Vec<_> = peers.map(|peer| &peer.report).collect();
+    /// Returns the server rows of the few peers that are most likely to do better, and whether that evidence is
+    /// complete. It is not if a peer fails to respond, or if the fleet has other load balancers but none can be asked.
+    async fn peer_servers(&self, view: &View) -> (Vec<(NodeId, Statistics)>, bool) {
+        let peers = view
+            .live_peers()
+            .filter(|peer| peer.report.data_plane.health == DataPlaneHealth::Up);
+        let mut peers: Vec<_> = peers.collect();
         // Among equal peers, each node asks those that follow it, so that a fleet-wide outage overloads no node.
         peers.sort_by_cached_key(|peer| {
-            let (down, omitted) = outages(peer);
-            let precedes = peer.id < self.fleet.node;
-            (peer.cannot_serve(), down.len(), omitted, precedes)
+            let (down, omitted) = outages(&peer.report);
+            let precedes = peer.report.id < self.fleet.node;
+            let is_doubtful = peer.liveness != Liveness::Live || peer.report.cannot_serve();
+            (is_doubtful, down.len(), omitted, precedes)
         });
-        let columns = ServerState::COLUMNS.into_iter().chain([ADDRESS_COLUMN]);
+        peers.truncate(MAX_PEERS);
         let request = &PartialResultRequest {
             table: Some(Selection {
                 kinds: [RowKind::Server].into(),
-                columns: Columns::Some(columns.map(str::to_owned).collect()),
+                columns: Columns::Some(survey::columns().map(str::to_owned).collect()),
                 proxies: None,
             }),
             ..PartialResultRequest::default()
         };
-        let tables = peers.into_iter().take(MAX_PEERS).map(|peer| async move {
-            let response = self.statistics.query(&peer.id, request, PEER_TIMEOUT).await;
-            Some((peer.id.clone(), response.ok()?.table?))
-        });
-        join_all(tables).await.into_iter().flatten().collect()
+        let tables = peers
+            .iter()
+            .map(|peer| &peer.report.id)
+            .map(|id| async move {
+                let response = self.statistics.query(id, request, PEER_TIMEOUT).await;
+                Some((id.clone(), response.ok()?.table?))
+            });
+        let tables: Vec<_> = join_all(tables).await.into_iter().flatten().collect();
+        let is_alone =
+            (view.members.iter()).all(|member| member.is_self || member.report.is_witness);
+        let is_complete = is_alone || tables.len() == peers.len().max(1);
+        (tables, is_complete)
     }
 
     /// Returns whether this node has the newest spec and endpoints, and has finished its attempt to apply them.

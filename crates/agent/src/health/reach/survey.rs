@@ -2,6 +2,7 @@
 //!
 //! Only *comparable* backends count. A backend is not comparable if one of its servers is on the node's own machine,
 //! or has no health check, because the state of such a server says nothing about the node's access to shared servers.
+//! A backup of that kind, such as a maintenance page, is only skipped.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +11,15 @@ use hafleet_model::NodeId;
 use hafleet_query::{Row, RowKind, ServerState, Statistics};
 
 /// The column with a server's address, such as `192.0.2.1:80` or `unix`. It is empty while a host name is unresolved.
-pub(super) const ADDRESS_COLUMN: &str = "addr";
+const ADDRESS_COLUMN: &str = "addr";
+const BACKUP_COLUMN: &str = "bck";
+
+/// Returns the statistics columns that a survey reads.
+pub(super) fn columns() -> impl Iterator<Item = &'static str> {
+    ServerState::COLUMNS
+        .into_iter()
+        .chain([ADDRESS_COLUMN, BACKUP_COLUMN])
+}
 
 /// The result of one comparison of a node with its peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,8 +28,10 @@ pub(super) enum Finding {
     Working,
     /// Servers await the checks that would bring them up.
     Unsettled,
-    /// The node lacks servers, but no peer is known to do better.
+    /// The node lacks servers, but no peer does better.
     Alike,
+    /// The node lacks servers, and a peer that may do better has not responded.
+    Unknown { has_working_backend: bool },
     /// Checks fail that pass on a peer, but HAProxy has not marked enough servers down yet.
     Failing,
     /// The node has no server up in most of the backends in which a peer has one. The text gives the details.
@@ -32,12 +43,16 @@ pub(super) enum Finding {
 enum Reach {
     /// A server has passed its last check.
     Working,
-    /// A server awaits its first check, or is recovering or draining.
+    /// A server is recovering or draining.
     Unsettled,
     /// Every server has failed its last check, but some still get requests.
     Failing,
     Down,
+    /// All servers await their first check. This ranks last, so that a stream of new servers cannot hide failures.
+    Untested,
 }
+
+const LACKING: &[Reach] = &[Reach::Failing, Reach::Down];
 
 /// The comparable backends of one node.
 pub(super) struct Survey<'s> {
@@ -56,9 +71,11 @@ impl<'s> Survey<'s> {
             servers.entry(row.proxy()).or_default().push(row);
         }
         let backends = servers.into_iter().filter_map(|(name, rows)| {
-            let mut states = rows.iter().map(|row| server_reach(*row));
-            let reach = states.try_fold(Reach::Down, |best, state| Some(best.min(state?)))?;
-            (!rows.is_empty() || needs_servers(name)).then_some((name, (reach, rows)))
+            let reach = match rows.is_empty() {
+                true => needs_servers(name).then_some(Reach::Down)?,
+                false => backend_reach(&rows)?,
+            };
+            Some((name, (reach, rows)))
         });
         Self {
             backends: backends.collect(),
@@ -69,9 +86,9 @@ impl<'s> Survey<'s> {
         self.backends.is_empty()
     }
 
-    fn count(&self, reach: Reach) -> usize {
+    fn count(&self, states: &[Reach]) -> usize {
         let backends = self.backends.values();
-        backends.filter(|(state, _)| *state == reach).count()
+        backends.filter(|(state, _)| states.contains(state)).count()
     }
 
     /// Returns a server that has passed its last check.
@@ -82,8 +99,8 @@ impl<'s> Survey<'s> {
 
     /// Returns the finding if it does not depend on any peer.
     pub(super) fn finding_without_peers(&self) -> Option<Finding> {
-        let (working, unsettled) = (self.count(Reach::Working), self.count(Reach::Unsettled));
-        let lacking = self.backends.len() - working - unsettled;
+        let (working, lacking) = (self.count(&[Reach::Working]), self.count(LACKING));
+        let unsettled = self.backends.len() - working - lacking;
         if lacking > working + unsettled {
             None
         } else if lacking + unsettled > working {
@@ -93,7 +110,8 @@ impl<'s> Survey<'s> {
         }
     }
 
-    /// Compares this node with each of `peers`, and returns the worst finding.
+    /// Compares this node with each of `peers`, and returns the worst finding. `is_complete` is false if a peer has
+    /// not responded.
     ///
     /// A peer does better only if it has more working backends, so the best node is never found to be worse.
     ///
@@ -102,13 +120,19 @@ impl<'s> Survey<'s> {
     pub(super) fn compare(
         &self,
         peers: &[(&NodeId, Survey<'_>)],
+        is_complete: bool,
         is_declared: impl Fn(&str) -> bool,
     ) -> Finding {
-        let usable = self.count(Reach::Working) + self.count(Reach::Unsettled);
-        let mut finding = Finding::Alike;
+        let usable = self.backends.len() - self.count(LACKING);
+        let mut finding = match is_complete {
+            true => Finding::Alike,
+            false => Finding::Unknown {
+                has_working_backend: self.count(&[Reach::Working]) > 0,
+            },
+        };
         for (id, peer) in peers {
             let lacking = self.backends.iter().filter(|(name, (reach, servers))| {
-                *reach >= Reach::Failing && peer.does_better(name, servers, &is_declared)
+                LACKING.contains(reach) && peer.does_better(name, servers, &is_declared)
             });
             let (down, failing): (Vec<_>, Vec<_>) =
                 lacking.partition(|(_, (reach, _))| *reach == Reach::Down);
@@ -157,7 +181,19 @@ pub(super) fn is_working(server: Row<'_>) -> bool {
     server_reach(server) == Some(Reach::Working)
 }
 
-/// Returns `None` if `server` makes its backend incomparable.
+/// Returns `None` if a backend with `servers` is not comparable.
+fn backend_reach(servers: &[Row<'_>]) -> Option<Reach> {
+    let states = servers
+        .iter()
+        .filter_map(|server| match server_reach(*server) {
+            None if server.number(BACKUP_COLUMN) == Some(1) => None,
+            state => Some(state),
+        });
+    // `None` is less than any state.
+    states.min().flatten()
+}
+
+/// Returns `None` if `server` is not comparable.
 fn server_reach(server: Row<'_>) -> Option<Reach> {
     let is_local = server.field(ADDRESS_COLUMN).is_some_and(|address| {
         let ip = address.parse().map(|address: SocketAddr| address.ip());
@@ -168,10 +204,12 @@ fn server_reach(server: Row<'_>) -> Option<Reach> {
         _ if is_local => None,
         ServerState::Unchecked | ServerState::Unknown => None,
         ServerState::Up => Some(Reach::Working),
-        ServerState::Untested
-        | ServerState::GoingUp
-        | ServerState::Draining
-        | ServerState::Stopping => Some(Reach::Unsettled),
+        ServerState::Untested => Some(Reach::Untested),
+        // A counter, as in `DRAIN 2/3`, shows failed checks.
+        ServerState::Draining if server.status().contains('/') => Some(Reach::Failing),
+        ServerState::GoingUp | ServerState::Draining | ServerState::Stopping => {
+            Some(Reach::Unsettled)
+        }
         ServerState::GoingDown => Some(Reach::Failing),
         // A host name that does not resolve also appears as maintenance.
         ServerState::Down | ServerState::Maintenance => Some(Reach::Down),
@@ -183,13 +221,19 @@ mod tests {
     use super::*;
 
     /// Builds statistics from `BACKEND STATUS[@ADDRESS]` entries. An entry without a status is an empty backend.
+    /// The suffix `!` marks a backup, and `?` a server that awaits its first check.
     fn statistics(entries: &str) -> Statistics {
-        let mut csv = "# pxname,svname,type,status,addr,\n".to_owned();
+        let mut csv = "# pxname,svname,type,status,addr,bck,check_status,\n".to_owned();
         for (number, entry) in entries.split(", ").enumerate() {
+            let backup = u8::from(entry.ends_with('!'));
+            let check = if entry.ends_with('?') { "INI" } else { "" };
+            let entry = entry.trim_end_matches(['!', '?']);
             let (entry, address) = entry.split_once('@').unwrap_or((entry, "192.0.2.1:80"));
             csv += &match entry.split_once(' ') {
-                Some((backend, status)) => format!("{backend},s{number},2,{status},{address},\n"),
-                None => format!("{entry},BACKEND,1,UP,,\n"),
+                Some((backend, status)) => {
+                    format!("{backend},s{number},2,{status},{address},{backup},{check},\n")
+                }
+                None => format!("{entry},BACKEND,1,UP,,,,\n"),
             };
         }
         Statistics::parse(&csv).unwrap()
@@ -202,7 +246,7 @@ mod tests {
         let own = Survey::new(&own, is_declared);
         let peers = [(&id, Survey::new(&peer, is_declared))];
         let finding = own.finding_without_peers();
-        finding.unwrap_or_else(|| own.compare(&peers, is_declared))
+        finding.unwrap_or_else(|| own.compare(&peers, true, is_declared))
     }
 
     fn is_worse(own: &str, peer: &str) -> bool {
@@ -223,6 +267,18 @@ mod tests {
         assert!(is_worse("a", "a UP"));
         assert!(is_worse("a DOWN@192.0.2.9:80", "a UP"));
         assert!(is_worse("a MAINT (resolution)@", "a UP"));
+    }
+
+    #[test]
+    fn new_servers_and_maintenance_pages_do_not_hide_a_loss() {
+        for other in ["a UP?", "a no check!", "a UP@127.0.0.1:80!"] {
+            assert!(
+                is_worse(&format!("a DOWN, {other}"), &format!("a UP, {other}")),
+                "{other}"
+            );
+        }
+        assert_eq!(finding("a UP?", "a UP"), Finding::Unsettled);
+        assert_eq!(finding("a UP 2/3, a DRAIN 2/3", "a UP"), Finding::Failing);
     }
 
     #[test]

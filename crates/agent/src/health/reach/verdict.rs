@@ -46,16 +46,26 @@ impl Verdict {
         }
     }
 
-    /// Records that HAProxy has not responded. The verdict stays, and the time does not count toward a change.
+    /// Records that HAProxy has not responded. The verdict stays, and the stable period starts again.
     pub(super) fn interrupt(&mut self) {
-        (self.worse_since, self.stable_since) = (None, None);
+        self.stable_since = None;
     }
 
     pub(super) fn observe(&mut self, finding: &Finding, fleet: Circumstances, now: Instant) {
-        let is_peer_better = matches!(finding, Finding::Failing | Finding::Worse(_));
-        self.worse_since = is_peer_better.then(|| self.worse_since.unwrap_or(now));
-        self.stable_since = (!is_peer_better).then(|| self.stable_since.unwrap_or(now));
-        self.first_finding_at.get_or_insert(now);
+        let continued = |since: Option<Instant>| since.or(Some(now));
+        (self.worse_since, self.stable_since) = match finding {
+            Finding::Failing | Finding::Worse(_) => (continued(self.worse_since), None),
+            // Every reload makes the servers unsettled for a moment, so this must not restart either period.
+            Finding::Unsettled => (self.worse_since, self.stable_since),
+            // A node that serves nothing is of no use even if all of its peers are gone.
+            Finding::Unknown {
+                has_working_backend: false,
+            } => (None, None),
+            Finding::Working | Finding::Alike | Finding::Unknown { .. } => {
+                (None, continued(self.stable_since))
+            }
+        };
+        self.first_finding_at = continued(self.first_finding_at);
         let has_lasted =
             |since: Option<Instant>, period| since.is_some_and(|since| now >= since + period);
 
@@ -66,24 +76,24 @@ impl Verdict {
             self.reach = ServerReach::Lacking { reason };
             return;
         }
-        let is_adequate = match self.reach {
-            ServerReach::Adequate => true,
+        let is_in_service = match self.reach {
+            ServerReach::Adequate | ServerReach::Suspect => true,
             ServerReach::Lacking { .. } => {
                 let is_needed = *finding == Finding::Working && !fleet.has_substitute;
                 is_needed || has_lasted(self.stable_since, STABLE_PERIOD)
             }
             ServerReach::Pending => {
-                let is_conclusive = match finding {
-                    Finding::Working => true,
-                    Finding::Alike => !fleet.is_settling,
-                    Finding::Unsettled | Finding::Failing | Finding::Worse(_) => false,
-                };
+                let is_conclusive = *finding == Finding::Working
+                    || (*finding == Finding::Alike && !fleet.is_settling);
                 (is_conclusive && fleet.is_up_to_date)
                     || has_lasted(self.first_finding_at, MAX_PENDING_TIME)
             }
         };
-        if is_adequate {
-            self.reach = ServerReach::Adequate;
+        if is_in_service {
+            self.reach = match finding {
+                Finding::Failing | Finding::Worse(_) => ServerReach::Suspect,
+                _ => ServerReach::Adequate,
+            };
         }
     }
 }
@@ -98,8 +108,9 @@ mod tests {
         has_substitute: true,
     };
 
-    /// Observes one finding per second, and returns the verdict after each: `+` adequate, `-` lacking or `?` pending.
-    /// The findings are `w`orking, `u`nsettled, `a`like, `f`ailing, `X` for worse and `.` for no response.
+    /// Observes one finding per second, and returns the verdict after each: `+` adequate, `~` suspect, `-` lacking or
+    /// `?` pending. The findings are `w`orking, `u`nsettled, `a`like, `f`ailing, `X` for worse, `n` for no response from
+    /// a peer, and `.` for none from HAProxy.
     fn verdicts(initial: ServerReach, fleet: Circumstances, findings: &str) -> String {
         let (mut verdict, start) = (Verdict::new(initial), Instant::now());
         let seconds = (0..).map(|second| start + Duration::from_secs(second));
@@ -110,10 +121,18 @@ mod tests {
                 'a' => verdict.observe(&Finding::Alike, fleet, now),
                 'f' => verdict.observe(&Finding::Failing, fleet, now),
                 'X' => verdict.observe(&Finding::Worse(String::new()), fleet, now),
+                'n' => verdict.observe(
+                    &Finding::Unknown {
+                        has_working_backend: false,
+                    },
+                    fleet,
+                    now,
+                ),
                 _ => verdict.interrupt(),
             }
             match verdict.reach {
                 ServerReach::Adequate => '+',
+                ServerReach::Suspect => '~',
                 ServerReach::Lacking { .. } => '-',
                 ServerReach::Pending => '?',
             }
@@ -124,26 +143,28 @@ mod tests {
     #[test]
     fn node_leaves_only_if_a_peer_keeps_doing_better() {
         let run = |findings| verdicts(ServerReach::Adequate, NORMAL, findings);
-        assert_eq!(run("XXXX"), "+++-");
-        assert_eq!(run("fffffX"), "+++++-");
-        assert_eq!(run("XXXaXXXuXXX.XXXw"), "+".repeat(16));
+        assert_eq!(run("XXXX"), "~~~-");
+        assert_eq!(run("fffffX"), "~~~~~-");
+        assert_eq!(run("XXXaXXXnXXXw"), "~~~+".repeat(3));
+        // Frequent reloads do not hide the loss.
+        assert_eq!(run("Xu.X"), "~++-");
     }
 
     #[test]
     fn node_returns_after_a_stable_period_or_when_it_is_needed() {
         let stable = "w".repeat(20);
-        for relapse in ["f", "."] {
+        for relapse in ["f", ".", "n"] {
             let findings = format!("XXXX{stable}{relapse}{stable}w");
             assert_eq!(
                 verdicts(ServerReach::Adequate, NORMAL, &findings),
-                format!("+++{}+", "-".repeat(42))
+                format!("~~~{}+", "-".repeat(42))
             );
         }
         let alone = Circumstances {
             has_substitute: false,
             ..NORMAL
         };
-        assert_eq!(verdicts(ServerReach::Adequate, alone, "XXXXauw"), "+++---+");
+        assert_eq!(verdicts(ServerReach::Adequate, alone, "XXXXauw"), "~~~---+");
     }
 
     #[test]
@@ -157,6 +178,7 @@ mod tests {
             ..NORMAL
         };
         assert_eq!(run(settling, "aXXXX"), "????-");
+        assert_eq!(run(NORMAL, "nXXXX"), "????-");
         let behind = Circumstances {
             is_up_to_date: false,
             ..NORMAL

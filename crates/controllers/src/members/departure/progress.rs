@@ -198,7 +198,7 @@ impl Departure {
     fn summary(&self) -> String {
         let node = &self.node;
         if let Some(reason) = &self.last_resort_reason {
-            return format!("{node} keeps its clients, because {reason}");
+            return reason.clone();
         }
         let dns = match &self.dns {
             DnsProgress::Unknown(reason) => {

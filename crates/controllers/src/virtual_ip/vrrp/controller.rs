@@ -381,17 +381,18 @@ impl VrrpController {
             let is_rebalance =
                 order.is_some_and(|order| matches!(order.cause, Some(MoveReason::Rebalance(_))));
             let is_postponed = is_rebalance && !all_have_one_holder;
+            let is_holder = self.held.contains_key(&vip.address);
             let rank = match order {
                 _ if fault.is_some_and(ServingFault::is_certain) => Rank::Failing,
+                // A suspect node keeps its VIPs, but does not take one from a drained node.
+                _ if fault == Some(ServingFault::ChecksFailing) && !is_holder => Rank::Failing,
                 Some(order)
-                    if is_drain_new
-                        && holder == Some(&self.fleet.node)
-                        && is_led_by_serving_node(order, hosts) =>
+                    if is_drain_new && is_holder && is_led_by_serving_node(order, hosts) =>
                 {
                     Rank::HandingOver
                 }
                 _ if is_drained => Rank::Drained,
-                // An agent that has just started keeps the previous rank, which may record a fault, until it knows better.
+                // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
                     Rank::InService(order.nodes.iter().position(|node| *node == self.fleet.node))
                 }
