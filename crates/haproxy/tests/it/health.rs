@@ -147,11 +147,10 @@ fn slow_start_survives_reload_unless_server_port_changes() {
             (30..100).contains(&weight_after_reload),
             "{weight_after_reload} %"
         );
-        assert_eq!(
-            effective_weight(&second_process, "two").await,
-            100,
-            "the moved server's state is reset"
-        );
+        // The moved server counts as new, so its slow start begins again after its health checks pass.
+        wait_for_status(&second_process, "two", "UP").await;
+        let moved_weight = effective_weight(&second_process, "two").await;
+        assert!(moved_weight < weight_after_reload, "{moved_weight} %");
         let unchanged = apply(&mut proxy, &spec(11, new_port), 2).await;
         assert_eq!(
             unchanged.change,
