@@ -17,7 +17,7 @@ use hafleet_dataplane::{ListsCache, Networks, Renderer, machine_addresses, sourc
 use hafleet_gateways::lb_agent::read_token;
 use hafleet_haproxy::Inspector;
 use hafleet_haproxy::render::{RegexEngine, has_path_rules};
-use hafleet_kit::block_in_place;
+use hafleet_kit::{block_in_place, file};
 use hafleet_model::Spec;
 use hafleet_model::report::NodeCondition;
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, SpecCache};
@@ -106,7 +106,9 @@ impl HostMonitor {
         let host_checks = [
             (
                 NodeCondition::DiskWriteFailure,
-                storage_error.or_else(|| full_disk(&self.data_dir)),
+                storage_error
+                    .or_else(|| read_only_disk(&self.data_dir))
+                    .or_else(|| full_disk(&self.data_dir)),
             ),
             (NodeCondition::AddressLost, self.lost_address(view)),
             (NodeCondition::PeersUnreachable, unreachable_peers(view)),
@@ -222,6 +224,17 @@ fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
         conditions.insert(NodeCondition::PlaintextKeyUpload, address.to_string());
     }
     conditions
+}
+
+/// Returns a description if the disk is read-only. Without this check, a leader with a failed disk would step down for
+/// followers whose disks have failed too, and none of them could persist a new term.
+fn read_only_disk(data_dir: &Path) -> Option<String> {
+    // After a file system error, the mount flags may not show that the kernel rejects writes.
+    let error = file::open(&data_dir.join("state.redb")).err()?;
+    (error.kind() == io::ErrorKind::ReadOnlyFilesystem).then(|| {
+        let directory = data_dir.display();
+        format!("cannot write to {directory}: {error}; repair the file system")
+    })
 }
 
 /// Returns a description if the disk is full. Without this check, a full disk would go unnoticed until a write fails.
