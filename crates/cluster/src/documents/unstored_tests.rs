@@ -112,7 +112,7 @@ fn unstored_specs_foreign_revisions_and_forged_terms_are_ignored() {
     assert_eq!(effective_body(&documents, DocumentKind::Spec), None);
 
     let foreign = child_of_kind(KIND, Some(stored_id), 1, "foreign");
-    let foreign = foreign.with_fleet_id(FleetId::generate(3, 2));
+    let foreign = foreign.with_fleet_id(FleetId::generate(3, u128::MAX));
     let forged = child_of_kind(KIND, Some(stored_id), 2 * MAX_TERM_STEP, "forged");
     for document in [foreign, forged] {
         fail_to_adopt(&documents, &document, &[stored_id]);
