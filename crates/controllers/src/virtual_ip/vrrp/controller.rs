@@ -49,7 +49,7 @@ const UNICAST_JOIN_DELAY: Duration = Duration::from_secs(4);
 /// keepalived reloads first. The node with the best rank then preempts that holder.
 const ADDED_VIP_SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// How long a drained node waits for the planned node to take a VIP, before it lets any node take it.
+/// How long a holder waits for the planned node to take a VIP, before it lets any node take it.
 const HANDOVER_TIME: Duration = Duration::from_secs(3);
 
 /// The polling interval while there are no VIPs to manage.
@@ -80,8 +80,8 @@ pub struct VrrpController {
     /// Whether the spec has no VIPs and the configuration for earlier VIPs has been removed.
     is_idle: bool,
     supervised_since: Option<Instant>,
-    /// When this run of the agent first saw the current drain of this node.
-    drained_since: Option<Instant>,
+    /// Since when this run of the agent has seen this node drained or without servers.
+    leaving_since: Option<Instant>,
     remote_vips: BTreeMap<IpAddr, RemoteVip>,
     held: BTreeMap<IpAddr, VipOwnership>,
     /// For each unicast VIP, the VRRP source addresses of the participating nodes, including this node.
@@ -111,7 +111,7 @@ impl VrrpController {
             added_vips: BTreeMap::new(),
             is_idle: false,
             supervised_since: None,
-            drained_since: None,
+            leaving_since: None,
             remote_vips: BTreeMap::new(),
         }
     }
@@ -364,9 +364,10 @@ impl VrrpController {
         let fault = view
             .local_member()
             .and_then(|member| member.report.serving_fault());
-        self.drained_since = is_drained.then(|| self.drained_since.unwrap_or_else(Instant::now));
-        let is_drain_new = self
-            .drained_since
+        let is_leaving = is_drained || matches!(fault, Some(ServingFault::NoServers(_)));
+        self.leaving_since = is_leaving.then(|| self.leaving_since.unwrap_or_else(Instant::now));
+        let is_handing_over = self
+            .leaving_since
             .is_some_and(|since| since.elapsed() < HANDOVER_TIME);
         for vip in vips {
             let order = plan.get(&vip.address);
@@ -383,14 +384,14 @@ impl VrrpController {
             let is_postponed = is_rebalance && !all_have_one_holder;
             let is_holder = self.held.contains_key(&vip.address);
             let rank = match order {
-                _ if fault.is_some_and(ServingFault::is_certain) => Rank::Failing,
-                // A suspect node keeps its VIPs, but does not take one from a drained node.
-                _ if fault == Some(ServingFault::ChecksFailing) && !is_holder => Rank::Failing,
                 Some(order)
-                    if is_drain_new && is_holder && is_led_by_serving_node(order, hosts) =>
+                    if is_handing_over && is_holder && is_led_by_serving_node(order, hosts) =>
                 {
                     Rank::HandingOver
                 }
+                _ if fault.is_some_and(ServingFault::is_certain) => Rank::Failing,
+                // A suspect node keeps its VIPs, but does not take one from a drained node.
+                _ if fault == Some(ServingFault::ChecksFailing) && !is_holder => Rank::Failing,
                 _ if is_drained => Rank::Drained,
                 // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {

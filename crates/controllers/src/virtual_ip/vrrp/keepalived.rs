@@ -80,8 +80,8 @@ pub(super) fn with_track_files_in(configuration: &str, from: &VrrpFiles, to: &Vr
 pub(super) enum Rank {
     /// The node's position in the VIP's failover order, if it has one. Position 0 is first.
     InService(Option<usize>),
-    /// The node is drained, and lets only the first node in the order take the VIP. If it outranked no node, all of
-    /// them would race for the VIP, and a wrong winner would lose it again a moment later.
+    /// The node is leaving service, and lets only the first node in the order take the VIP. If it outranked no node,
+    /// all of them would race for the VIP, and a wrong winner would lose it again a moment later.
     HandingOver,
     Drained,
     /// The node cannot serve, so even a drained node outranks it.
