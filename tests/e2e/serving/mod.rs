@@ -134,11 +134,12 @@ fn node_without_servers_is_not_ready_while_a_peer_does_better() {
     fleet.apply_and_wait(1, &spec);
     wait_readiness(&fleet, 2, "503");
 
-    // Once the peer has the same fault, the node returns without a stable period.
+    // Once the node has servers and its only peer has none, it returns without a stable period.
     let started = Instant::now();
+    fleet.restore_route(2, SERVER_NETWORK);
     fleet.break_route(1, SERVER_NETWORK, RouteLoss::Unreachable);
     wait_readiness(&fleet, 2, "200");
     let delay = started.elapsed();
     assert!(delay < STABLE_PERIOD, "returned after {delay:?}");
-    wait_cannot_serve(&fleet, &[]);
+    wait_cannot_serve(&fleet, &[1]);
 }
