@@ -18,6 +18,8 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// The window grows up to this length if [`WINDOW`] holds fewer than [`MIN_WINDOW_REQUESTS`] requests.
 const LONG_WINDOW: Duration = Duration::from_secs(300);
 const MIN_WINDOW_REQUESTS: u64 = 50;
+/// The shortest time without requests after which a backend counts as idle. It exceeds the default server timeout.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(45);
 /// The score that opens an incident. Reaching it takes at least five seconds, so a quick server restart is ignored.
 const INCIDENT_SCORE: f64 = 15.0;
 /// Above this many requests, both counts in [`Detector::usual`] are halved, so that old traffic weighs less.
@@ -111,7 +113,7 @@ impl Detector {
         }
         self.drop_old_entries(interval.end);
         match self.incident {
-            Some(incident) => self.update_incident(incident, policy),
+            Some(incident) => self.update_incident(incident, policy, interval.end),
             None => self.detect(ratio, interval.seconds, policy),
         }
     }
@@ -213,10 +215,10 @@ impl Detector {
         None
     }
 
-    fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
+    fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy, now: Duration) {
         // Close the incident if a backend becomes idle, because nothing shows that it still fails. An idle frontend
         // keeps its incident, because its failures came from a missing route, and that route is still missing.
-        let is_idle_backend = self.window.is_empty() && !policy.is_frontend;
+        let is_idle_backend = self.is_idle(now) && !policy.is_frontend;
         let is_still_failing = self
             .window
             .back()
@@ -238,6 +240,21 @@ impl Detector {
             }
             self.incident = Some(incident);
         }
+    }
+
+    /// Returns whether the requests have stopped, for example after a failover. A pause counts if the window's request
+    /// rate would have filled it with enough requests to show a recovery.
+    fn is_idle(&self, now: Duration) -> bool {
+        let (Some(first), Some(last)) = (self.window.front(), self.window.back()) else {
+            return true;
+        };
+        let (span, pause) = (
+            last.end.saturating_sub(first.end),
+            now.saturating_sub(last.end),
+        );
+        let expected =
+            self.total().all as f64 * pause.div_duration_f64(span.max(Duration::from_secs(1)));
+        pause >= MIN_IDLE_TIME && expected >= RECOVERY_FAILURES
     }
 
     fn is_window_nearly_full(&self) -> bool {

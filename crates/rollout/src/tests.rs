@@ -604,6 +604,16 @@ fn failing_backend_is_reported_until_it_recovers() {
 }
 
 #[test]
+fn incident_ends_within_a_minute_after_the_clients_have_left() {
+    let mut node = Node::after_a_minute_of(normal);
+    node.run(10, failing);
+    node.run(40, idle);
+    assert_eq!(node.monitor.report().server_errors.len(), 1);
+    node.run(10, idle);
+    assert_eq!(node.monitor.report().server_errors, []);
+}
+
+#[test]
 fn incident_keeps_its_failure_count_across_an_agent_restart() {
     let one_error_per_second: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_5xx", 1);
     let mut node = Node::after_a_minute_of(one_error_per_second);
