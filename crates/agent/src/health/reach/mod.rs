@@ -124,7 +124,6 @@ impl ReachMonitor {
         };
         let circumstances = Circumstances {
             is_up_to_date: self.is_up_to_date(report),
-            is_settling: report.is_settling,
             has_substitute: self.fleet.substitutes_for(&report.id) == Substitutes::Available,
         };
         let now = Instant::now();

@@ -12,6 +12,8 @@ use super::survey::Finding;
 const CONFIRMATION_TIME: Duration = Duration::from_secs(3);
 /// How long no peer must do better before the node returns to service.
 const STABLE_PERIOD: Duration = Duration::from_secs(20);
+/// How long an agent that has just started may need to learn of its peers. Until then, it may merely seem to be alone.
+const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(5);
 /// The longest time for which the verdict stays pending after HAProxy has first responded.
 const MAX_PENDING_TIME: Duration = Duration::from_secs(15);
 
@@ -20,8 +22,6 @@ const MAX_PENDING_TIME: Duration = Duration::from_secs(15);
 pub(super) struct Circumstances {
     /// Whether HAProxy runs the newest spec and servers that any live node has.
     pub(super) is_up_to_date: bool,
-    /// Whether the node is still discovering its peers.
-    pub(super) is_settling: bool,
     /// Whether another node can take this node's clients.
     pub(super) has_substitute: bool,
 }
@@ -84,7 +84,8 @@ impl Verdict {
             }
             ServerReach::Pending => {
                 let is_conclusive = *finding == Finding::Working
-                    || (*finding == Finding::Alike && !fleet.is_settling);
+                    || (*finding == Finding::Alike
+                        && has_lasted(self.first_finding_at, PEER_DISCOVERY_TIME));
                 (is_conclusive && fleet.is_up_to_date)
                     || has_lasted(self.first_finding_at, MAX_PENDING_TIME)
             }
@@ -104,7 +105,6 @@ mod tests {
 
     const NORMAL: Circumstances = Circumstances {
         is_up_to_date: true,
-        is_settling: false,
         has_substitute: true,
     };
 
@@ -171,13 +171,9 @@ mod tests {
     fn started_agent_waits_a_limited_time_for_current_servers_and_checks() {
         let run = |fleet, findings: &str| verdicts(ServerReach::Pending, fleet, findings);
         assert_eq!(run(NORMAL, "uuw"), "??+");
-        assert_eq!(run(NORMAL, "ua"), "?+");
+        assert_eq!(run(NORMAL, "uaaaaa"), "?????+");
         // A restart does not return a node that still lacks servers to service.
-        let settling = Circumstances {
-            is_settling: true,
-            ..NORMAL
-        };
-        assert_eq!(run(settling, "aXXXX"), "????-");
+        assert_eq!(run(NORMAL, "aXXXX"), "????-");
         assert_eq!(run(NORMAL, "nXXXX"), "????-");
         let behind = Circumstances {
             is_up_to_date: false,
