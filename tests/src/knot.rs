@@ -192,7 +192,7 @@ impl Knot {
         assert!(self.wait_listening(), "knotd failed to restart");
     }
 
-    /// Waits until the server accepts connections. Returns `false` if it exits instead.
+    /// Waits until the server accepts connections and has loaded its zones. Returns `false` if it exits instead.
     fn wait_listening(&mut self) -> bool {
         let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
@@ -200,7 +200,13 @@ impl Knot {
                 return false;
             }
             let timeout = Duration::from_millis(50);
-            if TcpStream::connect_timeout(&self.address, timeout).is_ok() {
+            let is_loaded = |zone: &&str| {
+                self.knotc(&["zone-read", zone, "@", "SOA"])
+                    .contains(" SOA ")
+            };
+            if TcpStream::connect_timeout(&self.address, timeout).is_ok()
+                && ZONES.iter().all(is_loaded)
+            {
                 return true;
             }
             #[expect(
