@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::PublicationInput;
 use super::checks::CheckReconciler;
 use super::clients::ZoneClients;
-use super::decide::{Action, DecisionContext, Decisions};
+use super::decide::{Action, Decision, DecisionContext, Decisions};
 use super::name_state::{Isolation, NameState};
 use super::read_back::LastRead;
 use super::retry::RetryState;
@@ -38,8 +38,8 @@ const MIN_ROUND_DELAY: Duration = Duration::from_millis(500);
 /// removals, and another to retry its other changes.
 const MAX_PASSES: usize = 4;
 
-/// The time after which a round leaves its remaining writes to the next round. A round cannot notice that a node has
-/// failed, so a long round would delay that node's removal.
+/// The time after which a round leaves all writes but removals to the next round. A round cannot notice that another
+/// node has failed, so a long round would delay that node's removal.
 const WRITE_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) struct ZoneReconciler {
@@ -223,7 +223,7 @@ impl ZoneReconciler {
             if pending.is_empty() {
                 break;
             }
-            if Instant::now() >= deadline {
+            if Instant::now() >= deadline && !pending.iter().any(Decision::is_removal) {
                 self.is_unfinished = true;
                 break;
             }
