@@ -404,6 +404,15 @@ impl DataPlaneLoop {
     ) -> ApplyAttempt {
         let revision = document.revision();
         self.stopwatch.start("read the spec");
+        let fleet = &self.composer.renderer().fleet;
+        let lacks_document = DocumentKind::ALL.into_iter().any(|kind| {
+            let is_absent = self.cluster.document(kind).borrow().is_none();
+            is_absent && fleet.is_behind(kind)
+        });
+        if let Some(until) = self.source_wait.next_check(lacks_document, Instant::now()) {
+            let reason = "waiting for the fleet's other documents";
+            return ApplyAttempt::Finished(ApplyResult::Deferred { until, reason });
+        }
         if let Some(until) = self.servers_awaited_until(document) {
             let reason = "waiting for the servers of new discovery sources";
             return ApplyAttempt::Finished(ApplyResult::Deferred { until, reason });

@@ -1,4 +1,4 @@
-//! Delays a new spec briefly if it arrives before the servers of its new discovery sources.
+//! Delays a spec briefly if it arrives before the servers of its new discovery sources, or before other documents.
 //!
 //! The leader stores those servers first. But a node that catches up may receive the documents in any order, and would
 //! route requests to an empty backend meanwhile.
@@ -14,14 +14,27 @@ use tokio::time::Instant;
 /// The longest delay. It allows for fetching the endpoints, and for the leader to merge a fork of them.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 #[derive(Debug, Default)]
 pub(crate) struct SourceWait {
     /// The unknown sources that have already delayed a spec for the full time. They do not delay another.
     given_up: BTreeSet<SourceId>,
     deadline: Option<Instant>,
+    /// Since when the node has lacked a document that a peer has.
+    incomplete_since: Option<Instant>,
 }
 
 impl SourceWait {
+    /// Returns when to check again if the node `lacks_document`, or `None` if the spec can be applied now.
+    ///
+    /// A node that has lost its store fetches the spec first. Without the other documents, that spec would remove the
+    /// running HAProxy's discovered servers, certificates and overrides.
+    pub(crate) fn next_check(&mut self, lacks_document: bool, now: Instant) -> Option<Instant> {
+        self.incomplete_since = lacks_document.then(|| self.incomplete_since.unwrap_or(now));
+        (now < self.incomplete_since? + TIMEOUT).then_some(now + POLL_INTERVAL)
+    }
+
     /// Returns the time until which `spec` must wait for newer `endpoints`, or `None` if it can be applied now.
     pub(crate) fn deadline(
         &mut self,
@@ -57,6 +70,15 @@ mod tests {
     use hafleet_model::spec;
 
     use super::*;
+
+    #[test]
+    fn missing_document_delays_specs_for_a_limited_time() {
+        let (mut wait, now) = (SourceWait::default(), Instant::now());
+        assert_eq!(wait.next_check(true, now), Some(now + POLL_INTERVAL));
+        assert_eq!(wait.next_check(true, now + TIMEOUT), None);
+        assert_eq!(wait.next_check(false, now + TIMEOUT), None);
+        assert!(wait.next_check(true, now + TIMEOUT).is_some());
+    }
 
     #[test]
     fn unknown_source_delays_one_spec_for_a_limited_time() {

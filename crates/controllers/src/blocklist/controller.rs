@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hafleet_dataplane::ListsCache;
 use hafleet_haproxy::{BlockError, Blocker, ProcessId};
 use hafleet_model::{Document, DocumentKind, Revision, with_causes};
-use hafleet_state::{Activation, BlocksCache, Fleet, Outcome, Reconcile, Schedule, wait_until};
+use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, wait_until};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -42,7 +42,7 @@ pub struct BlocklistHandle {
 }
 
 pub struct BlocklistController {
-    cache: BlocksCache,
+    fleet: Fleet,
     blocker: Blocker,
     document: watch::Receiver<Option<Arc<Document>>>,
     status: watch::Sender<BlocklistStatus>,
@@ -55,7 +55,7 @@ impl BlocklistController {
     pub fn new(blocklist: &BlocklistHandle) -> Option<Self> {
         Some(Self {
             document: blocklist.fleet.cluster.document(DocumentKind::Blocks),
-            cache: blocklist.fleet.blocks.clone(),
+            fleet: blocklist.fleet.clone(),
             blocker: blocklist.blocker.clone()?,
             status: blocklist.status.clone(),
             haproxy_process: None,
@@ -78,7 +78,13 @@ impl Reconcile for BlocklistController {
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         self.document.mark_unchanged();
         self.haproxy_process = self.blocker.process();
-        let stored = self.cache.newest();
+        let stored = self.fleet.blocks.newest();
+        // A node that has lost its store must not lift the running HAProxy's blocks before it has fetched them again.
+        let may_arrive =
+            || self.fleet.specs.document().is_none() || self.fleet.is_behind(DocumentKind::Blocks);
+        if stored.revision.is_none() && self.haproxy_process.is_some() && may_arrive() {
+            return Outcome::Idle("the blocklist has not arrived yet");
+        }
         let active = stored.unexpired();
         let next_expiry_ms = active.next_expiry();
         self.next_expiry = next_expiry_ms.and_then(|ms| stored.clock.instant_at(ms));
