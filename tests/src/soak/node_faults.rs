@@ -7,8 +7,9 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
+use super::commands::Command;
 use super::exceptions::Exception;
-use super::plan::choose;
+use super::plan::{Feature, choose};
 use super::record::{Scope, SpanKind};
 use super::servers::SERVER_NETWORK;
 use super::specs::LOCAL_CERTIFICATE;
@@ -381,6 +382,15 @@ impl NodeFault {
             sleep((start + length).saturating_sub(log.now()));
             log.note(format!("repair: {fault}"));
         }
+        // A drain moves its VIP only now that another node can serve.
+        let mut commands = world.plan.commands();
+        let resumes_drain = self == Self::StandbysLoseRoute
+            && world.plan.has(Feature::Vip)
+            && commands.any(|command| matches!(command, Command::Drain | Command::Reboot));
+        let _excuse = resumes_drain.then(|| {
+            let holder = Scope::Node(Target::Serving.resolve(world));
+            log.open(SpanKind::Excuse(Exception::AddressMoves, holder))
+        });
         fault.recover(&world.runner);
         injected.unwrap_or_else(|panic| resume_unwind(panic));
     }
