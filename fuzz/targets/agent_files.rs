@@ -83,8 +83,12 @@ mod files {
             self.0.clone()
         }
 
-        pub(crate) fn config(&self) -> &Path {
-            &self.0
+        pub(crate) fn config(&self) -> PathBuf {
+            self.0.clone()
+        }
+
+        pub(crate) fn backup_path(&self) -> PathBuf {
+            self.0.clone()
         }
 
         pub(crate) fn process_number_of(&self, _: &Path) -> Option<u64> {
