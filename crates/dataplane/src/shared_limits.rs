@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use hafleet_cluster::{Cluster, View};
+use hafleet_model::report::ServingFault;
 use hafleet_model::spec::{Diagnostic, ServerLimit};
 use hafleet_model::{NodeId, Spec};
 use hafleet_state::{OverridesCache, watch_for};
@@ -116,8 +117,10 @@ fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous:
     let total = match (&view.leadership.leader, previous) {
         (Some(_), _) => {
             let serving = load_balancers.filter(|member| {
+                // A node without a spec is about to get one, and must find its share unused.
+                let is_joining = member.report.serving_fault() == Some(ServingFault::NoSpec);
                 let serves = member.liveness.is_live()
-                    && !member.report.cannot_serve()
+                    && (is_joining || !member.report.cannot_serve())
                     && !is_drained(&member.report.id);
                 member.is_self || (member.is_counted && serves)
             });
