@@ -15,8 +15,8 @@ use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
 use hafleet_tests::{CommandOutput, Fleet, repeat_for, wait_for, wait_until};
 
 use super::{
-    CONDITION_OFF, FAST_CHECK, STABLE_PERIOD, UNAVAILABLE, enable_http, wait_cannot_serve,
-    wait_readiness, wait_result,
+    CONDITION_OFF, FAST_CHECK, STABLE_PERIOD, UNAVAILABLE, enable_http, get_from_agent,
+    wait_cannot_serve, wait_readiness, wait_result,
 };
 use crate::EXIT_FAILED;
 
@@ -230,9 +230,12 @@ fn only_a_majority_of_comparable_backends_takes_a_node_out_of_service() {
     fixture.wait_served_on(VIP, &others);
     fixture.dns.wait_published(&others);
 
-    // The reports of dead peers are no evidence.
+    // Silent peers do not return a node that serves nothing. Once it has servers, it needs no peer.
     wait_readiness(fleet, holder, "503");
     others.iter().for_each(|number| fleet.kill_agent(*number));
+    pause(STABLE_PERIOD + REACTION_TIME);
+    assert_eq!(get_from_agent(fleet, holder, "/ready?servers").0, "503");
+    fleet.restore_route(holder, SERVER_NETWORK);
     wait_readiness(fleet, holder, "200");
 }
 
