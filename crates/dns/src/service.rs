@@ -15,13 +15,15 @@ pub struct NodeObservation {
     pub weight: u8,
     /// Whether the membership protocol considers the node alive.
     pub is_live: bool,
-    /// Whether the agent reports that HAProxy is serving. This field is ignored unless `is_live` is set.
+    /// Whether the agent reports that HAProxy is serving, and has a definite result for `lacks_servers`. This field is
+    /// ignored unless `is_live` is set.
     pub is_serving: bool,
     /// Whether HAProxy has no server up in most of the backends in which other nodes have one.
     pub lacks_servers: bool,
     pub has_spec: bool,
     pub is_drained: bool,
     /// `None` if the node was not probed. The leader probes only nodes whose agent reports no current HAProxy status.
+    /// A node that has not confirmed its servers is not probed, and counts as `Inconclusive`.
     pub probe: Option<ProbeResult>,
 }
 
@@ -31,7 +33,7 @@ pub enum ProbeResult {
     Succeeded,
     /// HAProxy did not respond. Also used if HAProxy has no port to probe and a quorum cannot reach the node.
     Failed,
-    /// HAProxy has no port to probe, and the node may still be reachable from other nodes.
+    /// The node may still be serving, but a probe cannot show that, for example because HAProxy has no port to probe.
     Inconclusive,
 }
 

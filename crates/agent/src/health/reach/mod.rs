@@ -2,8 +2,8 @@
 //!
 //! Reading all server rows delays client requests. While all is well, the monitor therefore reads only the row of one
 //! working server, the *sentinel*. A lost route fails the sentinel's next check, long before HAProxy marks any server
-//! down. The monitor then [surveys](survey) all servers. If most backends fail, it asks a few peers for their rows, so
-//! that the [verdict] rests on current evidence, whatever the version of those peers.
+//! down. The monitor then [surveys](survey) all servers. If most backends fail, it queries the rows of a few peers, so
+//! that the [verdict] is based on current evidence. Agents of every release support that query.
 
 mod survey;
 mod verdict;
@@ -149,7 +149,7 @@ impl ReachMonitor {
     }
 
     /// Returns the server rows of the few peers that are most likely to do better, and whether that evidence is
-    /// complete. It is not if a peer fails to respond, or if the fleet has other load balancers but none can be asked.
+    /// complete. The evidence is incomplete if a query fails, or if other load balancers exist but none is up.
     async fn peer_servers(&self, view: &View) -> (Vec<(NodeId, Statistics)>, bool) {
         let peers = view
             .live_peers()

@@ -28,9 +28,9 @@ pub(super) enum Finding {
     Working,
     /// Servers await the checks that would bring them up.
     Unsettled,
-    /// The node lacks servers, but no peer does better.
+    /// Most backends fail on this node, but no peer has more working backends.
     Alike,
-    /// The node lacks servers, and a peer that may do better has not responded.
+    /// Most backends fail on this node, and a peer has not responded to the query.
     Unknown { has_working_backend: bool },
     /// Checks fail that pass on a peer, but HAProxy has not marked enough servers down yet.
     Failing,
