@@ -24,7 +24,7 @@ use super::server::{RenderedServer, ServerSettings, render_server};
 use super::server_keys::{ServerHashKey, derive_server_ids};
 use super::sticky_counters::StickyCounter;
 use super::{
-    HaproxyPlatform, fail_open, global_defaults, grpc_check, maintenance, resilience,
+    HaproxyPlatform, early_rules, fail_open, global_defaults, grpc_check, maintenance, resilience,
     route_actions, validate_name,
 };
 use crate::render::AdminState;
@@ -295,10 +295,11 @@ fn write_settings(
     aux_files.maps.extend(maps);
     resilience::write_rules(lines, path, backend, context);
     route_actions::write_rewrites(lines, context.policies.routes);
-    global_defaults::write_raw(lines, path, &backend.raw);
-    if backend.mode == Mode::Http && has_tcp_rules {
-        maintenance::write_rules(lines, path);
-    }
+    early_rules::write_raw_with_rules(lines, path, (&backend.raw, backend.mode), |lines| {
+        if backend.mode == Mode::Http && has_tcp_rules {
+            maintenance::write_rules(lines, path);
+        }
+    });
 }
 
 /// Writes the rules for `prefer_own_zone`. HAProxy has only active and backup servers, but this needs three tiers:

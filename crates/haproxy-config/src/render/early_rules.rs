@@ -125,23 +125,33 @@ pub(super) fn write_with_raw_lines(
         }
     };
 
-    let insertion_point = first_rule(raw, frontend.mode);
+    write_raw_with_rules(lines, path, (raw, frontend.mode), write_early_rules);
+    tracking.is_some()
+}
+
+/// Writes the `raw` lines of a proxy, and calls `write_rules` just before the first of them that can end a request.
+pub(super) fn write_raw_with_rules(
+    lines: &mut Lines,
+    path: &str,
+    (raw, mode): (&[String], Mode),
+    write_rules: impl Fn(&mut Lines),
+) {
+    let insertion_point = first_rule(raw, mode);
     for (index, text) in raw.iter().enumerate() {
         let origin = format!("{path}.raw[{index}]");
         match insertion_point {
             Some((entry, offset)) if entry == index => {
                 let (before, after) = text.split_at(offset);
                 lines.verbatim(&origin, "    ", before);
-                write_early_rules(lines);
+                write_rules(lines);
                 lines.verbatim(&origin, "    ", after);
             }
             _ => lines.verbatim(&origin, "    ", text),
         }
     }
     if insertion_point.is_none() {
-        write_early_rules(lines);
+        write_rules(lines);
     }
-    tracking.is_some()
 }
 
 /// Selects from [`TRACKING_RULES`]. Returns `None` if the `raw` lines already use a stick table or all sticky counters.

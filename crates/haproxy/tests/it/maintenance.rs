@@ -19,7 +19,10 @@ fn maintenance_serves_the_error_page_without_a_reload() {
             echo_backends(&[
                 ("app", ""),
                 ("shop", ""),
-                ("tcp", "raw: [tcp-request content accept]")
+                (
+                    "tcp",
+                    "raw: [tcp-request content accept, http-request allow]"
+                )
             ])
             .await
         );
