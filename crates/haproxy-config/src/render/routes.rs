@@ -68,8 +68,10 @@ pub fn find_matching_route(
         return None;
     };
     frontend.routes.iter().position(|route| {
-        route.matches_only_host_and_path()
+        // This runs for each pair of a route and a routing test, so the cheapest check comes first.
+        route.backend.as_ref().is_none_or(|name| name == backend)
             && route_matches(route, &host, path)
+            && route.matches_only_host_and_path()
             && route
                 .destinations(&frontend.name)
                 .any(|name| name == backend)
@@ -87,7 +89,7 @@ fn route_matches(route: &Route, host: &str, path: &str) -> bool {
 
 /// Returns each host of `route`, or a single `None` if it matches any host.
 fn host_patterns(route: &Route) -> impl Iterator<Item = Option<HostPattern>> {
-    let hosts = route.conditions().hosts();
+    let hosts = route.host_list();
     let patterns = hosts.iter().map(|host| Some(normalize_host(host)));
     patterns.chain(hosts.is_empty().then_some(None))
 }

@@ -67,6 +67,11 @@ macro_rules! with_conditions {
         }
 
         impl $name {
+            /// Returns [`Conditions::hosts`](crate::spec::Conditions::hosts) without collecting the conditions.
+            pub fn host_list(&self) -> &[String] {
+                self.host.as_ref().map_or(&self.hosts, std::slice::from_ref)
+            }
+
             pub fn conditions(&self) -> $crate::spec::Conditions<'_> {
                 use $crate::spec::Condition;
                 let conditions = [
