@@ -200,6 +200,9 @@ impl Certificates {
     /// then load the configuration now, and receive the issued certificate later without a reload.
     pub(crate) fn selected_for(&self, spec: &Spec, node_dir: &str) -> Arc<InstalledCertificates> {
         let now = SystemTime::now();
+        if spec.certificates.is_empty() {
+            return self.installed().selected_for(spec, now);
+        }
         // The lock keeps a placeholder from overwriting a certificate that a concurrent `store` is writing.
         let mut file_state = self.shared.file_state.lock();
         let installed = self.installed();
