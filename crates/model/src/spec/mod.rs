@@ -27,6 +27,7 @@ pub mod load_balancer;
 mod loss;
 mod network;
 mod network_list;
+mod overlap;
 mod policy;
 mod positions;
 mod proposal;

@@ -47,6 +47,11 @@ impl Network {
         self.0.contains(&address)
     }
 
+    /// Returns whether each address of `other` is in this network.
+    pub fn includes(&self, other: &Self) -> bool {
+        self.0.contains(&other.0)
+    }
+
     pub fn overlaps(&self, other: &Self) -> bool {
         self.0.contains(&other.0.addr()) || other.0.contains(&self.0.addr())
     }

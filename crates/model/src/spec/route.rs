@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Condition;
 use super::condition::with_conditions;
 use super::policy::with_policy;
-use super::{Condition, host_covers};
 use crate::Digest;
 
 with_policy! {
@@ -108,20 +108,12 @@ impl Route {
 
     /// Returns whether this route certainly takes every request that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        let (hosts, other_hosts) = (self.conditions().hosts(), other.conditions().hosts());
-        let covers_host = |other: &String| hosts.iter().any(|host| host_covers(host, other));
-        let covers_hosts =
-            hosts.is_empty() || (!other_hosts.is_empty() && other_hosts.iter().all(covers_host));
-        // The trailing slash makes `starts_with` compare whole path segments.
-        let directory = |path: Option<&String>| {
-            format!("{}/", path.map_or("", |path| path.trim_end_matches('/')))
-        };
-        let covers_paths = || match &self.path {
-            Some(_) => self.path == other.path,
-            None => directory(other.path.as_ref().or(other.path_prefix.as_ref()))
-                .starts_with(&directory(self.path_prefix.as_ref())),
-        };
-        covers_hosts && self.matches_only_host_and_path() && covers_paths()
+        self.takes_all_matches() && self.conditions().covers(&other.conditions())
+    }
+
+    /// Returns whether the route takes every request that meets its [conditions](Self::conditions).
+    pub(super) fn takes_all_matches(&self) -> bool {
+        self.sni.is_none() && self.share.is_none_or(|percent| percent == 100)
     }
 
     /// Returns the percentage of the requests that each backend in `split` gets. The percentages total 100, and a

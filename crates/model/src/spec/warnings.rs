@@ -1,6 +1,6 @@
 //! Warnings about specs that are valid, but unlikely to do what their author intends.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_haproxy_text::plain_words;
 
@@ -17,6 +17,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(ci_rule_warnings(spec));
     warnings.extend(resilience_warnings(spec));
     warnings.extend(session_warnings(spec));
+    warnings.extend(spec.frontends.iter().enumerate().flat_map(share_warnings));
     warnings.extend(avoidable_limit_warnings(spec));
     warnings
 }
@@ -83,6 +84,38 @@ fn session_warnings(spec: &Spec) -> Vec<Diagnostic> {
                     message,
                 ));
             }
+        }
+    }
+    warnings
+}
+
+/// Warns about routes whose `share` applies to the requests that an earlier `share` has left, instead of to all.
+fn share_warnings((frontend_index, frontend): (usize, &Frontend)) -> Vec<Diagnostic> {
+    // The earlier routes with a `share`, by their conditions other than hosts.
+    let mut earlier = BTreeMap::<_, Vec<&Route>>::new();
+    let mut warnings = Vec::new();
+    for (index, route) in frontend.routes.iter().enumerate() {
+        // A share of 100 evidently means all remaining requests.
+        let Some(share) = route.share.filter(|share| (1..100).contains(share)) else {
+            continue;
+        };
+        let conditions = route.conditions();
+        let key = conditions.without_hosts().to_vec();
+        let rivals = earlier.entry((key, &route.sni)).or_default();
+        let covering = rivals
+            .iter()
+            .filter(|rival| rival.conditions().covers(&conditions));
+        let shares = covering.filter_map(|rival| rival.share);
+        let left: f64 = shares.map(|share| 1.0 - f64::from(share) / 100.0).product();
+        rivals.push(route);
+        if left < 1.0 {
+            let message = format!(
+                "this route gets {:.1}% of its requests, not {share}%, because earlier routes take their `share` first: \
+                 use one route with `split`",
+                left * f64::from(share)
+            );
+            let path = format!("frontends[{frontend_index}].routes[{index}].share");
+            warnings.push(Diagnostic::new(path, message));
         }
     }
     warnings
@@ -191,6 +224,30 @@ backends: [{{name: sticky, cookie: {{name: S}}}}, {{name: new}}]"
                 "{found:?}"
             );
         }
+    }
+
+    #[test]
+    fn successive_shares_of_the_same_requests_cause_a_warning() {
+        let text = "version: 1
+frontends:
+- name: web
+  binds: [{port: 80}]
+  routes:
+  - {host: a.test, share: 50, backend: app}
+  - {host: b.test, share: 50, backend: app}
+  - {hosts: [A.test], share: 30, backend: app}
+  - {host: a.test, share: 20, backend: app}
+  - {host: a.test, share: 100, backend: app}
+backends: [{name: app}]";
+        let found = warnings(&load(text).unwrap().spec);
+        let found: Vec<_> = found.iter().map(ToString::to_string).collect();
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(
+            found[0].contains("routes[2].share: this route gets 15.0% of its requests, not 30%")
+        );
+        assert!(
+            found[1].contains("routes[3].share: this route gets 7.0% of its requests, not 20%")
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use hafleet_haproxy_text::sections;
 use hafleet_kit::suggest::closest_match;
 
 use super::{LoadedPart, Part};
-use crate::spec::{Condition, Conditions, Diagnostic, LoadedSpec, Spec, canonical_name};
+use crate::spec::{Condition, Conditions, Diagnostic, Spec, canonical_name};
 
 /// Returns the names of the admin's frontends, backends and `listen` sections. `spec` must not have parts merged in.
 pub(super) fn proxy_names(spec: &Spec) -> BTreeSet<&str> {
@@ -167,30 +167,4 @@ fn reference_errors(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) -> Vec
         }
     }
     errors
-}
-
-impl LoadedSpec {
-    /// Warns about each team route that can never match because an earlier admin route matches all the same requests.
-    pub fn part_warnings(&self) -> Vec<Diagnostic> {
-        let mut warnings = Vec::new();
-        let frontends = self.spec.frontends.iter().zip(&self.own_spec().frontends);
-        for (frontend_index, (merged, unmerged)) in frontends.enumerate() {
-            let admin_routes = &unmerged.routes;
-            let team_routes = merged.routes.iter().enumerate().skip(admin_routes.len());
-            warnings.extend(team_routes.filter_map(|(index, route)| {
-                let first = admin_routes.iter().position(|earlier| earlier.covers(route))?;
-                let effect = match &admin_routes.get(first)?.backend {
- Some(backend) => format!("sends its requests to backend {backend}"),
- None => "responds to its requests".to_owned(),
-};
-                let message = format!(
-                    "the route never matches, because frontends[{frontend_index}].routes[{first}] of the fleet's spec \
-                     {effect}: ask an admin to narrow that route"
-                );
-                let path = format!("frontends[{frontend_index}].routes[{index}]");
-                Some(self.locate(Diagnostic::new(path, message)))
-            }));
-        }
-        warnings
-    }
 }

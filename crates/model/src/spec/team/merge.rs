@@ -4,7 +4,7 @@
 //! specific first, so the result does not depend on the order in which parts were applied.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -32,6 +32,14 @@ pub struct PartRecord {
     /// The spec revision just before the part's last change. Use this field to order changes. `changed_at` is a
     /// wall-clock time, so it is unreliable for that purpose.
     pub previous: Option<Revision>,
+}
+
+/// Returns the parts that `after` adds, changes or removes.
+pub fn changed_parts<'a>(before: &'a PartRecords, after: &'a PartRecords) -> BTreeSet<&'a PartId> {
+    let digest = |records: &PartRecords, id| records.get(id).map(|record| record.sha256);
+    let ids = before.keys().chain(after.keys());
+    ids.filter(|id| digest(before, *id) != digest(after, *id))
+        .collect()
 }
 
 /// The parts of a merged spec, and a record of which part added each item.
@@ -197,6 +205,13 @@ impl MergedParts {
         })
     }
 
+    /// Returns the part that added the item at `index` to the list at `path`, or `None` if the item is the admin's.
+    pub(super) fn owner(&self, path: &str, index: usize) -> Option<&PartId> {
+        let added = self.added.get(path)?;
+        let origin = added.origins.get(index.checked_sub(added.first_index)?)?;
+        Some(origin.part.id())
+    }
+
     /// Appends `items` to `list`, and records their origins. `path` is the field path of `list` in the merged spec.
     fn append<T>(&mut self, path: String, list: &mut Vec<T>, items: Vec<(T, Origin)>) {
         let (items, origins): (Vec<_>, _) = items.into_iter().unzip();
@@ -313,7 +328,7 @@ fn copy_per_host<T: Clone>(
 
 /// Returns a route's sort key. For the same host and path, an exact match goes first, and then the route with more
 /// conditions. If that is also equal, a route that takes only a percentage of the traffic (`share`) goes first.
-fn route_order(route: &Route) -> impl Ord + use<> {
+pub(super) fn route_order(route: &Route) -> impl Ord + use<> {
     let path = route.path.as_ref().or(route.path_prefix.as_ref());
     (
         specificity(route.host.as_deref(), path.map(String::as_str)),

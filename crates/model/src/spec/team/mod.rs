@@ -9,12 +9,13 @@ mod merge;
 mod part;
 mod part_file;
 mod server_policy;
+mod shadowing;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub(super) use merge::MergedParts;
-pub use merge::{PartRecord, PartRecords};
+pub use merge::{PartRecord, PartRecords, changed_parts};
 pub use part::{Part, PartBackend, PartId};
 pub use part_file::{LoadedPart, MAX_PART_BYTES, is_part, load_part};
 pub use server_policy::ServerPolicy;

@@ -247,6 +247,56 @@ fn team_routes_follow_admin_routes_and_are_sorted_by_specificity() {
 }
 
 #[test]
+fn parts_are_warned_about_shadowed_and_arbitrarily_ordered_rules() {
+    const SHADOWED: &str = "b never matches, a takes all";
+    let route = |conditions: &str| format!("routes: [{{HOST, {conditions}, respond: {{}}}}]");
+    let redirect = |fields: &str| format!("redirects: [{{HOST, {fields}}}]");
+    for (a, b, expected) in [
+        (
+            route("methods: [GET, PUT]"),
+            route("methods: [GET]"),
+            SHADOWED,
+        ),
+        (
+            route("methods: [GET]"),
+            route("methods: [GET, PUT]"),
+            "b sorts first, a sorts first",
+        ),
+        (
+            route("headers: {A: }"),
+            route("headers: {B: }"),
+            "b sorts first, a sorts first",
+        ),
+        (route("methods: [GET]"), route("methods: [PUT]"), ""),
+        (route("path_prefix: /a"), route("path_prefix: /a/b"), ""),
+        (redirect("location: /new"), route("path: /a"), SHADOWED),
+        (redirect("www: add"), route("path: /a"), SHADOWED),
+        (redirect("scheme: https"), route("path: /a"), ""),
+        (redirect("location: /new"), redirect("location: /new"), ""),
+        (
+            redirect("methods: [GET, PUT], location: /a"),
+            redirect("methods: [GET], location: /b"),
+            SHADOWED,
+        ),
+    ] {
+        let parts = [("shop/a", &a), ("shop/b", &b)];
+        let parts =
+            parts.map(|(id, rules)| part(id, &rules.replace("HOST", "host: shop.example.com")));
+        let found = merge(SPEC, &parts).unwrap().part_warnings();
+        let summaries = found.iter().map(|warning| {
+            let mut kinds = ["never matches", "takes all", "sorts first"].into_iter();
+            let kind = kinds.find(|kind| warning.message.contains(kind)).unwrap();
+            format!("{} {kind}", warning.part.as_ref().unwrap().name())
+        });
+        assert_eq!(
+            summaries.collect::<Vec<_>>().join(", "),
+            expected,
+            "{a} / {b}"
+        );
+    }
+}
+
+#[test]
 fn merge_appends_certificates_but_not_routing_tests() {
     let spec = two_parts().spec;
     let tls = spec.frontends[0].binds[1].tls.as_ref().unwrap();
