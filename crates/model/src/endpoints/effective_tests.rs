@@ -189,3 +189,40 @@ fn endpoints_at_agent_ports_or_the_unspecified_address_are_dropped() {
     let names: Vec<_> = servers.map(|server| server.name.as_str()).collect();
     assert_eq!(names, ["fixed", "good", "loopback"]);
 }
+
+#[test]
+fn narrower_grant_warns_about_the_servers_that_it_drops() {
+    let merged = |network: &str| {
+        let text = format!(
+            "version: 1
+frontends: [{{name: web, binds: [{{port: 80}}], default_response: {{}}}}]
+teams: [{{name: shop, frontend: web, hosts: [shop.test], networks: [{network}]}}]"
+        );
+        let part = "version: 1\npart: shop/a\nbackends: [{name: shop.a, sources: [{dns: {name: a.test, port: 80}}]}]";
+        let part = crate::spec::load_part(part).unwrap();
+        load(&text).unwrap().with_parts([part.into()]).unwrap()
+    };
+    let (current, agents) = (merged("192.0.2.0/24"), AgentPorts::default());
+    let endpoints = endpoints_for("shop.a", vec![endpoint("s1", "a")]);
+    let warnings = |proposed: crate::spec::LoadedSpec| -> Vec<_> {
+        let found = crate::spec::dropped_server_warnings(
+            &proposed.spec,
+            &current.spec,
+            &endpoints,
+            &agents,
+        );
+        found
+            .into_iter()
+            .map(|warning| proposed.locate(warning))
+            .collect()
+    };
+    assert_eq!(warnings(merged("192.0.2.0/25")), []);
+    let found = warnings(merged("192.0.2.128/25"));
+    assert_eq!(found[0].part.as_ref().unwrap().as_str(), "shop/a");
+    assert!(
+        found[0]
+            .message
+            .contains("1 of the 1 discovered servers of shop.a (192.0.2.1:8080)"),
+        "{found:?}"
+    );
+}

@@ -14,6 +14,7 @@ mod certificate_warnings;
 mod condition;
 mod diagnostic;
 mod examples;
+mod exposure;
 mod failover;
 mod file;
 mod frontend;
@@ -70,6 +71,7 @@ pub use certificate::{
 pub use condition::{Condition, Conditions, NamedValues, Pattern, ValueMatch};
 pub use diagnostic::{Diagnostic, Diagnostics};
 pub use examples::{EXAMPLES, Example};
+pub use exposure::{exposures, rule_exposures};
 pub use failover::Failover;
 pub use file::{AttachedFile, SpecFile};
 pub use frontend::{Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersion};
@@ -110,8 +112,9 @@ pub use source::{
     EtcdSource, FileSource, Resolver, ServicesSource, Source, Standby,
 };
 pub use team::{
-    LoadedPart, MAX_PART_BYTES, Part, PartBackend, PartId, PartRecord, PartRecords, Quotas,
-    ServerPolicy, Team, host_covers, is_part, load_part,
+    LoadedPart, MAX_PART_BYTES, Part, PartBackend, PartId, PartRecord, PartRecords, PartSelection,
+    Quotas, ServerPolicy, Team, changed_parts, dropped_server_warnings, host_covers, is_part,
+    load_part,
 };
 pub use time::TimeSpan;
 pub use undo::SpecItems;

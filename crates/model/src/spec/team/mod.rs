@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use merge::MergedParts;
 pub use merge::{PartRecord, PartRecords, changed_parts};
-pub use part::{Part, PartBackend, PartId};
+pub use part::{Part, PartBackend, PartId, PartSelection};
 pub use part_file::{LoadedPart, MAX_PART_BYTES, is_part, load_part};
-pub use server_policy::ServerPolicy;
+pub use server_policy::{ServerPolicy, dropped_server_warnings};
 
 use super::{AcmeCertificate, AcmeDirectory, Network, Spec, canonical_name};
 

@@ -68,6 +68,66 @@ impl FromStr for PartId {
     }
 }
 
+/// The parts that a change covers: one part (`shop/cart`), or any parts of one team (`shop/*`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PartSelection {
+    Part(PartId),
+    Team(String),
+}
+
+impl PartSelection {
+    /// Returns the narrowest selection that contains `ids`, which must belong to `team`.
+    pub fn of<'a>(team: &str, ids: impl IntoIterator<Item = &'a PartId>) -> Self {
+        let mut ids = ids.into_iter();
+        match (ids.next(), ids.next()) {
+            (Some(id), None) => Self::Part(id.clone()),
+            _ => Self::Team(team.to_owned()),
+        }
+    }
+
+    pub fn team(&self) -> &str {
+        match self {
+            Self::Part(id) => id.team(),
+            Self::Team(team) => team,
+        }
+    }
+
+    pub fn contains(&self, id: &PartId) -> bool {
+        match self {
+            Self::Part(own) => own == id,
+            Self::Team(team) => team == id.team(),
+        }
+    }
+
+    /// Returns the option with which `hafleet rollback` restores these parts.
+    pub fn rollback_option(&self) -> String {
+        match self {
+            Self::Part(id) => format!("--part {id}"),
+            Self::Team(team) => format!("--team {team}"),
+        }
+    }
+}
+
+impl fmt::Display for PartSelection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Part(id) => id.fmt(f),
+            Self::Team(team) => write!(f, "{team}/*"),
+        }
+    }
+}
+
+impl FromStr for PartSelection {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        match text.strip_suffix("/*") {
+            Some(team) if is_valid_name(team) => Ok(Self::Team(team.to_owned())),
+            _ => text.parse().map(Self::Part),
+        }
+    }
+}
+
 /// One service of a team. Every host must be within the team's grant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

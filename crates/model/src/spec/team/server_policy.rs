@@ -2,12 +2,17 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use hafleet_kit::abridged;
+
 use super::{PartId, Team};
 use crate::address_policy::canonical_ip;
+use crate::endpoints::Endpoint;
 use crate::spec::{
     Backend, BindAddress, Diagnostic, Diagnostics, HealthCheck, LoadedSpec, Network, Spec,
 };
-use crate::{AddressVerdict, AgentPorts};
+use crate::{AddressVerdict, AgentPorts, Endpoints};
+
+const MAX_LISTED_SERVERS: usize = 5;
 
 /// The IPv6 address of the EC2 instance metadata service. `AgentPorts::check` rejects the service's IPv4 address as
 /// link-local. The IPv6 address is not link-local, so it needs its own check.
@@ -120,6 +125,39 @@ impl LoadedSpec {
         let errors = server_errors(&self.spec, team, &part.part, agents).into_iter();
         Diagnostics::check(errors.map(|error| part.locate(error)))
     }
+}
+
+/// Warns about the teams' discovered servers that the merged spec `current` allows, and that `spec` would drop.
+pub fn dropped_server_warnings(
+    spec: &Spec,
+    current: &Spec,
+    endpoints: &Endpoints,
+    agents: &AgentPorts,
+) -> Vec<Diagnostic> {
+    let backends = spec.backends.iter().enumerate();
+    let discovering = backends.filter(|(_, backend)| !backend.sources.is_empty());
+    let warnings = discovering.filter_map(|(index, backend)| {
+        let policy = ServerPolicy::for_backend(spec, backend)?;
+        let previous = ServerPolicy::for_backend(current, backend).filter(|old| *old != policy)?;
+        let servers = endpoints.servers_of(spec, backend);
+        let sockets = servers.iter().map(Endpoint::socket_addr);
+        let (dropped, kept): (Vec<_>, Vec<_>) = sockets
+            .filter(|socket| previous.rejection(*socket, agents).is_none())
+            .partition(|socket| policy.rejection(*socket, agents).is_some());
+        let message = format!(
+            "this change drops {} of the {} discovered servers of {} ({}): {}",
+            dropped.len(),
+            dropped.len() + kept.len(),
+            backend.name,
+            abridged(&dropped, MAX_LISTED_SERVERS),
+            policy.rejection(*dropped.first()?, agents)?
+        );
+        Some(Diagnostic::new(
+            format!("backends[{index}].sources"),
+            message,
+        ))
+    });
+    warnings.collect()
 }
 
 pub(super) fn server_errors(

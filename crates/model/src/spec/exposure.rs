@@ -1,0 +1,333 @@
+//! Finds the requests that a change exposes, by removing or widening an access rule.
+//!
+//! A rule may move or be split, so each of its requirements is compared with all new rules that match its requests. The
+//! comparison errs on the side of reporting.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use super::{Access, Condition, Conditions, Frontend, Network, NetworkList, Spec, SpecFile};
+
+/// The access rules of one frontend, and the files that they may refer to.
+struct AccessRules<'a> {
+    frontend: &'a str,
+    rules: &'a [Access],
+    files: &'a BTreeMap<String, SpecFile>,
+}
+
+/// Returns one line for each host and path that `after` protects less than `before`. Both specs must be merged.
+pub fn exposures(before: &Spec, after: &Spec) -> Vec<String> {
+    let mut lines = BTreeSet::new();
+    for old in before.frontends.iter().filter(|old| !old.access.is_empty()) {
+        let has_old_port = |new: &Frontend| {
+            let mut binds = new.binds.iter();
+            binds.any(|a| {
+                old.binds
+                    .iter()
+                    .any(|b| (a.address, a.port) == (b.address, b.port))
+            })
+        };
+        let successors = after.frontends.iter();
+        for new in successors.filter(|new| new.name == old.name || has_old_port(new)) {
+            let [old, new] = [(old, before), (new, after)].map(|(frontend, spec)| AccessRules {
+                frontend: &frontend.name,
+                rules: &frontend.access,
+                files: &spec.files,
+            });
+            lines.extend(old.exposed_by(&new));
+        }
+    }
+    lines.into_iter().collect()
+}
+
+/// Like [`exposures`], for two lists of rules that have hosts. The content of files is taken to be unchanged.
+pub fn rule_exposures(before: &[Access], after: &[Access]) -> Vec<String> {
+    let files = BTreeMap::new();
+    let [old, new] = [before, after].map(|rules| AccessRules {
+        frontend: "",
+        rules,
+        files: &files,
+    });
+    old.exposed_by(&new).into_iter().collect()
+}
+
+impl<'a> AccessRules<'a> {
+    fn exposed_by(&self, new: &AccessRules<'_>) -> BTreeSet<String> {
+        let mut lines = BTreeSet::new();
+        // Most rules keep their order, so the search for an unchanged rule starts after the previous match.
+        let mut unmatched = new.rules.iter();
+        for rule in self.rules {
+            let files = [&rule.allow_file, &rule.deny_file, &rule.client_ca];
+            let mut rest = unmatched.clone();
+            if rest.any(|other| other == rule)
+                && files
+                    .into_iter()
+                    .flatten()
+                    .all(|name| self.has_same_file(new, name))
+            {
+                unmatched = rest;
+                continue;
+            }
+            let conditions = rule.conditions();
+            let hosts = conditions.hosts().iter().map(Some);
+            for host in hosts.chain(conditions.hosts().is_empty().then_some(None)) {
+                let others = conditions.without_hosts().iter().copied();
+                let requests: Conditions<'_> = host
+                    .map(Condition::Host)
+                    .into_iter()
+                    .chain(others)
+                    .collect();
+                let successors = new
+                    .rules
+                    .iter()
+                    .filter(|other| other.conditions().covers(&requests));
+                let losses = self.losses(rule, new, &successors.collect::<Vec<_>>());
+                if !losses.is_empty() {
+                    lines.insert(format!(
+                        "{}: {}",
+                        self.describe(&requests),
+                        losses.join("; ")
+                    ));
+                }
+            }
+        }
+        lines
+    }
+
+    /// Describes each requirement of `rule` that none of its `successors` in `new` upholds.
+    fn losses(
+        &self,
+        rule: &Access,
+        new: &AccessRules<'_>,
+        successors: &[&Access],
+    ) -> Vec<&'static str> {
+        let mut losses = Vec::new();
+        let denied: NetworkSet = successors
+            .iter()
+            .flat_map(|other| new.denied(other))
+            .collect();
+        if Network::ALL.iter().all(|all| denied.includes(all)) {
+            return losses;
+        }
+        // A file on the nodes has unknown content, so only its name can be compared.
+        let unread = |name: &&String| new.text(name).is_none();
+
+        if let Some(allowed) = self.allowed(rule) {
+            let allowed: NetworkSet = allowed.collect();
+            let is_as_strict = |other: &&Access| {
+                let file = other.allow_file.as_ref().filter(unread);
+                file.is_none_or(|name| rule.allow_file.as_ref() == Some(name))
+                    && (new.allowed(other))
+                        .is_some_and(|mut list| list.all(|network| allowed.includes(&network)))
+            };
+            if !successors.iter().any(|other| new.allowed(other).is_some()) {
+                losses.push("the allowlist no longer applies");
+            } else if !successors.iter().any(is_as_strict) {
+                losses.push("the allowlist admits more clients");
+            }
+        }
+
+        let unread_denylist = rule.deny_file.as_ref().filter(unread);
+        if !self.denied(rule).all(|network| denied.includes(&network))
+            || (unread_denylist.is_some()
+                && !successors
+                    .iter()
+                    .any(|other| other.deny_file == rule.deny_file))
+        {
+            losses.push("denied clients are admitted");
+        }
+
+        if !rule.users.is_empty() {
+            let exempt: NetworkSet = rule.without_password.iter().copied().collect();
+            let is_as_strict = |other: &&Access| {
+                other.users.keys().all(|user| rule.users.contains_key(user))
+                    && other
+                        .without_password
+                        .iter()
+                        .all(|network| exempt.includes(network))
+            };
+            let mut with_users = successors.iter().filter(|other| !other.users.is_empty());
+            if with_users.clone().next().is_none() {
+                losses.push("no password is required");
+            } else if !with_users.any(is_as_strict) {
+                losses.push("basic authentication admits more users or clients");
+            }
+        }
+
+        if let Some(ca) = &rule.client_ca {
+            let mut cas = successors
+                .iter()
+                .filter_map(|other| other.client_ca.as_ref());
+            if cas.clone().next().is_none() {
+                losses.push("no client certificate is required");
+            } else if !cas.any(|other| other == ca && self.has_same_file(new, ca)) {
+                losses.push("client certificates from another CA are accepted");
+            }
+        }
+        losses
+    }
+
+    /// Returns the networks that `rule` allows, or `None` if it has no allowlist.
+    fn allowed<'r>(&'r self, rule: &'r Access) -> Option<impl Iterator<Item = Network> + 'r> {
+        let listed = rule.allow.iter().flatten().copied();
+        (rule.allow.is_some() || rule.allow_file.is_some())
+            .then(|| listed.chain(self.networks_in(rule.allow_file.as_deref())))
+    }
+
+    fn denied<'r>(&'r self, rule: &'r Access) -> impl Iterator<Item = Network> + 'r {
+        (rule.deny.iter().copied()).chain(self.networks_in(rule.deny_file.as_deref()))
+    }
+
+    fn networks_in(&self, file: Option<&str>) -> impl Iterator<Item = Network> + use<'a> {
+        NetworkList::leading_networks(file.and_then(|name| self.text(name)).unwrap_or_default())
+    }
+
+    fn text(&self, file: &str) -> Option<&'a str> {
+        self.files.get(file)?.text().map(AsRef::as_ref)
+    }
+
+    fn has_same_file(&self, other: &AccessRules<'_>, name: &str) -> bool {
+        self.files.get(name) == other.files.get(name)
+    }
+
+    /// Names the host and the path of `requests`, followed by any other conditions.
+    fn describe(&self, requests: &Conditions<'_>) -> String {
+        let mut host = format!("any host of frontend {}, ", self.frontend);
+        let (mut path, mut others) = ("/", String::new());
+        for condition in requests.iter() {
+            match condition {
+                Condition::Host(name) => host.clone_from(name),
+                Condition::Path(text) | Condition::PathPrefix(text) => path = text,
+                _ => {
+                    others = format!(
+                        "{others} ({}: {})",
+                        condition.field(),
+                        condition.values().join(", ")
+                    )
+                }
+            }
+        }
+        format!("{host}{path}{others}")
+    }
+}
+
+struct NetworkSet(HashSet<Network>);
+
+impl NetworkSet {
+    fn includes(&self, network: &Network) -> bool {
+        self.0.contains(network) || network.supernets().any(|wider| self.0.contains(&wider))
+    }
+}
+
+impl FromIterator<Network> for NetworkSet {
+    fn from_iter<I: IntoIterator<Item = Network>>(networks: I) -> Self {
+        Self(networks.into_iter().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::load;
+
+    fn spec(rules: &str) -> Spec {
+        let rules = rules
+            .replace("ADMIN", "host: a.test, path_prefix: /admin")
+            .replace("OFFICE", "allow: [10.0.0.0/16]")
+            .replace("HASH", "'$6$salt$hash'");
+        let text = format!(
+            "version: 1
+files: {{narrow.txt: 10.0.0.0/24, wide.txt: 10.0.0.0/8}}
+frontends: [{{name: web, binds: [{{port: 443, tls: {{certificates: [a.pem]}}}}], default_backend: app, access: [{rules}]}}]
+backends: [{{name: app}}]"
+        );
+        load(&text).unwrap().spec
+    }
+
+    #[test]
+    fn only_weaker_protection_is_reported() {
+        const WIDER: &str = "a.test/admin: the allowlist admits more clients";
+        const GONE: &str = "a.test/admin: the allowlist no longer applies";
+        for (before, after, expected) in [
+            ("{ADMIN, OFFICE}", "", GONE),
+            ("{ADMIN, OFFICE}", "{ADMIN, allow: [10.0.0.0/8]}", WIDER),
+            ("{ADMIN, OFFICE}", "{ADMIN, allow_file: wide.txt}", WIDER),
+            (
+                "{ADMIN, OFFICE}",
+                "{ADMIN, OFFICE, allow_file: /etc/list}",
+                WIDER,
+            ),
+            (
+                "{ADMIN, OFFICE}",
+                "{ADMIN, OFFICE, except_paths: [/admin/a]}",
+                GONE,
+            ),
+            ("{ADMIN, OFFICE}", "{ADMIN, OFFICE, methods: [GET]}", GONE),
+            ("{ADMIN, OFFICE}", "{ADMIN, allow_file: narrow.txt}", ""),
+            ("{ADMIN, OFFICE}", "{host: '*.test', OFFICE}", ""),
+            ("{ADMIN, OFFICE}", "{ADMIN, deny: all}", ""),
+            (
+                "{ADMIN, OFFICE}, {deny: [192.0.2.1]}",
+                "{deny: [192.0.2.1]}, {ADMIN, OFFICE}",
+                "",
+            ),
+            (
+                "{hosts: [a.test, b.test], OFFICE}",
+                "{host: a.test, OFFICE}",
+                "b.test/: the allowlist no longer applies",
+            ),
+            (
+                "{deny: [10.1.0.0/16, 10.2.0.0/16]}",
+                "{deny_file: wide.txt}",
+                "",
+            ),
+            (
+                "{deny_file: /etc/list}",
+                "",
+                "any host of frontend web, /: denied clients are admitted",
+            ),
+            (
+                "{ADMIN, methods: [PUT], deny: all}",
+                "",
+                "a.test/admin (methods: PUT): denied clients are admitted",
+            ),
+            (
+                "{ADMIN, OFFICE, users: {a: HASH}}",
+                "{ADMIN, OFFICE}",
+                "a.test/admin: no password is required",
+            ),
+            (
+                "{ADMIN, users: {a: HASH, b: HASH}}",
+                "{ADMIN, users: {a: HASH}}",
+                "",
+            ),
+            (
+                "{ADMIN, users: {a: HASH}}",
+                "{ADMIN, users: {a: HASH}, without_password: [10.0.0.1]}",
+                "a.test/admin: basic authentication admits more users or clients",
+            ),
+            (
+                "{host: a.test, client_ca: ca.pem}",
+                "",
+                "a.test/: no client certificate is required",
+            ),
+        ] {
+            let found = exposures(&spec(before), &spec(after));
+            assert_eq!(found.join("\n"), expected, "{before} -> {after}");
+        }
+    }
+
+    #[test]
+    fn changed_files_and_renamed_frontends_are_compared() {
+        let before = spec("{ADMIN, allow_file: narrow.txt}");
+        let mut after = before.clone();
+        after.frontends[0].name = "www".to_owned();
+        assert_eq!(exposures(&before, &after), [""; 0]);
+        after
+            .files
+            .insert("narrow.txt".into(), SpecFile::Text("10.0.0.0/23".into()));
+        assert_eq!(
+            exposures(&before, &after),
+            ["a.test/admin: the allowlist admits more clients"]
+        );
+    }
+}
