@@ -1,12 +1,14 @@
 //! Validates a proposed spec and renders it as this node would run it. [`Renderer::read`] does the checks that need no
 //! HAProxy process. The resulting [`RenderedSpec`] can then be checked, tested and planned with HAProxy.
 
+mod routing_tests;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hafleet_api::{Failure, access};
 use hafleet_cluster::View;
-use hafleet_haproxy::dry_run::{DryRunInput, FleetState, RequestTraces, TestFailure, TestReport};
+use hafleet_haproxy::dry_run::{DryRunInput, FleetState, RequestTraces};
 use hafleet_haproxy::elb::instances::invalid_instances;
 use hafleet_haproxy::render::RenderedSpecFile;
 use hafleet_haproxy::{CheckError, Inspector, Plan, RenderedConfig};
@@ -68,13 +70,6 @@ impl SpecOrigin {
     }
 }
 
-#[derive(Default)]
-struct CheckedProposal {
-    warnings: Vec<Diagnostic>,
-    /// The parts whose tests run together with the spec's.
-    tested_parts: Vec<Arc<LoadedPart>>,
-}
-
 impl Renderer {
     /// Parses, validates and renders the spec in `text`, combined with the fleet's current endpoints and overrides.
     /// Discovered endpoints that conflict with the spec cause a warning instead of an error.
@@ -103,15 +98,19 @@ impl Renderer {
         let stored = self.fleet.specs.newest();
         let current = stored.as_ref().map(|stored| &stored.spec);
         let is_proposal = origin != SpecOrigin::Stored;
-        let proposal = match is_proposal {
-            true => self.check_proposal(&loaded, origin, current)?,
-            false => CheckedProposal::default(),
+        let no_parts = spec::PartRecords::new();
+        let current_parts = current.map_or(&no_parts, |current| &current.parts);
+        let changed_parts = spec::changed_parts(current_parts, &loaded.spec.parts);
+        let proposal_warnings = match is_proposal {
+            true => self.check_proposal(&loaded, origin, current, &changed_parts)?,
+            false => Vec::new(),
         };
         let synced = self.certificates.sync();
         synced.map_err(|error| Failure::Internal(with_causes(&error)))?;
         let overrides = ServerOverrides::from(&self.fleet.overrides.unexpired());
-        let mut rendered_spec =
-            block_in_place(|| self.render_loaded(loaded, origin.permission(), &overrides))?;
+        let mut rendered_spec = block_in_place(|| {
+            self.render_loaded(Arc::clone(&loaded), origin.permission(), &overrides)
+        })?;
         if origin.permission() == SpecPermission::Preview {
             rendered_spec.check_evaluated_files(current)?;
             block_in_place(|| {
@@ -121,23 +120,27 @@ impl Renderer {
         }
         rendered_spec.enforces_tests =
             matches!(origin, SpecOrigin::Proposed(_) | SpecOrigin::Part { .. });
-        rendered_spec.tested_parts = proposal.tested_parts;
+        if is_proposal && !origin.skips_team_tests() {
+            let changed_teams = changed_parts.into_iter().map(PartId::team).collect();
+            rendered_spec.select_part_tests(&changed_teams, stored.as_deref());
+        }
         if is_proposal {
             let shadowed_routes = block_in_place(|| rendered_spec.loaded.part_warnings());
             rendered_spec.warnings.extend(shadowed_routes);
         }
-        let proposal_warnings = rendered_spec.locate(proposal.warnings);
+        let proposal_warnings = rendered_spec.locate(proposal_warnings);
         rendered_spec.warnings.extend(proposal_warnings);
         Ok(rendered_spec)
     }
 
-    /// Runs the checks that apply only to a proposed spec. `current` is the spec that it would replace.
+    /// Runs the checks that apply only to a proposed spec, and returns the warnings. The spec would replace `current`.
     fn check_proposal(
         &self,
         loaded: &LoadedSpec,
         origin: SpecOrigin,
         current: Option<&Spec>,
-    ) -> Result<CheckedProposal, Failure> {
+        changed_parts: &BTreeSet<&PartId>,
+    ) -> Result<Vec<Diagnostic>, Failure> {
         block_in_place(|| spec::check_proposal(loaded, origin.permission(), current))
             .map_err(Failure::InvalidSpec)?;
 
@@ -159,24 +162,21 @@ impl Renderer {
             return Err(Failure::InvalidSpec(Diagnostics(errors)));
         }
 
-        let changed_parts = changed_parts(&loaded.spec, current);
-        self.check_part_addresses(loaded, &changed_parts)?;
-        let tested_parts = match origin.skips_team_tests() {
-            true => Vec::new(),
-            false => parts_to_test(loaded, &changed_parts),
-        };
-        Ok(CheckedProposal {
-            warnings,
-            tested_parts,
-        })
-    }
-
-    /// Fails if a `changed` part has a server that points at one of the fleet's nodes.
-    fn check_part_addresses(&self, loaded: &LoadedSpec, changed: &[PartId]) -> Result<(), Failure> {
+        // A changed part must not have a server that points at one of the fleet's nodes.
         let agents = &self.resolver.known().agents;
-        let mut present = changed.iter().filter(|id| loaded.part(id).is_some());
-        let checked = present.try_for_each(|id| loaded.check_part_addresses(id, agents));
-        checked.map_err(Failure::InvalidSpec)
+        for id in changed_parts {
+            (loaded.check_part_addresses(id, agents)).map_err(Failure::InvalidSpec)?;
+        }
+        if let Some(current) = current {
+            let endpoints = self.fleet.endpoints.newest().readable.endpoints;
+            warnings.extend(spec::dropped_server_warnings(
+                &loaded.spec,
+                current,
+                &endpoints,
+                agents,
+            ));
+        }
+        Ok(warnings)
     }
 
     /// Returns the fleet's current spec, or `None` if there is none or this node cannot render it.
@@ -203,7 +203,7 @@ impl Renderer {
     }
 
     /// Renders `loaded`, including the discovered endpoints unless they conflict with it. In the result,
-    /// `enforces_tests` and `tested_parts` are placeholders, which [`Self::read`] fills in.
+    /// the fields that select routing tests are placeholders, which [`Self::read`] fills in.
     fn render_loaded(
         &self,
         loaded: Arc<LoadedSpec>,
@@ -255,6 +255,7 @@ impl Renderer {
             permission,
             enforces_tests: false,
             tested_parts: Vec::new(),
+            affected_parts: Vec::new(),
             loaded,
             spec,
             rendered,
@@ -262,26 +263,6 @@ impl Renderer {
             warnings,
         })
     }
-}
-
-/// Returns the parts that `spec` adds, changes or removes.
-fn changed_parts(spec: &Spec, current: Option<&Spec>) -> Vec<PartId> {
-    let digest = |spec: Option<&Spec>, id: &PartId| Some(spec?.parts.get(id)?.sha256);
-    let specs = current.into_iter().chain([spec]);
-    let ids: BTreeSet<_> = specs.flat_map(|spec| spec.parts.keys()).collect();
-    let changed = ids
-        .into_iter()
-        .filter(|id| digest(Some(spec), id) != digest(current, id));
-    changed.cloned().collect()
-}
-
-/// Returns the parts whose routing tests must run: all parts of each team that has a `changed` part. Other teams' tests
-/// do not run, so they cannot block the change.
-fn parts_to_test(loaded: &LoadedSpec, changed: &[PartId]) -> Vec<Arc<LoadedPart>> {
-    let teams: BTreeSet<_> = changed.iter().map(PartId::team).collect();
-    let parts = loaded.parts().filter(|part| !part.part.tests.is_empty());
-    let parts = parts.filter(|part| teams.contains(part.id().team()));
-    parts.cloned().collect()
 }
 
 /// Returns an error if the recipients in the spec's `backup` section are not usable for encryption.
@@ -315,8 +296,10 @@ pub struct RenderedSpec {
     pub permission: SpecPermission,
     /// Whether the spec's routing tests must pass.
     pub enforces_tests: bool,
-    /// The parts whose tests run together with the spec's.
+    /// The parts whose tests run together with the spec's: those of each team whose parts change.
     pub tested_parts: Vec<Arc<LoadedPart>>,
+    /// The other parts whose tests a change of the admin's spec may break. Their failures are only warnings.
+    pub affected_parts: Vec<Arc<LoadedPart>>,
     loaded: Arc<LoadedSpec>,
     /// The spec, merged with discovered servers and services.
     pub spec: Spec,
@@ -391,62 +374,6 @@ impl RenderedSpec {
             }
             CheckError::Tool(_) => Failure::Internal(with_causes(&error)),
         })
-    }
-
-    /// Returns whether the routing tests must run. They need not run if a change affects only servers.
-    pub fn needs_tests(&self, current: Option<&LoadedSpec>) -> bool {
-        let spec = &self.loaded.spec;
-        let has_tests = !spec.tests.is_empty() || !self.tested_parts.is_empty();
-        if !self.enforces_tests || !has_tests {
-            return false;
-        }
-        let Some(current) = current else {
-            return true;
-        };
-        let have_part_tests_changed = self.tested_parts.iter().any(|part| {
-            let stored = current.part(part.id());
-            stored.is_none_or(|stored| stored.part.tests != part.part.tests)
-        });
-        have_part_tests_changed || !spec.eq_ignoring_servers(&current.spec)
-    }
-
-    /// Runs the routing tests of the spec and of `tested_parts`, regardless of `enforces_tests`.
-    pub async fn run_tests(&self, inspector: &Inspector) -> Result<TestReport, Failure> {
-        self.run_tests_with(inspector, &self.tested_parts).await
-    }
-
-    /// Runs the spec's routing tests and those of `parts` in one dry run.
-    pub async fn run_tests_with(
-        &self,
-        inspector: &Inspector,
-        parts: &[Arc<LoadedPart>],
-    ) -> Result<TestReport, Failure> {
-        let spec_tests = &self.loaded.spec.tests;
-        // Test results must not depend on the fleet's current state.
-        let state = FleetState::Ignored;
-        let part_tests = parts.iter().flat_map(|part| part.part.tests.iter());
-        let tests: Vec<_> = spec_tests.iter().chain(part_tests).cloned().collect();
-        if tests.is_empty() {
-            return Ok(TestReport::default());
-        }
-        let mut traces = self.trace_routes(inspector, &tests, state).await?;
-        // The traces are in the order of `tests`: first the spec's tests, then the parts' tests.
-        let part_traces = traces.split_off(spec_tests.len().min(traces.len()));
-        let mut report = match spec_tests.is_empty() {
-            true => TestReport::default(),
-            false => block_in_place(|| TestReport::new(self.dry_run_input(state), &traces)),
-        };
-        let mut part_traces = part_traces.iter();
-        for part in parts {
-            for (index, test) in part.part.tests.iter().enumerate() {
-                let Some(traces) = part_traces.next() else {
-                    break;
-                };
-                let failure = TestFailure::of(index, test, traces, |failure| part.locate(failure));
-                report.failures.extend(failure);
-            }
-        }
-        Ok(report)
     }
 
     fn dry_run_input<'a>(&'a self, state: FleetState<'a>) -> DryRunInput<'a> {

@@ -26,6 +26,7 @@ pub(crate) struct HaproxyReport {
     pub(crate) warnings: Vec<Diagnostic>,
     /// Warnings about the routing rules that none of the spec's routing tests covers. Empty if the spec has no tests.
     pub(crate) untested: Vec<Diagnostic>,
+    pub(crate) passed_tests: usize,
 }
 
 /// Builds the error for a spec that no node could check with HAProxy. `reasons` has one entry per node.
@@ -111,17 +112,20 @@ impl Validator {
     ) -> Result<HaproxyReport, Failure> {
         let inspector = &self.renderer.inspector;
         if self.renderer.is_witness {
-            return self
+            let mut report = self
                 .check_on_peer(spec_text, !rendered.enforces_tests)
-                .await;
+                .await?;
+            report.passed_tests = routing_tests::count_passed(rendered, &report.warnings);
+            return Ok(report);
         }
         let mut warnings = rendered.check(inspector).await?;
-        let test_warnings = self.run_routing_tests(rendered).await?;
-        warnings.extend(test_warnings.results);
+        let test_results = self.run_routing_tests(rendered).await?;
+        warnings.extend(test_results.warnings);
         Ok(HaproxyReport {
             node: self.fleet.node.clone(),
             warnings,
-            untested: test_warnings.uncovered,
+            untested: test_results.uncovered,
+            passed_tests: test_results.passed,
         })
     }
 
@@ -143,6 +147,7 @@ impl Validator {
                         node,
                         warnings,
                         untested: Vec::new(),
+                        passed_tests: 0,
                     });
                 }
                 Err(PeerCallError::Final(failure)) => return Err(failure),

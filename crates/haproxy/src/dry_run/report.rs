@@ -30,9 +30,9 @@ pub struct TestReport {
 #[derive(Debug)]
 pub struct TestFailure {
     pub diagnostic: Diagnostic,
-    /// Set if the test fails over one HTTP version but passes over another. The text describes the test and its wrong
-    /// result. It has no line numbers, so that callers can recognise the same failure in two different specs.
-    pub version_specific_failure: Option<String>,
+    /// Describes the test and its wrong result, without line numbers. Callers use it to recognise the same failure in
+    /// two different specs.
+    pub identity: String,
 }
 
 impl TestFailure {
@@ -44,15 +44,15 @@ impl TestFailure {
         traces: &RequestTraces,
         locate: impl Fn(Diagnostic) -> Diagnostic,
     ) -> Option<Self> {
-        let (reason, version_specific_failure) = match traces {
+        let (reason, result) = match traces {
             Ok(traces) => explain_failure(test, traces)?,
-            Err(reason) => (reason.clone(), None),
+            Err(reason) => (reason.clone(), reason.clone()),
         };
         let diagnostic =
             Diagnostic::new(format!("tests[{index}]"), format!("{}: {reason}", test.url));
         Some(Self {
             diagnostic: locate(diagnostic),
-            version_specific_failure,
+            identity: format!("{test:?} {result}"),
         })
     }
 }
@@ -85,8 +85,8 @@ impl TestReport {
     }
 }
 
-/// Returns the reason why `test` fails and its [`TestFailure::version_specific_failure`], or `None` if it passes.
-fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, Option<String>)> {
+/// Returns the reason why `test` fails, with and without the deciding rules. Returns `None` if the test passes.
+fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, String)> {
     let (trace, mismatch) = traces
         .iter()
         .find_map(|trace| Some((trace, trace.mismatch(test)?)))?;
@@ -100,7 +100,7 @@ fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, O
         ),
         None => mismatch,
     };
-    let version_specific_failure = passing.map(|_| format!("{test:?} {reason}"));
+    let result = reason.clone();
     if !trace.rules.is_empty() {
         reason.push_str(&format!(", decided by {}", describe_all(&trace.rules)));
     }
@@ -114,7 +114,7 @@ fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, O
             kind.reason()
         ));
     }
-    Some((reason, version_specific_failure))
+    Some((reason, result))
 }
 
 fn describe_all(rules: &[Diagnostic]) -> String {
