@@ -134,6 +134,8 @@ const ADMIN_METHODS: Methods = &[
     ("RollbackSpec", ADMIN, LEADER_SPECS),
     ("PlanPart", VIEWER, LOCAL),
     ("ApplyPart", ADMIN_OR_TEAM, LEADER_PARTS),
+    ("PlanParts", VIEWER, LOCAL),
+    ("ApplyParts", ADMIN_OR_TEAM, LEADER_PARTS),
     ("RemovePart", ADMIN_OR_TEAM, LEADER_PARTS),
     ("RollbackPart", ADMIN_OR_TEAM, LEADER_PARTS),
     ("ListParts", VIEWER, LOCAL),
@@ -304,7 +306,7 @@ pub struct Method {
 }
 
 /// Read-only methods that are always audited, because they pass the caller's input to HAProxy and the template engine.
-const SPEC_EVALUATING_METHODS: [&str; 3] = ["CheckSpec", "PlanSpec", "PlanPart"];
+const SPEC_EVALUATING_METHODS: [&str; 4] = ["CheckSpec", "PlanSpec", "PlanPart", "PlanParts"];
 
 /// Methods that evaluate either the stored spec or one that the caller sends.
 const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];

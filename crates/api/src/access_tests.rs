@@ -128,7 +128,10 @@ fn always_audited_viewer_methods_evaluate_a_spec() {
         .filter(|(_, rule, _)| *rule == VIEWER)
         .map(|(name, ..)| *name)
         .collect();
-    assert_eq!(audited_for_viewers, ["CheckSpec", "PlanSpec", "PlanPart"]);
+    assert_eq!(
+        audited_for_viewers,
+        ["CheckSpec", "PlanSpec", "PlanPart", "PlanParts"]
+    );
 }
 
 /// `Gate` admits every user to a `RoleOrTeam` method, so the handler must complete the authorization. All of these
@@ -146,6 +149,7 @@ fn only_known_methods_leave_authorization_to_their_handlers() {
         names.collect::<Vec<_>>(),
         [
             "ApplyPart",
+            "ApplyParts",
             "RemovePart",
             "RollbackPart",
             "SetServerState",

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use hafleet_model::secrets::CertificateName;
-use hafleet_model::spec::{Diagnostic, Diagnostics, Network, PartId};
+use hafleet_model::spec::{Diagnostic, Diagnostics, Network, PartId, PartSelection};
 use hafleet_model::{NodeId, Revision};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -140,7 +140,7 @@ pub enum Failure {
         "{part} was not changed, because that would end the rollout by {author}: {reason}; retry when `hafleet rollout` shows that it has finished"
     )]
     WouldEndRollout {
-        part: PartId,
+        part: PartSelection,
         author: String,
         reason: String,
     },

@@ -178,6 +178,7 @@ impl Changes {
             let mut response = rollouts.apply_response(current, rollout, written);
             response.warnings = warnings.into_iter().map(Into::into).collect();
             response.sign_in_changes = self.validator.files.sign_in_changes(Some(current), text);
+            response.exposures = self.validator.files.exposures(Some(current), text);
             Ok(Applied::Staged {
                 response: response.into(),
                 overrides_revision,

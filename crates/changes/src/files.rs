@@ -14,7 +14,8 @@ use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
 use hafleet_kit::block_in_place;
 use hafleet_model::spec::{
-    AttachedFile, Diagnostic, Diagnostics, LoadedSpec, NetworkList, SpecFile, sign_in_changes,
+    AttachedFile, Diagnostic, Diagnostics, LoadedSpec, NetworkList, SpecFile, exposures,
+    sign_in_changes,
 };
 use hafleet_model::{Attachments, Digest, Document, Spec, diff};
 use hafleet_state::{Permit, SpecCache, join_parts, parse_with_timeout, split_parts};
@@ -56,6 +57,15 @@ impl SpecFiles {
             before.as_ref().map_or(&empty, |before| &before.spec),
             &after.spec,
         )
+    }
+
+    /// Lists the hosts and paths that the resolved text `after` protects less than the revision `before`.
+    pub(crate) fn exposures(&self, before: Option<&Document>, after: &str) -> Vec<String> {
+        let before = before.and_then(|before| self.specs.read(before).ok());
+        let specs = before.zip(self.specs.read_text(after).ok());
+        specs.map_or_else(Vec::new, |(before, after)| {
+            hafleet_kit::block_in_place(|| exposures(&before.spec, &after.spec))
+        })
     }
 
     /// Runs [`Self::resolve`] for a spec that a caller submitted, on another thread and with the spec parsing timeout.

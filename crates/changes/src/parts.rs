@@ -1,7 +1,7 @@
 //! Selects, encodes and compares the parts that accompany a spec. [`hafleet_state::StoredParts`] is their stored form.
 //!
 //! All parts are encoded as JSON in one *attachment*, a file that is replicated with the spec. A *part change* is a
-//! spec revision that changes only a part.
+//! spec revision that changes only parts of one team.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,6 +21,27 @@ const MAX_TEAM_BYTES: usize = 4 * 1024 * 1024;
 
 /// The parts that replace all existing parts, as a map from name to text. `None` keeps the newest parts.
 pub(crate) type Replacement = Option<HashMap<String, String>>;
+
+/// The new text of each listed part. `None` removes the part.
+pub(crate) type PartEdits = BTreeMap<PartId, Option<Arc<str>>>;
+
+/// Returns `stored` with `edits`, which `author` makes to the revision `base`. An unchanged part keeps its history.
+pub(crate) fn edited(
+    stored: &StoredParts,
+    edits: &PartEdits,
+    author: &str,
+    base: Revision,
+) -> StoredParts {
+    let mut parts = stored.clone();
+    for (id, text) in edits {
+        match text {
+            Some(text) if Some(text) == text_of(stored, id) => None,
+            Some(text) => parts.insert(id.clone(), StoredPart::new(Arc::clone(text), author, base)),
+            None => parts.remove(id),
+        };
+    }
+    parts
+}
 
 pub(crate) fn replacement(
     parts: HashMap<String, String>,
@@ -167,7 +188,7 @@ pub(crate) fn after_part_changes(
 }
 
 /// Returns the newest revision in the history that has the part `id`, which the current spec lacks. The part may have
-/// been removed individually, or by a write that replaced all parts, such as a restore.
+/// been removed by its team, or by a write that replaced all parts, such as a restore.
 pub(crate) fn before_removal(fleet: &Fleet, id: &PartId) -> Result<Option<Revision>, Failure> {
     let history = block_in_place(|| fleet.cluster.history(DocumentKind::Spec));
     let history = history.map_err(|error| store_failure(&error))?;
@@ -176,7 +197,9 @@ pub(crate) fn before_removal(fleet: &Fleet, id: &PartId) -> Result<Option<Revisi
     let removals = removals.filter(|(header, parent)| {
         header.attachments != parent.attachments
             && header.feed_file().is_none()
-            && header.part().is_none_or(|part| part == id.as_str())
+            && header
+                .changed_parts()
+                .is_none_or(|parts| parts.contains(id))
     });
     let has_part = |revision: &Revision| {
         let document = fleet.revision(Some(*revision));

@@ -1,22 +1,24 @@
 //! Labels that mark a spec revision as a feed update or a part change. A rollback of the spec keeps such changes.
 //!
 //! A *feed* is a job that regularly replaces one of the spec's files, such as a deny list. A *part change* is a team's
-//! change to one of its parts.
+//! change to one or several of its parts.
 //!
-//! The label is a prefix of the revision's comment, as in `[feed blocklist.txt] …` or `[part shop/cart] …`. Agents of
-//! all versions replicate and show comments, whereas older agents would drop a new field of the revision's `Header`.
+//! The label is a prefix of the revision's comment, as in `[feed blocklist.txt] …`, `[part shop/cart] …` or
+//! `[part shop/*] …`. Agents of all versions replicate and show comments, whereas older agents would drop a new field of
+//! the revision's `Header`.
 
 use crate::Header;
+use crate::spec::PartSelection;
 
 const FEED_PREFIX: &str = "[feed ";
 const PART_PREFIX: &str = "[part ";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RevisionLabel<'a> {
     /// A feed update, with the name of the replaced file.
     Feed(&'a str),
-    /// A change to a single part, with the name of that part.
-    Part(&'a str),
+    /// A part change, with the parts that it may have changed.
+    Part(PartSelection),
 }
 
 impl Header {
@@ -24,9 +26,14 @@ impl Header {
         self.label(FEED_PREFIX)
     }
 
-    /// Returns the name of the part if the revision changed only that part.
+    /// Returns the text of [`Self::changed_parts`].
     pub fn part(&self) -> Option<&str> {
         self.label(PART_PREFIX)
+    }
+
+    /// Returns the parts that the revision may have changed, if it changed nothing else.
+    pub fn changed_parts(&self) -> Option<PartSelection> {
+        self.part()?.parse().ok()
     }
 
     fn label(&self, prefix: &str) -> Option<&str> {

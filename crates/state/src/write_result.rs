@@ -28,6 +28,8 @@ pub struct WriteResult {
     pub warnings: Vec<Diagnostic>,
     /// The changes that a spec revision makes to sign-in providers and rules.
     pub sign_in_changes: Vec<String>,
+    /// The hosts and paths whose access rules a spec revision removes or widens.
+    pub exposures: Vec<String>,
     /// Whether the leader watches the spec revision at the caller's request.
     pub is_watched: bool,
 }
@@ -54,6 +56,7 @@ impl WriteResult {
             is_committed: replication.is_committed,
             warnings: Vec::new(),
             sign_in_changes: Vec::new(),
+            exposures: Vec::new(),
             is_watched: false,
         }
     }
@@ -90,6 +93,7 @@ impl From<hafleet_cluster::WriteReceipt> for WriteResult {
             is_unchanged: false,
             warnings: Vec::new(),
             sign_in_changes: Vec::new(),
+            exposures: Vec::new(),
             is_watched: false,
         }
     }
@@ -107,6 +111,7 @@ impl From<WriteResult> for v1::WriteSpecResponse {
             rollout: None,
             rollback: None,
             sign_in_changes: written.sign_in_changes,
+            exposures: written.exposures,
             watched: written.is_watched,
         }
     }

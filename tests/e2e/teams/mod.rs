@@ -1,6 +1,7 @@
 //! Teams that apply their own parts. [`hafleet_tests::teams`] describes the names of the teams, members and services.
 
 mod concurrency;
+mod directories;
 mod limits;
 mod ownership;
 

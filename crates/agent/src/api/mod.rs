@@ -164,6 +164,8 @@ rpc_table! {
     rollback_spec(RollbackSpecRequest) -> WriteSpecResponse: specs::rollback(changes);
     plan_part(PlanPartRequest) -> PlanSpecResponse: parts::plan(changes);
     apply_part(ApplyPartRequest) -> WriteSpecResponse: parts::apply(changes);
+    plan_parts(PlanPartsRequest) -> PlanSpecResponse: parts::plan_several(changes);
+    apply_parts(ApplyPartsRequest) -> WriteSpecResponse: parts::apply_several(changes);
     remove_part(RemovePartRequest) -> WriteSpecResponse: parts::remove(changes);
     rollback_part(RollbackPartRequest) -> WriteSpecResponse: parts::rollback(changes);
     list_parts(ListPartsRequest) -> ListPartsResponse: parts::list(changes);

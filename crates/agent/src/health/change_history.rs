@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hafleet_cluster::Cluster;
 use hafleet_haproxy::text::words_affecting_proxy;
-use hafleet_model::spec::{LoadBalancer, PartId};
+use hafleet_model::spec::{LoadBalancer, PartId, PartSelection};
 use hafleet_model::{Document, DocumentKind, Header, Revision, RevisionId, Spec};
 use hafleet_state::SpecCache;
 use parking_lot::Mutex;
@@ -31,11 +31,11 @@ pub(crate) struct BackendChange {
     pub(crate) part: Option<PartId>,
 }
 
-/// Returns the command that restores `revision`. If `part` is given, the command restores only that part. Otherwise it
-/// restores the spec and keeps the newest parts.
+/// Returns the command that restores `revision`. If `part` is a [`PartSelection`], the command restores only those
+/// parts. Otherwise it restores the spec and keeps the newest parts.
 pub(super) fn rollback_command(revision: Revision, part: Option<&str>) -> String {
-    match part {
-        Some(part) => format!("hafleet rollback --part {part} {revision}"),
+    match part.and_then(|part| part.parse::<PartSelection>().ok()) {
+        Some(parts) => format!("hafleet rollback {} {revision}", parts.rollback_option()),
         None => format!("hafleet rollback {revision}"),
     }
 }

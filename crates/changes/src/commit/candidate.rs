@@ -10,7 +10,7 @@ use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::report::Capability;
 use hafleet_model::rollout::{Rollout, SpecPatch};
-use hafleet_model::spec::{Diagnostic, PartId};
+use hafleet_model::spec::{Diagnostic, PartSelection};
 use hafleet_model::{Attachments, Document, Overrides, with_causes};
 use hafleet_state::now_ms;
 
@@ -102,20 +102,20 @@ impl SpecWriter {
         self.store_patches(&edited_rollout, &files, intent).await
     }
 
-    /// Applies a change of the part `id` to the candidate. `current` is the fleet's spec, and `next` is that spec with
-    /// the part changed.
+    /// Applies a change of the `selected` parts to the candidate. `current` is the fleet's spec, and `next` is that spec
+    /// with the parts changed.
     ///
     /// Rejects the change if it conflicts with the rollout. In contrast, [`Self::edit_candidate`] accepts conflicting
     /// edits, and the rollout is then aborted.
-    pub(crate) async fn change_candidate_part(
+    pub(crate) async fn change_candidate_parts(
         &self,
         current: &Document,
         next: &str,
-        id: &PartId,
+        selected: &PartSelection,
         intent: &WriteIntent,
     ) -> Result<CandidateEffect, Failure> {
         let rejection = |rollout: &Rollout, reason: String| Failure::WouldEndRollout {
-            part: id.clone(),
+            part: selected.clone(),
             author: rollout.provenance.author.clone(),
             reason,
         };
@@ -136,12 +136,16 @@ impl SpecWriter {
         let specs = &self.fleet.specs;
         let mut candidate_parts = parts::read(specs, &candidate_text)?;
         let current_parts = parts::read(specs, current.body())?;
-        if parts::text_of(&candidate_parts, id) != parts::text_of(&current_parts, id) {
-            return Err(rejection(&rollout, "it changes the same part".to_owned()));
+        let next_parts = parts::read(specs, next)?;
+        for id in parts::changed(&current_parts, &next_parts) {
+            if parts::text_of(&candidate_parts, id) != parts::text_of(&current_parts, id) {
+                return Err(rejection(&rollout, "it changes the same part".to_owned()));
+            }
+            match next_parts.get(id) {
+                Some(part) => candidate_parts.insert(id.clone(), part.clone()),
+                None => candidate_parts.remove(id),
+            };
         }
-        // Copy the part from `next` to the candidate. If `next` has removed the part, remove it from the candidate too.
-        candidate_parts.remove(id);
-        candidate_parts.extend(parts::read(specs, next)?.remove_entry(id));
         let files = HashMap::from([(
             parts::PARTS_KEY.to_owned(),
             parts::encode(&candidate_parts)?,

@@ -26,7 +26,7 @@ use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::feed::RevisionLabel;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::spec::PartId;
+use hafleet_model::spec::PartSelection;
 use hafleet_model::{Attachments, Document, DocumentKind, Header, Overrides, Revision, feed};
 use hafleet_state::{Author, Fleet, OverridesUpdate, Traces, WriteResult, now_ms};
 use hafleet_state::{store_failure, write_failure};
@@ -67,8 +67,8 @@ pub(crate) enum CommitCause<'a> {
     Replace,
     /// The spec results from these edits, which must also be applied to any candidate.
     Edits(&'a Arc<[v1::SpecEdit]>),
-    /// The spec differs only in this part. The change must also be applied to any candidate.
-    Part(&'a PartId),
+    /// The spec differs only in these parts. The change must also be applied to any candidate.
+    Parts(&'a PartSelection),
     /// The spec undoes this failed change, which must also be undone in any candidate.
     Revert(&'a Change),
 }
@@ -132,8 +132,8 @@ impl SpecWriter {
             (Some(current), CommitCause::Edits(edits)) => {
                 self.edit_candidate(current, text, edits, &intent).await?
             }
-            (Some(current), CommitCause::Part(id)) => {
-                self.change_candidate_part(current, text, id, &intent)
+            (Some(current), CommitCause::Parts(parts)) => {
+                self.change_candidate_parts(current, text, parts, &intent)
                     .await?
             }
             (Some(current), CommitCause::Revert(change)) => {
@@ -149,7 +149,7 @@ impl SpecWriter {
 
         // The stored comment marks the revision as a part change or a feed update, which rollbacks treat specially.
         let label = match cause {
-            CommitCause::Part(id) => Some(RevisionLabel::Part(id.as_str())),
+            CommitCause::Parts(parts) => Some(RevisionLabel::Part(parts.clone())),
             CommitCause::Edits(edits) => feed_file(edits).map(RevisionLabel::Feed),
             CommitCause::Revert(change) => change.label(),
             CommitCause::Replace => None,
@@ -164,6 +164,11 @@ impl SpecWriter {
             .validator
             .files
             .sign_in_changes(current.as_deref(), text);
+        // Feeds are large, and drop entries all the time.
+        let exposures = match label {
+            Some(RevisionLabel::Feed(_)) => Vec::new(),
+            _ => self.validator.files.exposures(current.as_deref(), text),
+        };
 
         // Edits, part changes and comments leave a last wave running. Only a different spec ends it.
         let replaced_rollout = last_wave_rollout
@@ -219,6 +224,7 @@ impl SpecWriter {
                 .await;
         }
         written.sign_in_changes = sign_in_changes;
+        written.exposures = exposures;
         Ok(written.with_warnings(spec.warnings))
     }
 

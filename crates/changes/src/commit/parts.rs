@@ -1,9 +1,9 @@
-//! Commits changes to one part, and keeps the newest parts when an admin replaces the spec.
+//! Commits changes to a team's parts, and keeps the newest parts when an admin replaces the spec.
 //!
 //! A part change is authorized against one revision of the spec, and is committed only if that revision is still the
 //! newest. A change therefore cannot be committed after an admin has revoked the team's grant.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use hafleet_api::call::WriteIntent;
@@ -11,37 +11,41 @@ use hafleet_api::{Failure, access};
 use hafleet_cluster::Expect;
 use hafleet_dataplane::SpecOrigin;
 use hafleet_identity::Caller;
-use hafleet_model::spec::PartId;
+use hafleet_model::spec::{PartId, PartSelection};
 use hafleet_model::{Digest, Document, Revision};
-use hafleet_state::{Fleet, StoredPart, StoredParts, WriteResult, split_parts};
+use hafleet_state::{Fleet, StoredParts, WriteResult, split_parts};
 use tokio::sync::MutexGuard;
 
 use super::edits::MAX_ATTEMPTS;
 use super::{CommitCause, SpecWriter};
-use crate::parts::{self, PARTS_KEY};
+use crate::parts::{self, PARTS_KEY, PartEdits};
 use crate::validate::ValidatedSpec;
 
 pub(crate) enum PartAction {
-    Put(Arc<str>),
-    Remove,
+    Edit(PartEdits),
     /// Restores the part from the given spec revision. `None` undoes the part's last change.
-    Restore(Option<Revision>),
+    Restore(PartId, Option<Revision>),
 }
 
 pub(crate) struct PartChange {
     pub(crate) caller: Caller,
-    pub(crate) id: PartId,
+    /// The RPC, whose access rule applies.
+    pub(crate) method: &'static str,
+    /// Contains every part that `action` names. The caller is authorized for the team of this selection.
+    pub(crate) parts: PartSelection,
     pub(crate) action: PartAction,
     pub(crate) expect: ExpectPart,
     pub(crate) skip_team_tests: bool,
 }
 
-/// The state in which a part must be for a change to succeed.
+/// The state in which the parts must be for a change to succeed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExpectPart {
     Any,
     Absent,
     Digest(Digest),
+    /// Each part that would change must still be as in this revision.
+    AsIn(Revision),
 }
 
 /// Blocks part changes while an admin's change to the spec is validated and committed.
@@ -52,31 +56,33 @@ pub(crate) struct PartsGuard<'w> {
 }
 
 impl PartChange {
-    /// Checks that the caller may change the part, according to the teams in `spec`.
+    /// Checks that the caller may change the parts, according to the teams in `spec`.
     fn authorize(&self, fleet: &Fleet, spec: Option<&Document>) -> Result<(), Failure> {
-        let method = match self.action {
-            PartAction::Put(_) => "ApplyPart",
-            PartAction::Remove => "RemovePart",
-            PartAction::Restore(_) => "RollbackPart",
-        };
         let loaded = spec.and_then(|spec| fleet.specs.read(spec).ok());
         let spec = loaded.as_ref().map(|loaded| &loaded.spec);
-        access::authorize_for_team(&self.caller, method, spec, Some(self.id.team()))
+        access::authorize_for_team(&self.caller, self.method, spec, Some(self.parts.team()))
     }
 
-    fn check_precondition(&self, stored: &StoredParts) -> Result<(), Failure> {
-        let text = parts::text_of(stored, &self.id);
-        let is_met = match self.expect {
-            ExpectPart::Any => true,
-            ExpectPart::Absent => text.is_none(),
-            ExpectPart::Digest(expected) => {
-                text.is_some_and(|text| Digest::of(text.as_bytes()) == expected)
+    /// Checks `expect` against the `stored` parts. Of the parts that `edits` names, those in `changed` would change.
+    fn check_precondition(
+        &self,
+        fleet: &Fleet,
+        stored: &StoredParts,
+        edits: &PartEdits,
+        changed: &BTreeSet<&PartId>,
+    ) -> Result<(), Failure> {
+        let digest = |id| parts::text_of(stored, id).map(|text| Digest::of(text.as_bytes()));
+        let conflict = match self.expect {
+            ExpectPart::Any => None,
+            ExpectPart::Absent => edits.keys().find(|id| stored.contains_key(id)),
+            ExpectPart::Digest(expected) => edits.keys().find(|id| digest(id) != Some(expected)),
+            ExpectPart::AsIn(revision) => {
+                let earlier = parts_at(fleet, revision)?;
+                let mut ids = changed.iter().copied();
+                ids.find(|id| parts::text_of(&earlier, id) != parts::text_of(stored, id))
             }
         };
-        match is_met {
-            true => Ok(()),
-            false => Err(Failure::PartConflict(self.id.clone())),
-        }
+        conflict.map_or(Ok(()), |id| Err(Failure::PartConflict(id.clone())))
     }
 }
 
@@ -110,40 +116,32 @@ impl SpecWriter {
         intent: &WriteIntent,
     ) -> Result<(WriteResult, Option<Revision>), Failure> {
         let fleet = &self.fleet;
-        let id = &change.id;
         fleet.require_leader()?;
         let current = fleet.specs.document().ok_or(Failure::NoSpec)?;
         change.authorize(fleet, Some(&current))?;
-        let mut stored = parts::read(&fleet.specs, current.body())?;
-        change.check_precondition(&stored)?;
+        let stored = parts::read(&fleet.specs, current.body())?;
 
-        // `new_text` is `None` if the part is to be removed.
-        let (new_text, restored_from) = match &change.action {
-            PartAction::Put(text) => (Some(Arc::clone(text)), None),
-            PartAction::Remove => (None, None),
-            PartAction::Restore(revision) => {
+        let (edits, restored_from) = match &change.action {
+            PartAction::Edit(edits) => (edits.clone(), None),
+            PartAction::Restore(id, revision) => {
                 let revision = match revision {
                     Some(revision) => *revision,
                     None => before_last_change(fleet, &stored, id)?,
                 };
-                let earlier = parts::read(&fleet.specs, fleet.revision(Some(revision))?.body())?;
-                (parts::text_of(&earlier, id).cloned(), Some(revision))
+                let text = parts::text_of(&parts_at(fleet, revision)?, id).cloned();
+                (PartEdits::from([(id.clone(), text)]), Some(revision))
             }
         };
-        if new_text.as_ref() == parts::text_of(&stored, id) {
+        let next = parts::edited(&stored, &edits, &intent.author, current.revision());
+        let changed = parts::changed(&stored, &next);
+        change.check_precondition(fleet, &stored, &edits, &changed)?;
+        if changed.is_empty() {
             let written = WriteResult::confirm_existing(&fleet.cluster, &current, &intent.author);
             return Ok((written.await, restored_from));
         }
 
         // All parts form one attachment of the spec. Commit the current spec with an updated attachment.
-        match new_text {
-            Some(text) => stored.insert(
-                id.clone(),
-                StoredPart::new(text, &intent.author, current.revision()),
-            ),
-            None => stored.remove(id),
-        };
-        let files = HashMap::from([(PARTS_KEY.to_owned(), parts::encode(&stored)?)]);
+        let files = HashMap::from([(PARTS_KEY.to_owned(), parts::encode(&next)?)]);
         let resolved = self
             .validator
             .files
@@ -154,7 +152,8 @@ impl SpecWriter {
         };
         let spec = self.validate(&resolved.text, origin, intent).await?;
         let expect = Expect::Revision(current.revision());
-        let written = self.commit(spec, CommitCause::Part(id), expect, intent.clone());
+        let label = PartSelection::of(change.parts.team(), changed);
+        let written = self.commit(spec, CommitCause::Parts(&label), expect, intent.clone());
         Ok((written.await?, restored_from))
     }
 
@@ -208,6 +207,10 @@ impl SpecWriter {
         self.commit(spec, CommitCause::Replace, expect, intent)
             .await
     }
+}
+
+fn parts_at(fleet: &Fleet, revision: Revision) -> Result<StoredParts, Failure> {
+    parts::read(&fleet.specs, fleet.revision(Some(revision))?.body())
 }
 
 /// Returns the spec revision that precedes the last change of the part `id`. Removing the part counts as a change.

@@ -7,7 +7,7 @@ use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
 use hafleet_cluster::Expect;
 use hafleet_dataplane::SpecOrigin;
-use hafleet_kit::block_in_place;
+use hafleet_kit::{abridged, block_in_place};
 use hafleet_model::feed::RevisionLabel;
 use hafleet_model::overrides::{AdminState, ServerPath};
 use hafleet_model::spec::{Backend, Server};
@@ -23,6 +23,7 @@ use crate::parts;
 
 /// The length of the reason in the comment of a revert. With the label, it must fit `MAX_COMMENT_LEN` bytes.
 const MAX_REASON_CHARS: usize = 800;
+const MAX_LISTED_EXPOSURES: usize = 3;
 
 /// A spec revision together with the revision that it replaced.
 pub(crate) struct Change {
@@ -51,7 +52,7 @@ impl Change {
     /// Returns the label of the change. Its revert has the same label, so that later rollbacks keep the revert.
     pub(crate) fn label(&self) -> Option<RevisionLabel<'_>> {
         let header = self.after.header();
-        let part = header.part().map(RevisionLabel::Part);
+        let part = header.changed_parts().map(RevisionLabel::Part);
         part.or(header.feed_file().map(RevisionLabel::Feed))
     }
 
@@ -244,10 +245,12 @@ impl SpecWriter {
         let spec = self.validate(&reverted.text, origin, &intent).await?;
         let expect = Expect::Revision(current.revision());
         let written = self.commit(spec, CommitCause::Revert(&change), expect, intent);
-        Ok(ChangeOutcome::reverted(
-            reason,
-            written.await?.header.id.revision,
-        ))
+        let written = written.await?;
+        if !written.exposures.is_empty() {
+            let exposures = abridged(&written.exposures, MAX_LISTED_EXPOSURES);
+            reason += &format!("; the rollback exposes {exposures}");
+        }
+        Ok(ChangeOutcome::reverted(reason, written.header.id.revision))
     }
 
     /// Returns the backends that would lose their last server in service, because the servers from `before` the change

@@ -83,9 +83,10 @@ impl ChangeCheck {
             parent.as_ref().map_or(&empty, |parent| &parent.spec),
             &loaded.spec,
         );
-        let part_backends = header.part().map(|part| {
-            let is_owned =
-                |backend: &&Backend| backend.part.as_ref().is_some_and(|id| id.as_str() == part);
+        let part_backends = header.changed_parts().map(|selected| {
+            let changed = hafleet_model::spec::changed_parts(&before.parts, &after.parts);
+            let is_changed = |id: &_| selected.contains(id) && changed.contains(id);
+            let is_owned = |backend: &&Backend| backend.part.as_ref().is_some_and(is_changed);
             let owned = before
                 .backends
                 .iter()

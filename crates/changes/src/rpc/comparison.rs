@@ -1,7 +1,6 @@
 //! Computes the results of `hafleet plan` that need no HAProxy: the diff, and the revisions that a spec would undo.
 
 use hafleet_api::{Failure, v1};
-use hafleet_dataplane::RenderedSpec;
 use hafleet_haproxy::text::{normalize_whitespace, without_comment};
 use hafleet_kit::block_in_place;
 use hafleet_model::Spec;
@@ -56,15 +55,21 @@ impl Changes {
         let files = &self.validator.files;
         let diff = block_in_place(|| files.diff((base_label, base_text), ("this spec", spec)));
         let base_spec = base.as_ref().and_then(|base| specs.read(base).ok());
+        let both = base_spec.zip(specs.read_text(spec).ok());
         let formatting_only = !diff.is_empty()
-            && base_spec
-                .zip(specs.read_text(spec).ok())
-                .is_some_and(|(base, proposed)| block_in_place(|| is_equivalent(&base, &proposed)));
+            && (both.as_ref())
+                .is_some_and(|(base, proposed)| block_in_place(|| is_equivalent(base, proposed)));
+        let removed_parts = both.iter().flat_map(|(base, proposed)| {
+            let ids = base.spec.parts.keys();
+            ids.filter(|id| proposed.part(id).is_none())
+        });
         Ok(v1::PlanSpecResponse {
             base_revision: base_revision.unwrap_or_default(),
             diff,
             formatting_only,
             sign_in_changes: files.sign_in_changes(base.as_deref(), spec),
+            exposures: files.exposures(base.as_deref(), spec),
+            removed_parts: removed_parts.map(ToString::to_string).collect(),
             undoes: undone.iter().map(|undo| undo.message.clone()).collect(),
             warnings: undone.into_iter().map(Into::into).collect(),
             ..v1::PlanSpecResponse::default()
@@ -129,20 +134,4 @@ fn directives(haproxy_cfg: &str) -> String {
     let lines = lines.map(|line| normalize_whitespace(without_comment(line)));
     let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
     lines.join("\n")
-}
-
-/// Counts the routing tests that an `accepted` spec has passed. Some test failures do not reject a spec. Those failures
-/// appear in `warnings`, and are subtracted from the total.
-pub(super) fn count_passed_tests(accepted: &RenderedSpec, warnings: &[Diagnostic]) -> u32 {
-    if !accepted.enforces_tests {
-        return 0;
-    }
-    let part_tests = accepted
-        .tested_parts
-        .iter()
-        .map(|part| part.part.tests.len());
-    let tests = accepted.spec.tests.len() + part_tests.sum::<usize>();
-    let is_failure = |warning: &&Diagnostic| warning.path.starts_with("tests[");
-    let failed = warnings.iter().filter(is_failure).count();
-    u32::try_from(tests.saturating_sub(failed)).unwrap_or(u32::MAX)
 }

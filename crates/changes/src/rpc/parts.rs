@@ -9,40 +9,50 @@ use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, access, v1};
 use hafleet_identity::Caller;
 use hafleet_kit::block_in_place;
-use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedPart, PartId};
+use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedPart, PartId, PartSelection};
 use hafleet_model::{DocumentKind, Header};
 use hafleet_state::{Fleet, Permit, StoredPart, parse_with_timeout, split_parts, store_failure};
 use tonic::{Request, Response, Status};
 
 use crate::apply::Changes;
 use crate::commit::parts::{ExpectPart, PartAction, PartChange};
-use crate::parts::{self, PARTS_KEY};
+use crate::parts::{self, PARTS_KEY, PartEdits};
 
-/// Previews a part change. Runs `PlanSpec` on the newest spec plus the part, and narrows the response to that part.
 pub async fn plan(
     changes: &Changes,
-    request: Request<v1::PlanPartRequest>,
+    mut request: Request<v1::PlanPartRequest>,
 ) -> RpcResult<v1::PlanSpecResponse> {
-    let caller = caller(&request)?.clone();
-    let audit = audit_context(&request);
-    let (metadata, extensions, request) = request.into_parts();
-    let permit = changes.permits.acquire_for_validation(&caller).await?;
-    let part = parse(request.text, permit).await?;
-    let id = part.id();
-    audit.set_subject(format!("part {id}"));
+    let permit = changes
+        .permits
+        .acquire_for_validation(caller(&request)?)
+        .await?;
+    let part = parse(std::mem::take(&mut request.get_mut().text), permit).await?;
+    let edits = PartEdits::from([(part.id().clone(), Some(Arc::clone(part.text())))]);
+    let selection = PartSelection::Part(part.id().clone());
+    plan_edits(changes, request.map(|_| edits), &selection).await
+}
 
+pub async fn plan_several(
+    changes: &Changes,
+    mut request: Request<v1::PlanPartsRequest>,
+) -> RpcResult<v1::PlanSpecResponse> {
+    let v1::PlanPartsRequest { parts, remove } = std::mem::take(request.get_mut());
+    let (edits, selection) = parse_edits(parts, &remove)?;
+    plan_edits(changes, request.map(|_| edits), &selection).await
+}
+
+/// Runs `PlanSpec` on the newest spec with the edits in `request`, and narrows the response to the `selected` parts.
+async fn plan_edits(
+    changes: &Changes,
+    request: Request<PartEdits>,
+    selected: &PartSelection,
+) -> RpcResult<v1::PlanSpecResponse> {
+    let author = caller(&request)?.identity.principal.to_string();
+    audit_context(&request).set_subject(format!("part {selected}"));
+    let (metadata, extensions, edits) = request.into_parts();
     let current = changes.fleet.revision(None)?;
     let stored = parts::read(&changes.fleet.specs, current.body())?;
-    let mut proposed = stored.clone();
-    // An unchanged part keeps its author and history.
-    if parts::text_of(&stored, id) != Some(part.text()) {
-        let text = Arc::clone(part.text());
-        let author = caller.identity.principal.to_string();
-        proposed.insert(
-            id.clone(),
-            StoredPart::new(text, &author, current.revision()),
-        );
-    }
+    let proposed = parts::edited(&stored, &edits, &author, current.revision());
 
     let (text_without_parts, _) = split_parts(current.body());
     let spec_request = v1::PlanSpecRequest {
@@ -56,15 +66,17 @@ pub async fn plan(
         .map_err(|status| inline_spec_locations(Failure::Remote(status.into())))?
         .into_inner();
 
-    // Recompute the diff against `current`, so that it shows only this part. `PlanSpec` used the newest revision, in
+    // Recompute the diff against `current`, so that it shows only these parts. `PlanSpec` used the newest revision, in
     // which another team may have changed its part since `current` was read.
     plan.base_revision = current.revision().to_string();
     plan.diff =
         block_in_place(|| parts::diff((&plan.base_revision, &stored), ("this file", &proposed)));
+    plan.removed_parts
+        .retain(|name| edits.keys().any(|id| id.as_str() == name));
     // A part reaches all nodes at once, without a rollout.
     plan.waves.clear();
     plan.warnings
-        .retain(|warning| concerns(&warning.clone().into(), id));
+        .retain(|warning| concerns(&warning.clone().into(), selected));
     // `undoes` has a copy of each warning about undoing another user's change. Drop the copies of the removed warnings.
     let is_reported = |undo: &String| plan.warnings.iter().any(|warning| warning.message == *undo);
     plan.undoes.retain(is_reported);
@@ -80,11 +92,34 @@ pub async fn apply(
     let intent = intent(&caller, request.comment, "apply")
         .with_preparation_time(request.spent)
         .with_watch(request.watch)?;
+    let text = Some(Arc::clone(part.text()));
     let change = PartChange {
         caller,
-        id: part.id().clone(),
-        action: PartAction::Put(Arc::clone(part.text())),
+        method: "ApplyPart",
+        parts: PartSelection::Part(part.id().clone()),
+        action: PartAction::Edit(PartEdits::from([(part.id().clone(), text)])),
         expect: parse_expected_digest(request.expected_digest.as_deref())?,
+        skip_team_tests: request.without_tests,
+    };
+    commit(changes, &change, &intent, &audit).await
+}
+
+pub async fn apply_several(
+    changes: &Changes,
+    request: Request<v1::ApplyPartsRequest>,
+) -> RpcResult<v1::WriteSpecResponse> {
+    let (audit, caller, request) = split_team_request(&changes.fleet, "ApplyParts", request)?;
+    let (edits, parts) = parse_edits(request.parts, &request.remove)?;
+    let intent = intent(&caller, request.comment, "apply")
+        .with_preparation_time(request.spent)
+        .with_watch(request.watch)?;
+    let expected_revision = optional("expected_revision", &request.expected_revision)?;
+    let change = PartChange {
+        caller,
+        method: "ApplyParts",
+        parts,
+        action: PartAction::Edit(edits),
+        expect: expected_revision.map_or(ExpectPart::Any, ExpectPart::AsIn),
         skip_team_tests: request.without_tests,
     };
     commit(changes, &change, &intent, &audit).await
@@ -96,10 +131,12 @@ pub async fn remove(
 ) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, caller, request) = split_team_request(&changes.fleet, "RemovePart", request)?;
     let intent = intent(&caller, request.comment, "remove").with_watch(request.watch)?;
+    let id: PartId = required("name", &request.name)?;
     let change = PartChange {
         caller,
-        id: required("name", &request.name)?,
-        action: PartAction::Remove,
+        method: "RemovePart",
+        parts: PartSelection::Part(id.clone()),
+        action: PartAction::Edit(PartEdits::from([(id, None)])),
         expect: parse_expected_digest(request.expected_digest.as_deref())?,
         skip_team_tests: request.without_tests,
     };
@@ -112,10 +149,12 @@ pub async fn rollback(
 ) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, caller, request) = split_team_request(&changes.fleet, "RollbackPart", request)?;
     let intent = intent(&caller, request.comment, "roll back").with_watch(request.watch)?;
+    let id: PartId = required("name", &request.name)?;
     let change = PartChange {
         caller,
-        id: required("name", &request.name)?,
-        action: PartAction::Restore(optional("revision", &request.revision)?),
+        method: "RollbackPart",
+        parts: PartSelection::Part(id.clone()),
+        action: PartAction::Restore(id, optional("revision", &request.revision)?),
         expect: parse_expected_digest(request.expected_digest.as_deref())?,
         skip_team_tests: true,
     };
@@ -225,6 +264,40 @@ async fn parse(text: String, permit: Option<Permit>) -> Result<LoadedPart, Failu
     parsed.map_err(Failure::InvalidSpec)
 }
 
+/// Returns the edits that write the parts in `texts` and remove those in `remove`, and the selection of their team.
+/// The texts are parsed later, with the spec, and only if they have changed.
+fn parse_edits(
+    texts: HashMap<String, String>,
+    remove: &[String],
+) -> Result<(PartEdits, PartSelection), Failure> {
+    let mut edits = PartEdits::new();
+    for (name, text) in texts {
+        edits.insert(required("parts", &name)?, Some(text.into()));
+    }
+    for name in remove {
+        if let Some(Some(_)) = edits.insert(required("remove", name)?, None) {
+            return Err(Failure::invalid(
+                "remove",
+                format!("{name} is also in `parts`; list it only once"),
+            ));
+        }
+    }
+    // The map is sorted, so the parts of a team are adjacent.
+    let [first, last] =
+        [edits.keys().next(), edits.keys().next_back()].map(|id| id.map(PartId::team));
+    let problem = match first.zip(last) {
+        Some((team, other)) if team == other => {
+            let selection = PartSelection::Team(team.to_owned());
+            return Ok((edits, selection));
+        }
+        Some((a, b)) => {
+            format!("the parts belong to teams {a} and {b}; change one team at a time")
+        }
+        None => "at least one part to write or remove is required".to_owned(),
+    };
+    Err(Failure::invalid("parts", problem))
+}
+
 /// Returns the author and comment for a part change. A part change cannot be forced, so it always needs a quorum.
 fn intent(caller: &Caller, comment: String, default_comment: &str) -> WriteIntent {
     let comment = match comment.is_empty() {
@@ -244,19 +317,19 @@ fn parse_expected_digest(expected_digest: Option<&str>) -> Result<ExpectPart, Fa
     Ok(optional("expected_digest", digest)?.map_or(ExpectPart::Absent, ExpectPart::Digest))
 }
 
-/// Commits `change`. The response omits warnings that are unrelated to the changed part.
+/// Commits `change`. The response omits warnings that are unrelated to its parts.
 async fn commit(
     changes: &Changes,
     change: &PartChange,
     intent: &WriteIntent,
     audit: &AuditContext,
 ) -> RpcResult<v1::WriteSpecResponse> {
-    audit.set_subject(format!("part {}", change.id));
+    audit.set_subject(format!("part {}", change.parts));
     let written = changes.writer.change_part(change, intent).await;
     let (mut written, restored) = written.map_err(inline_spec_locations)?;
     written
         .warnings
-        .retain(|warning| concerns(warning, &change.id));
+        .retain(|warning| concerns(warning, &change.parts));
     let mut response: Response<v1::WriteSpecResponse> = written.into_response(audit);
     response.get_mut().rollback = restored.map(|revision| v1::RollbackPlan {
         revision: revision.to_string(),
@@ -265,10 +338,10 @@ async fn commit(
     Ok(response)
 }
 
-/// Returns whether `warning` is about the part `id` or about the write as a whole.
-fn concerns(warning: &Diagnostic, id: &PartId) -> bool {
+/// Returns whether `warning` is about the `selected` parts or about the write as a whole.
+fn concerns(warning: &Diagnostic, selected: &PartSelection) -> bool {
     match &warning.part {
-        Some(part) => part == id,
+        Some(id) => selected.contains(id),
         None => warning.path.is_empty() && warning.line.is_none(),
     }
 }

@@ -17,7 +17,7 @@ use hafleet_model::spec::{AcmeDirectory, Challenge, SpecPermission};
 use hafleet_state::Peer;
 use tonic::{Request, Response};
 
-use super::comparison::{PlannedSpec, count_passed_tests};
+use super::comparison::PlannedSpec;
 use crate::apply::Changes;
 use crate::parts;
 
@@ -79,9 +79,8 @@ pub async fn plan(
         rendered.check_features(changes.validator.features)?;
     }
     let report = changes.validator.check_with_haproxy(&rendered, spec).await;
-    let mut warnings = resolved
-        .line_shift
-        .remap_diagnostics(report.map_err(shift_lines)?.warnings);
+    let report = report.map_err(shift_lines)?;
+    let mut warnings = resolved.line_shift.remap_diagnostics(report.warnings);
 
     let waves = changes.rollouts.planned_waves(spec);
     if !waves.is_empty() {
@@ -93,7 +92,6 @@ pub async fn plan(
         );
     }
     let comparison = changes.compare(planned, permit.as_ref()).await?;
-    let passed_tests = count_passed_tests(&rendered, &warnings);
     let orders = changes.certificate_orders(&rendered, permission).await;
 
     let mut nodes = Vec::new();
@@ -116,7 +114,7 @@ pub async fn plan(
         nodes,
         warnings: warnings.chain(comparison.warnings).collect(),
         orders,
-        passed_tests,
+        passed_tests: u32::try_from(report.passed_tests).unwrap_or(u32::MAX),
         ..comparison
     }))
 }

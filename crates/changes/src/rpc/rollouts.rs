@@ -22,7 +22,7 @@ use hafleet_kit::block_in_place;
 use hafleet_model::DocumentKind;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::spec::PartId;
+use hafleet_model::spec::PartSelection;
 use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
 use hafleet_state::{Author, now_ms};
 use tonic::{Request, Response};
@@ -104,13 +104,13 @@ pub async fn get(
     let promoted_rollout = rollouts.fleet.promoted_rollout();
     let overrides = rollouts.fleet.overrides.newest();
 
-    let part: Option<PartId> = optional("part", &request.part)?;
+    let part: Option<PartSelection> = optional("part", &request.part)?;
     let newest = part.as_ref().and_then(|_| rollouts.fleet.specs.newest());
     // An alarm's first name is that of the affected proxy.
     let is_exempt = |names: &[String]| {
         let owner = names.first().zip(newest.as_ref());
         let owner = owner.and_then(|(proxy, newest)| newest.spec.backend_owner(proxy));
-        (part.is_some() && owner != part.as_ref())
+        (part.as_ref()).is_some_and(|parts| !owner.is_some_and(|id| parts.contains(id)))
             || names.iter().any(|name| request.accept.contains(name))
     };
     let assess = |revision| combine_analyses(&rollouts.fleet.view(), revision, is_exempt);

@@ -316,6 +316,7 @@ pub async fn diff(
         to_revision,
         diff,
         sign_in_changes: changes.validator.files.sign_in_changes(Some(&from), &new),
+        exposures: changes.validator.files.exposures(Some(&from), &new),
     }))
 }
 

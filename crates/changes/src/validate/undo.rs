@@ -11,7 +11,7 @@ use std::sync::Arc;
 use hafleet_api::Failure;
 use hafleet_kit::abridged;
 use hafleet_model::spec::{self, Diagnostic, PartId, SpecItems};
-use hafleet_model::{Document, DocumentKind, Revision};
+use hafleet_model::{Document, DocumentKind, Header, Revision};
 use hafleet_state::{Fleet, Permit, StoredPart, StoredParts, parse_with_timeout, split_parts};
 
 use crate::parts;
@@ -233,16 +233,24 @@ fn undone_removals(
     });
     let added = proposed.keys().filter(|id| !current.contains_key(*id));
     let warnings = added.filter_map(|id| {
-        let mut headers = history.iter();
-        let last_change = headers.find(|header| header.part() == Some(id.as_str()))?;
-        // `last_change` is the last revision that changed only this part. Warn only if that revision removed the part.
-        // Otherwise the part was removed later, by a change to the whole spec.
-        let document = fleet.revision(Some(last_change.id.revision)).ok()?;
-        let is_removal = !parts::read(&fleet.specs, document.body())
-            .ok()?
-            .contains_key(id);
+        let may_have_removed = |header: &Header| {
+            header.author != author
+                && header
+                    .changed_parts()
+                    .is_some_and(|parts| parts.contains(id))
+        };
+        // Reading revisions is expensive, and most added parts are new.
+        history.iter().find(|header| may_have_removed(header))?;
+        // Warn only if the part's team removed it. Otherwise a change to the whole spec did.
+        let before_removal = parts::before_removal(fleet, id).ok()??;
+        let mut headers = history.iter().filter(|header| header.part().is_some());
+        let last_change = headers.find(|header| {
+            header
+                .parent
+                .is_some_and(|parent| parent.revision == before_removal)
+        })?;
         let message = format!("this undoes the removal of {id} by {}", last_change.author);
-        (is_removal && last_change.author != author).then(|| Diagnostic {
+        (last_change.author != author).then(|| Diagnostic {
             part: Some(id.clone()),
             ..Diagnostic::new("", message)
         })

@@ -5,7 +5,7 @@ use hafleet_api::v1;
 use super::rollout::waves;
 use super::write_output::{apply_failure, print_warnings};
 use super::write_watcher::{WriteScope, WriteWatcher, finish};
-use super::{client_impact, directory_parts, part, rollout};
+use super::{client_impact, directory_parts, part_change, rollout};
 use crate::client::{self, Client};
 use crate::commands::args::ApplyArgs;
 use crate::failure::Failure;
@@ -13,7 +13,7 @@ use crate::options::Target;
 use crate::print::Printer;
 use crate::spec_file::{SpecFile, with_file_contents};
 
-/// Applies a spec, a part or a haproxy.cfg.
+/// Applies a spec, a team's parts or a haproxy.cfg.
 ///
 /// A haproxy.cfg cannot express some settings, such as DNS, so it inherits them from the current spec. If another write
 /// replaces that spec in the meantime, the command fails instead of writing outdated settings.
@@ -22,9 +22,9 @@ pub(crate) async fn apply(
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let mut file = SpecFile::read_with(&args.files, args.with_parts)?;
-    if let Some(id) = file.part_name() {
-        return part::apply(id.clone(), &file, args, target, printer).await;
+    let mut file = SpecFile::read_input(&args.input)?;
+    if let Some(selection) = &file.selection {
+        return part_change::apply(selection, &file, args, target, printer).await;
     }
 
     let mut loaded = file.load()?;
@@ -62,7 +62,7 @@ pub(crate) async fn apply(
     }
 
     // `watcher` is `None` unless the command waits for the nodes to apply the write.
-    let scope = WriteScope::of_spec(args.with_parts);
+    let scope = WriteScope::of_spec(file.with_parts);
     let watcher = WriteWatcher::prepare(&mut client, &args.write, scope).await?;
     let mut request = v1::ApplySpecRequest {
         spec: file.text.clone(),

@@ -54,17 +54,27 @@ pub(crate) struct ServersArgs {
     pub backend: Option<String>,
 }
 
+/// The files that `plan` and `apply` read.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Exit status with --exit-code: 0 no changes, 5 changes pending. Statuses 1 to 4 have their usual meanings."
-)]
-pub(crate) struct PlanArgs {
-    /// A spec or part (YAML or JSON), a spec directory, a haproxy.cfg (one or more files, or a directory), or - for standard input
+pub(crate) struct InputArgs {
+    /// A spec (YAML or JSON), a spec directory, a team's parts or a haproxy.cfg (one or more files, or a directory), or - for standard input
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// Replace all the fleet's parts with those in the spec directory
     #[arg(long)]
     pub with_parts: bool,
+    /// Remove the team's parts that have no file. With TEAM, fail if the files belong to another team
+    #[arg(long, value_name = "TEAM", num_args = 0..=1, require_equals = true, default_missing_value = "", conflicts_with = "with_parts")]
+    pub prune: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Exit status with --exit-code: 0 no changes, 5 changes pending. Statuses 1 to 4 have their usual meanings."
+)]
+pub(crate) struct PlanArgs {
+    #[command(flatten)]
+    pub input: InputArgs,
     /// Exit with status 5 if the spec differs from the fleet's spec
     #[arg(long)]
     pub exit_code: bool,
@@ -77,12 +87,8 @@ pub(crate) struct PlanArgs {
                   stays applied unless you pass --rollback-on-failure, which also waits for 10 to 30 s of traffic analysis."
 )]
 pub(crate) struct ApplyArgs {
-    /// A spec or part (YAML or JSON), a spec directory, a haproxy.cfg (one or more files, or a directory), or - for standard input
-    #[arg(required = true, value_name = "FILE")]
-    pub files: Vec<PathBuf>,
-    /// Replace all the fleet's parts with those in the spec directory
-    #[arg(long)]
-    pub with_parts: bool,
+    #[command(flatten)]
+    pub input: InputArgs,
     #[command(flatten)]
     pub canary: CanaryArgs,
     /// Rollout options.

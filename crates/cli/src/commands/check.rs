@@ -21,7 +21,7 @@ use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedSpec, Spec, SpecP
 use serde::Serialize;
 use tempfile::TempDir;
 
-use super::part;
+use super::part_change;
 use super::write_output::print_warnings;
 use crate::client::Client;
 use crate::commands::args::RenderArgs;
@@ -64,7 +64,7 @@ pub(crate) async fn validate(
     printer: Printer,
 ) -> Result<(), Failure> {
     let file = &SpecFile::read_complete(files)?;
-    if file.part_name().is_some() {
+    if file.selection.is_some() {
         return validate_part(file, target, printer).await;
     }
     let mut loaded = file.load()?;
@@ -109,7 +109,7 @@ pub(crate) async fn validate(
     })
 }
 
-/// Validates a part. [`SpecFile`] has already checked its fields. Further checks need `--endpoint`, because only the
+/// Validates parts. [`SpecFile`] has already checked their fields. Further checks need `--endpoint`, because only the
 /// fleet knows the team's grant.
 async fn validate_part(file: &SpecFile, target: &Target, printer: Printer) -> Result<(), Failure> {
     let name = &file.name;
@@ -124,7 +124,8 @@ async fn validate_part(file: &SpecFile, target: &Target, printer: Printer) -> Re
         "{name}: the fields are valid. To check the team's grant and run the routing tests: `hafleet plan {name}`"
     );
     if !target.endpoint.is_empty() {
-        let plan = part::plan(&mut Client::connect(target).await?, file).await?;
+        let prune = false;
+        let plan = part_change::plan(&mut Client::connect(target).await?, file, prune).await?;
         print_warnings(&plan.warnings, file);
         report.checked_by = "the fleet";
         report.tests = plan.passed_tests as usize;
@@ -153,10 +154,10 @@ async fn validate_on_fleet(
         .map_err(|status| file.rpc_failure(&status))?
         .into_inner();
     let warnings: Vec<Diagnostic> = response.warnings.into_iter().map(Into::into).collect();
-    // The fleet only warns about a test that fails over one HTTP version, if the current spec fails it in the same way.
-    // Do not count such tests as passed.
+    // The fleet only warns about a test that the current spec fails in the same way. Do not count it as passed.
     let tests = warnings
         .iter()
+        .filter(|warning| warning.part.is_none() || file.with_parts)
         .map(|warning| (&warning.part, &warning.path));
     let failed: BTreeSet<_> = tests
         .filter(|(_, path)| path.starts_with("tests["))

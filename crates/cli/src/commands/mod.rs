@@ -34,6 +34,7 @@ pub(crate) mod node_drain;
 mod old_processes;
 pub(crate) mod overrides;
 pub(crate) mod part;
+mod part_change;
 mod part_client;
 pub(crate) mod pki;
 pub(crate) mod plan;

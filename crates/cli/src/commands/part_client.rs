@@ -1,26 +1,47 @@
 //! Reads and reverts teams' parts through the API.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use hafleet_api::v1;
 use hafleet_model::Revision;
-use hafleet_model::spec::PartId;
+use hafleet_model::spec::{PartId, PartSelection};
 use tonic::{Code, Status};
 
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
+use crate::options::WriteArgs;
 
 /// In a request, an empty revision selects the latest one.
 pub(super) const LATEST_REVISION: &str = "";
+const ALL_TEAMS: &str = "";
 
-/// Undoes the change that the spec revision `failed` made to the part `id`. If that revision created the part, the part
-/// is removed. Returns an error if a later revision has changed the part again.
+/// Undoes the change that the spec revision `failed` made to the `selected` parts. A part that the revision created is
+/// removed. Returns an error if a later revision has changed one of the same parts.
 pub(super) async fn revert(
     client: &mut Client,
-    id: &PartId,
+    selected: &PartSelection,
     failed: &v1::RevisionInfo,
     comment: String,
 ) -> Result<v1::WriteSpecResponse, Failure> {
+    let PartSelection::Part(id) = selected else {
+        let before = fetch_with_text(client, &failed.parent, selected.team()).await?;
+        let after = fetch_with_text(client, &failed.revision, selected.team()).await?;
+        let has_twin = |part: &v1::PartInfo, others: &[v1::PartInfo]| {
+            others.iter().any(|other| other.digest == part.digest)
+        };
+        let changed = |own: &[v1::PartInfo], others| -> Vec<_> {
+            own.iter()
+                .filter(|part| !has_twin(part, others))
+                .cloned()
+                .collect()
+        };
+        let request = client.request(v1::ApplyPartsRequest {
+            expected_revision: failed.revision.clone(),
+            comment,
+            ..restoration(&changed(&after, &before), &changed(&before, &after))
+        });
+        return into_message(client.admin.apply_parts(request).await);
+    };
     let expected_digest = Some(digest_at(client, id, &failed.revision).await?);
     let request = client.request(v1::RollbackPartRequest {
         name: id.to_string(),
@@ -32,12 +53,50 @@ pub(super) async fn revert(
     into_message(client.admin.rollback_part(request).await)
 }
 
-/// Returns the digest of the part at `revision`, or an empty string if the part did not exist.
-pub(super) async fn digest_at(
+/// Returns the request that replaces the `current` parts with the `restored` ones. Like any rollback, it skips tests.
+pub(super) fn restoration(
+    current: &[v1::PartInfo],
+    restored: &[v1::PartInfo],
+) -> v1::ApplyPartsRequest {
+    let texts = restored
+        .iter()
+        .map(|part| (part.name.clone(), part.text.clone()));
+    let parts: HashMap<_, _> = texts.collect();
+    let names = current.iter().map(|part| part.name.clone());
+    v1::ApplyPartsRequest {
+        remove: names.filter(|name| !parts.contains_key(name)).collect(),
+        parts,
+        without_tests: true,
+        ..v1::ApplyPartsRequest::default()
+    }
+}
+
+pub(super) fn require_quorum(write: &WriteArgs) -> Result<(), Failure> {
+    match write.force_without_majority {
+        true => Err(Failure::invalid(
+            "a change to a part needs a quorum; omit --force-without-majority",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Returns the digest that the part had at the revision given with `--expect`, or `None` without that flag.
+///
+/// The leader writes the part only if it still has this digest. Unlike the spec's revision, the digest is unaffected
+/// when another team changes its own part.
+pub(super) async fn expected_digest(
     client: &mut Client,
     id: &PartId,
-    revision: &str,
-) -> Result<String, Failure> {
+    write: &WriteArgs,
+) -> Result<Option<String>, Failure> {
+    match write.expect {
+        Some(revision) => digest_at(client, id, &revision.to_string()).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Returns the digest of the part at `revision`, or an empty string if the part did not exist.
+async fn digest_at(client: &mut Client, id: &PartId, revision: &str) -> Result<String, Failure> {
     Ok(fetch(client, id, revision)
         .await?
         .unwrap_or_default()
@@ -76,11 +135,16 @@ pub(super) async fn fetch_with_text(
     Ok(into_message(client.admin.list_parts(request).await)?.parts)
 }
 
-/// Lists the parts at `revision` without their text. The list is empty if the fleet has no spec, or if the agent is too
-/// old to support parts.
-async fn list(client: &mut Client, revision: &str) -> Result<Vec<v1::PartInfo>, Failure> {
+/// Like [`fetch_with_text`], but omits the text. The list is empty if the fleet has no spec, or if the agent is too old
+/// to support parts.
+pub(super) async fn list(
+    client: &mut Client,
+    revision: &str,
+    team: &str,
+) -> Result<Vec<v1::PartInfo>, Failure> {
     let request = client.request(v1::ListPartsRequest {
         revision: revision.to_owned(),
+        team: team.to_owned(),
         ..v1::ListPartsRequest::default()
     });
     match client.admin.list_parts(request).await {
@@ -96,7 +160,7 @@ pub(super) async fn fetch_digests(
     client: &mut Client,
     revision: &str,
 ) -> Result<BTreeMap<String, String>, Failure> {
-    let parts = list(client, revision).await?.into_iter();
+    let parts = list(client, revision, ALL_TEAMS).await?.into_iter();
     Ok(parts.map(|part| (part.name, part.digest)).collect())
 }
 
@@ -105,7 +169,7 @@ pub(super) async fn backends_changed_after(
     client: &mut Client,
     revision: Revision,
 ) -> Result<BTreeSet<String>, Failure> {
-    let mut parts = list(client, LATEST_REVISION).await?;
+    let mut parts = list(client, LATEST_REVISION, ALL_TEAMS).await?;
     // `previous_revision` is the spec revision just before the part's last change. The comparison is therefore `>=`.
     parts.retain(|part| {
         (part.previous_revision.parse()).is_ok_and(|previous: Revision| previous >= revision)
@@ -118,6 +182,17 @@ pub(super) fn rpc_failure(status: &Status) -> Failure {
         Code::Unimplemented => Failure::new(
             Exit::Refused,
             "the agent's version does not support parts; upgrade the fleet first",
+        ),
+        _ => status.into(),
+    }
+}
+
+/// Like [`rpc_failure`], for a call about several parts.
+pub(super) fn team_rpc_failure(status: &Status) -> Failure {
+    match status.code() {
+        Code::Unimplemented => Failure::new(
+            Exit::Refused,
+            "nothing was changed, because agents before 0.5.0 cannot change several parts at once; upgrade the fleet first",
         ),
         _ => status.into(),
     }

@@ -7,8 +7,8 @@ use hafleet_model::spec::Diagnostic;
 
 use super::adopt::discarded;
 use super::client_impact::fetch_parsed_spec;
-use super::write_output::{format_sign_in_changes, print_warnings};
-use super::{directory_parts, part};
+use super::write_output::{EXPOSURES, SIGN_IN_CHANGES, format_list, print_warnings};
+use super::{directory_parts, part_change};
 use crate::client::Client;
 use crate::commands::args::PlanArgs;
 use crate::failure::{Exit, Failure};
@@ -40,9 +40,10 @@ pub(super) async fn request_plan(
     target: &Target,
     allow_unvalidated: bool,
 ) -> Result<(SpecFile, v1::PlanSpecResponse), Failure> {
-    let mut file = SpecFile::read_with(&args.files, args.with_parts)?;
-    if file.part_name().is_some() {
-        let plan = part::plan(&mut Client::connect(target).await?, &file).await?;
+    let mut file = SpecFile::read_input(&args.input)?;
+    if file.selection.is_some() {
+        let prune = args.input.prune.is_some();
+        let plan = part_change::plan(&mut Client::connect(target).await?, &file, prune).await?;
         return Ok((file, plan));
     }
 
@@ -114,8 +115,14 @@ fn format_plan(plan: &v1::PlanSpecResponse) -> String {
     };
     let mut sections = vec![
         summary(plan),
+        format_list("Removes parts", &plan.removed_parts),
+        format_list(EXPOSURES, &plan.exposures),
+        format_list(
+            "Keeps parts that have no file (--prune removes them)",
+            &plan.kept_parts,
+        ),
         plan.diff.trim_end().to_owned(),
-        format_sign_in_changes(&plan.sign_in_changes),
+        format_list(SIGN_IN_CHANGES, &plan.sign_in_changes),
         certificate_orders.collect::<Vec<_>>().join("\n"),
         print::table(&["nodes", "change", "reason"], rows.collect()),
         waves,

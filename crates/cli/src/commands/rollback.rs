@@ -3,14 +3,16 @@
 //! By default, a rollback keeps the teams' newest parts and the newest *feed updates*. A feed update is a revision in
 //! which a scheduled job replaced one file of the spec (`hafleet file put --feed`).
 
+mod parts;
+
 use clap::Args;
 use hafleet_api::{RollbackScope, v1};
-use hafleet_model::spec::PartId;
+use hafleet_model::spec::{PartId, PartSelection};
 use hafleet_model::{Revision, diff};
 
-use super::write_output::{format_sign_in_changes, print_fleet_warnings, with_sign_in_changes};
+use super::write_output::{print_fleet_warnings, with_access_changes};
 use super::write_watcher::{WriteScope, WriteWatcher, ensure_committed, finish};
-use super::{client_impact, part, part_client, rollout};
+use super::{client_impact, part_client, rollout};
 use crate::client::{self, Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::{Target, WriteArgs};
@@ -43,6 +45,9 @@ pub(crate) struct RollbackArgs {
     /// Roll back only this part, such as shop/cart
     #[arg(long, conflicts_with_all = ["include_feeds", "with_parts"])]
     part: Option<PartId>,
+    /// Roll back only this team's parts, all in one revision
+    #[arg(long, conflicts_with_all = ["include_feeds", "with_parts", "part"])]
+    team: Option<String>,
     /// Write options.
     #[command(flatten)]
     write: WriteArgs,
@@ -67,8 +72,9 @@ pub(crate) async fn run(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
-    if let Some(id) = &args.part {
-        return roll_back_part(client, id, args, printer).await;
+    let team = args.team.clone().map(PartSelection::Team);
+    if let Some(selected) = args.part.clone().map(PartSelection::Part).or(team) {
+        return parts::roll_back(client, selected, args, printer).await;
     }
 
     // Look up the rollout if the user names no revision, because the command then aborts the rollout. Also look it up
@@ -105,6 +111,7 @@ pub(crate) async fn run(
         let changes = fetch_diff(&mut client, &current, &plan, args.with_parts).await?;
         plan.diff = changes.diff;
         plan.sign_in_changes = changes.sign_in_changes;
+        plan.exposures = changes.exposures;
         let provenance = active_rollout.and_then(|rollout| rollout.provenance);
         plan.aborted_rollout_author = provenance.unwrap_or_default().author;
         return printer.print(&plan, describe_with_diff);
@@ -154,87 +161,6 @@ async fn warn_of_kept_parts(client: &mut Client, plan: &v1::RollbackPlan) {
     }
 }
 
-/// Restores the part `id` from the revision that the user names. Without a revision, undoes the part's last change. If
-/// the part did not exist at the restored revision, it is removed.
-async fn roll_back_part(
-    mut client: Client,
-    id: &PartId,
-    args: &RollbackArgs,
-    printer: Printer,
-) -> Result<(), Failure> {
-    let write = &args.write;
-    let expected_digest = part::expected_digest(&mut client, id, write).await?;
-    let current = part_client::fetch(&mut client, id, part_client::LATEST_REVISION)
-        .await?
-        .unwrap_or_default();
-    let plan = plan_part_rollback(&mut client, id, &current, args.revision).await?;
-    if args.dry_run {
-        return printer.print(&plan, describe_with_diff);
-    }
-    show_plan(&plan, args, printer)?;
-    if args.revision.is_none() && !write.consent.yes {
-        print::note(diff::truncate(&plan.diff, MAX_DIFF_LINES).trim_end());
-        prompt::confirm(&format!("Roll back {id} to {}?", plan.revision))?;
-    }
-    let watcher = WriteWatcher::prepare(&mut client, write, WriteScope::Part(id.clone())).await?;
-    // If the user names no revision, the rollback must not undo a change that arrives after the preview.
-    let previewed_digest = args.revision.is_none().then_some(current.digest);
-    let request = client.request(v1::RollbackPartRequest {
-        name: id.to_string(),
-        revision: plan.revision,
-        expected_digest: expected_digest.or(previewed_digest),
-        comment: write.comment.clone(),
-        watch: write.watch(),
-    });
-    let response = into_message(client.admin.rollback_part(request).await)?;
-    print_fleet_warnings(&response);
-    finish(client, &response, write, watcher, printer).await
-}
-
-/// Plans the rollback of the part `id`. `current` has default values if the part does not exist.
-async fn plan_part_rollback(
-    client: &mut Client,
-    id: &PartId,
-    current: &v1::PartInfo,
-    revision: Option<Revision>,
-) -> Result<v1::RollbackPlan, Failure> {
-    let mut changes = fetch_history(client).await?;
-    changes.retain(|info| info.part == id.as_str());
-    let revision = if let Some(revision) = revision {
-        revision
-    } else if !current.previous_revision.is_empty() {
-        parse_revision(&current.previous_revision)?
-    } else if !current.name.is_empty() {
-        return Err(Failure::invalid(format_args!(
-            "cannot roll back: part {id} has no earlier version, because a restore or the fleet's first spec added \
-             it; specify a revision, or run `hafleet part remove {id}`"
-        )));
-    } else if let Some(revision) = part::revision_before_removal(client, id).await? {
-        revision
-    } else if let Some(removal) = changes.first() {
-        // A 0.4.0 agent does not report the revision. The part does not exist, so its newest change is its removal.
-        parse_revision(&removal.parent)?
-    } else {
-        return Err(Failure::invalid(format_args!(
-            "cannot roll back: the history has no earlier state of part {id}; see `hafleet part list`, or \
-             specify a revision"
-        )));
-    };
-    changes.retain(|info| parse_revision(&info.revision).is_ok_and(|change| change > revision));
-    let restored = part_client::fetch(client, id, &revision.to_string()).await?;
-    let restored_name = match restored {
-        Some(_) => format!("{id} at {revision}"),
-        None => format!("{id} (removed)"),
-    };
-    let restored_text = restored.unwrap_or_default().text;
-    Ok(v1::RollbackPlan {
-        revision: revision.to_string(),
-        undone: changes,
-        diff: diff::unified(id.as_str(), &current.text, &restored_name, &restored_text),
-        ..v1::RollbackPlan::default()
-    })
-}
-
 async fn fetch_history(client: &mut Client) -> Result<Vec<v1::RevisionInfo>, Failure> {
     let request = client.request(v1::ListSpecHistoryRequest::default());
     Ok(into_message(client.admin.list_spec_history(request).await)?.revisions)
@@ -264,7 +190,7 @@ fn last_change(
         ))),
         Some(change) => Ok(change),
         None => Err(Failure::invalid(
-            "cannot roll back: the history has only feed updates and changes to parts; pass --include-feeds or --part to undo one",
+            "cannot roll back: the history has only feed updates and changes to parts; pass --include-feeds, --part or --team to undo one",
         )),
     }
 }
@@ -284,7 +210,7 @@ async fn fetch_diff(
     into_message(client.admin.diff_spec(request).await)
 }
 
-/// Shows `plan`, and prompts if the rollback would affect clients or change who can sign in.
+/// Shows `plan`, and prompts if the rollback would affect clients or change who has access.
 ///
 /// Also prompts if the user named no revision. The last change may not be the one that the user means to undo: it
 /// could be another user's change, or an earlier rollback.
@@ -309,20 +235,25 @@ async fn confirm(
     let changes = fetch_diff(client, current, plan, args.with_parts).await;
 
     if args.revision.is_some() {
-        // A failed lookup must not block the rollback. The user still sees the sign-in changes in the response.
-        let sign_in_changes = changes.unwrap_or_default().sign_in_changes;
-        if sign_in_changes.is_empty() {
+        // A failed lookup must not block the rollback. The user still sees the access changes in the response.
+        let changes = changes.unwrap_or_default();
+        let access_changes = with_access_changes("", &changes.exposures, &changes.sign_in_changes);
+        if access_changes.is_empty() {
             return consent.confirm(warning, printer);
         }
-        print::note(&format_sign_in_changes(&sign_in_changes));
-        let warning = warning.unwrap_or_else(|| "this rollback changes who can sign in".to_owned());
+        print::note(&access_changes);
+        let warning = warning.unwrap_or_else(|| match changes.exposures.is_empty() {
+            true => "this rollback changes who can sign in".to_owned(),
+            false => "this rollback removes or widens access rules".to_owned(),
+        });
         return consent.confirm(warning, printer);
     }
 
     let changes = changes?;
     let diff = diff::truncate(&changes.diff, MAX_DIFF_LINES);
-    print::note(&with_sign_in_changes(
+    print::note(&with_access_changes(
         diff.trim_end(),
+        &changes.exposures,
         &changes.sign_in_changes,
     ));
     warning.iter().for_each(|warning| print::note(warning));
@@ -350,7 +281,7 @@ fn show_plan(
 
 fn describe_with_diff(plan: &v1::RollbackPlan) -> String {
     let text = format!("{}\n\n{}", describe(plan), plan.diff);
-    with_sign_in_changes(text.trim_end(), &plan.sign_in_changes)
+    with_access_changes(text.trim_end(), &plan.exposures, &plan.sign_in_changes)
 }
 
 fn describe(plan: &v1::RollbackPlan) -> String {

@@ -9,6 +9,9 @@ use crate::failure::{Exit, Failure};
 use crate::print;
 use crate::spec_file::SpecFile;
 
+pub(super) const EXPOSURES: &str = "Exposes";
+pub(super) const SIGN_IN_CHANGES: &str = "Sign-in changes";
+
 pub(super) fn apply_failure(file: &SpecFile, status: &Status) -> Failure {
     with_skip_tests_hint(file.rpc_failure(status), status)
 }
@@ -52,20 +55,31 @@ pub(super) fn format_write(response: &v1::WriteSpecResponse) -> String {
         response.known_nodes,
         response.stored_by.join(", ")
     );
-    with_sign_in_changes(&stored, &response.sign_in_changes)
+    with_access_changes(&stored, &response.exposures, &response.sign_in_changes)
 }
 
-pub(super) fn format_sign_in_changes(changes: &[String]) -> String {
-    let lines = changes.iter().map(|change| print::sanitize_line(change));
+/// Returns `items` below `title`, or an empty string if there are none.
+pub(super) fn format_list(title: &str, items: &[String]) -> String {
+    let lines = items.iter().map(|item| print::sanitize_line(item));
     match lines.collect::<Vec<_>>().as_slice() {
         [] => String::new(),
-        lines => format!("Sign-in changes:\n  {}", lines.join("\n  ")),
+        lines => format!("{title}:\n  {}", lines.join("\n  ")),
     }
 }
 
-pub(super) fn with_sign_in_changes(text: &str, changes: &[String]) -> String {
-    let text = format!("{text}\n{}", format_sign_in_changes(changes));
-    text.trim_end().to_owned()
+/// Appends the changes in who can reach the services, and in who can sign in to the fleet.
+pub(super) fn with_access_changes(
+    text: &str,
+    exposures: &[String],
+    sign_in_changes: &[String],
+) -> String {
+    let mut sections = vec![
+        text.to_owned(),
+        format_list(EXPOSURES, exposures),
+        format_list(SIGN_IN_CHANGES, sign_in_changes),
+    ];
+    sections.retain(|section| !section.is_empty());
+    sections.join("\n")
 }
 
 impl Failure {

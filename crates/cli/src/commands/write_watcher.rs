@@ -11,7 +11,7 @@ use std::time::Duration;
 use hafleet_api::v1;
 use hafleet_api::v1::change_outcome::Kind;
 use hafleet_api::v1::get_change_outcome_request::Checks;
-use hafleet_model::spec::PartId;
+use hafleet_model::spec::PartSelection;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -39,8 +39,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(35);
 pub(crate) enum WriteScope {
     Spec,
     SpecWithParts,
-    /// A single part. Failures of backends outside this part are ignored.
-    Part(PartId),
+    /// A team's parts. Failures of backends outside the changed parts are ignored.
+    Parts(PartSelection),
 }
 
 impl WriteScope {
@@ -166,7 +166,7 @@ pub(crate) async fn finish(
         }
     }
     let target = match &watcher.scope {
-        WriteScope::Part(id) => format!(" part {id} to {}", info.parent),
+        WriteScope::Parts(parts) => format!(" part {parts} to {}", info.parent),
         WriteScope::Spec | WriteScope::SpecWithParts => format!(" to {}", info.parent),
     };
     report(&mut client, &outcome, &target, write).await?;
@@ -313,7 +313,7 @@ fn rollback_hint(response: &v1::WriteSpecResponse, scope: &WriteScope) -> String
         WriteScope::Spec if info.feed_file.is_empty() => String::new(),
         WriteScope::Spec => " --include-feeds".to_owned(),
         WriteScope::SpecWithParts => " --with-parts".to_owned(),
-        WriteScope::Part(id) => format!(" --part {id}"),
+        WriteScope::Parts(parts) => format!(" {}", parts.rollback_option()),
     };
     format!(
         "\nto roll back: hafleet rollback {}{options} --wait 30s",

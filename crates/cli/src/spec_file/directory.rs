@@ -15,6 +15,8 @@ use crate::print;
 const SPEC_NAMES: [&str; 2] = ["spec.yaml", "spec.yml"];
 const PARTS_DIRECTORY: &str = "parts";
 const PART_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+/// Ends the search for parts in a directory such as `/`.
+const MAX_ENTRIES: usize = 100_000;
 
 /// Returns the path of the spec in `directory`, or the default path if the directory has no spec.
 pub(crate) fn spec_path(directory: &Path) -> Result<PathBuf, Failure> {
@@ -93,17 +95,22 @@ pub(super) fn cfg_files(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
     Ok(paths)
 }
 
-/// Returns the YAML and JSON files below the `parts` directory, if it exists. Follows symlinks.
+/// Returns the part files below the `parts` directory, if it exists.
+pub(crate) fn part_paths(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let parts_directory = parts_path(directory);
+    match exists(&parts_directory) {
+        true => part_paths_below(&parts_directory),
+        false => Ok(Vec::new()),
+    }
+}
+
+/// Returns the YAML and JSON files below `directory`. Follows symlinks.
 ///
 /// # Errors
 /// Fails if an entry that may hold a part is unreadable, such as a dangling symlink. If that entry were skipped,
-/// `apply --with-parts` would remove its part from the fleet.
-pub(crate) fn part_paths(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let parts_directory = parts_path(directory);
-    let mut pending = Vec::new();
-    if exists(&parts_directory) {
-        pending.push(parts_directory);
-    }
+/// `--with-parts` or `--prune` would remove its part from the fleet.
+pub(super) fn part_paths_below(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let mut pending = vec![directory.to_owned()];
     let mut visited_directories = BTreeSet::new();
     let mut paths = Vec::new();
     while let Some(path) = pending.pop() {
@@ -126,8 +133,33 @@ pub(crate) fn part_paths(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
             }
             paths.push(path);
         }
+        if paths.len() + visited_directories.len() > MAX_ENTRIES {
+            return Err(Failure::invalid(format_args!(
+                "{}: more than {MAX_ENTRIES} directories and YAML or JSON files; keep the parts in a directory of their own",
+                directory.display()
+            )));
+        }
     }
     Ok(paths)
+}
+
+/// Returns the YAML and JSON files beside `files` that have none of their extensions. A pattern such as `*.yaml` misses
+/// those files.
+pub(super) fn siblings_with_other_extensions(files: &[PathBuf]) -> Vec<PathBuf> {
+    let files = files
+        .iter()
+        .filter(|path| has_part_extension(path) && path.is_file());
+    let extensions: BTreeSet<_> = files.clone().map(|path| path.extension()).collect();
+    let directories: BTreeSet<_> = files.map(|path| path.with_file_name(".")).collect();
+    let siblings = directories
+        .iter()
+        .flat_map(|directory| visible_entries(directory).unwrap_or_default());
+    siblings
+        .filter(|path| {
+            has_part_extension(path) && !extensions.contains(&path.extension()) && path.is_file()
+        })
+        .map(|path| path.components().collect())
+        .collect()
 }
 
 fn has_part_extension(path: &Path) -> bool {

@@ -1,5 +1,6 @@
 //! Reads the spec named on the command line. The input is one of these:
 //! - a YAML or JSON file with a spec or a single part;
+//! - several part files of one team, or a directory of them;
 //! - a *spec directory*, which contains `spec.yaml`, the spec's files and a `parts` directory;
 //! - a haproxy.cfg, given as one or more files or as a directory of `.cfg` files.
 //!
@@ -20,7 +21,7 @@ use hafleet_haproxy::elb;
 use hafleet_haproxy::text::is_section_keyword;
 use hafleet_model::Spec;
 use hafleet_model::spec::{
-    self, Diagnostic, Diagnostics, LoadedSpec, MAX_SPEC_BYTES, NetworkList, PartId,
+    self, Diagnostic, Diagnostics, LoadedSpec, MAX_SPEC_BYTES, NetworkList, PartSelection,
 };
 use tonic::{Code, Status};
 
@@ -28,6 +29,7 @@ pub(crate) use part_file::PartFile;
 pub(crate) use referenced_files::read as read_content;
 
 use crate::client::Client;
+use crate::commands::args::InputArgs;
 use crate::failure::Failure;
 
 /// The spec field that holds a complete haproxy.cfg.
@@ -55,8 +57,8 @@ pub(crate) struct SpecFile {
     /// Whether `parts` are *included*. Only included parts are merged into the spec and sent with it. They replace all
     /// of the fleet's parts.
     pub(crate) with_parts: bool,
-    /// The part's name, if `text` is a part instead of a spec.
-    part_id: Option<PartId>,
+    /// Set if the input is `parts` instead of a spec. `text` is then empty.
+    pub(crate) selection: Option<PartSelection>,
 }
 
 #[derive(Debug)]
@@ -73,8 +75,10 @@ impl SpecFile {
     pub(crate) fn read(paths: &[PathBuf]) -> Result<Self, Failure> {
         if let [path] = paths
             && let Some(spec_path) = directory::find_spec(path)?
+            && let source = SourceFile::read(&spec_path)?
+            && !spec::is_part(&source.text)
         {
-            let mut file = Self::from_spec(&spec_path, SourceFile::read(&spec_path)?);
+            let mut file = Self::from_spec(&spec_path, source);
             file.is_directory = true;
             return Ok(file);
         }
@@ -89,24 +93,91 @@ impl SpecFile {
             let cfg_files = sources.into_iter().map(|(_, source)| source);
             return Ok(Self::from_cfg_files(cfg_files.collect()));
         };
-        let (path, source) = sources.remove(spec_index);
-        if !sources.is_empty() {
-            return Err(Failure::invalid(format_args!(
-                "{} is not a haproxy.cfg; only haproxy.cfg files can be combined, and a spec or part must be a single file",
-                source.name
-            )));
+        let is_single_file = matches!(paths, [path] if !path.is_dir());
+        if sources
+            .iter()
+            .any(|(_, source)| spec::is_part(&source.text))
+        {
+            let parts = part_file::parse_all(sources.into_iter().map(|(_, source)| Ok(source)))?;
+            return Self::from_parts(paths, parts, is_single_file);
         }
-        let mut file = Self::from_spec(&path, source);
-        if spec::is_part(&file.text) {
-            let part = PartFile::parse(file.name.clone(), &file.text)?;
-            file.part_id = Some(part.loaded.id().clone());
-            file.parts.insert(part.loaded.id().clone(), part);
+        let (path, source) = sources.remove(spec_index);
+        match paths {
+            _ if is_single_file => Ok(Self::from_spec(&path, source)),
+            [directory] if directory::cfg_files(directory)?.is_empty() => {
+                Err(unusable_directory(directory))
+            }
+            _ => Err(Failure::invalid(format_args!(
+                "{} is not a haproxy.cfg; only haproxy.cfg files or parts can be combined, and a spec must be a single file",
+                source.name
+            ))),
+        }
+    }
+
+    fn from_parts(
+        paths: &[PathBuf],
+        parts: part_file::PartFiles,
+        is_single_file: bool,
+    ) -> Result<Self, Failure> {
+        let (name, selection) = match parts.first_key_value() {
+            Some((id, file)) if is_single_file => {
+                (file.name.clone(), PartSelection::Part(id.clone()))
+            }
+            _ => {
+                let names: Vec<_> = paths
+                    .iter()
+                    .map(|path| path.display().to_string())
+                    .collect();
+                (
+                    names.join(" "),
+                    PartSelection::Team(part_file::only_team(&parts)?),
+                )
+            }
+        };
+        Ok(Self {
+            name,
+            parts,
+            selection: Some(selection),
+            ..Self::default()
+        })
+    }
+
+    /// Reads the input of `plan` or `apply`.
+    pub(crate) fn read_input(input: &InputArgs) -> Result<Self, Failure> {
+        let mut file = Self::read_with(&input.files, input.with_parts)?;
+        let Some(selection) = &mut file.selection else {
+            return match input.prune {
+                Some(_) => Err(Failure::invalid(format_args!(
+                    "{}: --prune needs a team's parts, not a spec; omit it, or use --with-parts to replace all parts",
+                    file.name
+                ))),
+                None => Ok(file),
+            };
+        };
+        let team = selection.team().to_owned();
+        if let Some(expected) = &input.prune {
+            if !expected.is_empty() && *expected != team {
+                return Err(Failure::invalid(format_args!(
+                    "--prune names team {expected}, but the parts belong to team {team}; correct the name"
+                )));
+            }
+            *selection = PartSelection::Team(team.clone());
+        }
+        match (
+            part_file::missed_by_pattern(&input.files, &file.parts, &team),
+            &selection,
+        ) {
+            (Some(problem), PartSelection::Team(_)) => return Err(Failure::invalid(problem)),
+            (Some(problem), PartSelection::Part(_)) => {
+                crate::print::note(&format!("{problem} (warning)"))
+            }
+            (None, _) => {}
         }
         Ok(file)
     }
 
     /// Like [`Self::read`], but includes the parts if `with_parts` is set. `paths` must then be a spec directory.
-    pub(crate) fn read_with(paths: &[PathBuf], with_parts: bool) -> Result<Self, Failure> {
+    fn read_with(paths: &[PathBuf], with_parts: bool) -> Result<Self, Failure> {
         let mut file = Self::read(paths)?;
         if with_parts && !file.is_directory {
             return Err(Failure::invalid(format_args!(
@@ -150,10 +221,6 @@ impl SpecFile {
         file
     }
 
-    pub(crate) fn part_name(&self) -> Option<&PartId> {
-        self.part_id.as_ref()
-    }
-
     pub(crate) fn has_parts_directory(&self) -> bool {
         self.is_directory && directory::exists(&directory::parts_path(&self.directory))
     }
@@ -178,9 +245,9 @@ impl SpecFile {
         }
     }
 
-    /// Returns the text of each included part, keyed by part name.
+    /// Returns the text of each included or selected part, keyed by part name.
     pub(crate) fn part_texts(&self) -> HashMap<String, String> {
-        if !self.with_parts {
+        if !self.with_parts && self.selection.is_none() {
             return HashMap::new();
         }
         let parts = self.parts.iter();
@@ -236,7 +303,7 @@ impl SpecFile {
 
     /// Parses and validates the spec, and merges the included parts. Errors include their file and line.
     pub(crate) fn load(&self) -> Result<LoadedSpec, Failure> {
-        if self.part_id.is_some() {
+        if self.selection.is_some() {
             return Err(Failure::invalid(format_args!(
                 "{} is a part, but this command needs a whole spec; preview the part with `hafleet plan`",
                 self.name
@@ -396,19 +463,27 @@ pub(crate) fn with_file_contents(mut spec: Spec, contents: &HashMap<String, Stri
     spec
 }
 
-/// Expands a directory to the files that `haproxy -f` would load from it (HAProxy Management Guide, section 3).
+/// Expands a directory to the files that `haproxy -f` would load from it. Without any, expands it to its part files.
 fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let files = directory::cfg_files(path)?;
+    let mut files = directory::cfg_files(path)?;
     if files.is_empty() {
-        return Err(Failure::invalid(format_args!(
-            "{}: the directory has no .cfg files and no spec.yaml; specify the YAML or JSON file of a spec or part",
-            path.display()
-        )));
+        files = directory::part_paths_below(path)?;
     }
-    Ok(files)
+    // An empty directory is more likely an incomplete checkout than a request to prune all parts.
+    match files.is_empty() {
+        true => Err(unusable_directory(path)),
+        false => Ok(files),
+    }
+}
+
+fn unusable_directory(path: &Path) -> Failure {
+    Failure::invalid(format_args!(
+        "{}: the directory has no .cfg files and no spec.yaml or parts; specify the YAML or JSON file of a spec or part",
+        path.display()
+    ))
 }
 
 /// Quotes the line of a syntax error in `text`. Also quotes the previous line, which often holds the cause.

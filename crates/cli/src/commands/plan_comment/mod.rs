@@ -19,12 +19,16 @@ use crate::print::{self, truncated_list};
 const MAX_COMMENT_BYTES: usize = 64_000;
 
 /// The size limit of each section except for the diff, which gets the remaining space.
-const MAX_SECTION_BYTES: usize = 5_000;
+const MAX_SECTION_BYTES: usize = 4_000;
 
 /// Prints the plan as a comment. If planning fails, prints the failure as a comment instead, so that the CI job can
 /// replace the outdated plan of an earlier commit.
 pub(crate) async fn run(args: &PlanArgs, target: &Target) -> Result<ExitCode, Failure> {
-    let paths = args.files.iter().map(|path| path.display().to_string());
+    let paths = args
+        .input
+        .files
+        .iter()
+        .map(|path| path.display().to_string());
     let subject = paths.collect::<Vec<_>>().join(" ");
     // A CI job may have only the viewer role. If a viewer's spec changes `raw` text, the fleet does not validate that
     // spec with HAProxy. Accept an unvalidated plan, so that the comment still shows the diff.
@@ -71,6 +75,14 @@ fn format_plan(
     let warnings = warnings.filter(|warning| !plan.undoes.contains(&warning.message));
     let sections = [
         heading(subject, outcome(plan)),
+        section(
+            "**Removes parts:**",
+            plan.removed_parts.iter().map(|part| code(part)),
+        ),
+        section(
+            "**Exposes:**",
+            plan.exposures.iter().map(|exposure| code(exposure)),
+        ),
         summary(plan),
         section(
             "**HAProxy did not validate this change.** Only an admin may submit this content to HAProxy, so it is first \
@@ -84,6 +96,10 @@ fn format_plan(
         section(
             "**Sign-in changes:**",
             plan.sign_in_changes.iter().map(|change| code(change)),
+        ),
+        section(
+            "**Keeps parts that have no file:**",
+            plan.kept_parts.iter().map(|part| code(part)),
         ),
         section("**Nodes:**", node_outcomes(plan)),
         section(
@@ -125,6 +141,8 @@ fn outcome(plan: &v1::PlanSpecResponse) -> &'static str {
         "changes"
     } else if changes_nodes {
         "no changes, but some nodes do not match the spec"
+    } else if !plan.kept_parts.is_empty() {
+        "no changes, but some parts have no file"
     } else {
         "no changes"
     }
@@ -212,6 +230,9 @@ mod tests {
             waves: texts.clone(),
             orders: texts.clone(),
             sign_in_changes: texts.clone(),
+            exposures: texts.clone(),
+            removed_parts: texts.clone(),
+            kept_parts: texts.clone(),
             undoes: texts,
             ..v1::PlanSpecResponse::default()
         }

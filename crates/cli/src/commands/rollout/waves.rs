@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use super::{DEFAULT_WAIT, POLL_INTERVAL, canary_names, comparison, fetch_rollout, is_last_wave};
 use crate::client::{Client, into_message};
-use crate::commands::write_output::with_sign_in_changes;
+use crate::commands::write_output::with_access_changes;
 use crate::commands::{trace, write_watcher};
 use crate::failure::{Exit, Failure};
 use crate::options::WriteArgs;
@@ -102,7 +102,7 @@ pub(crate) async fn finish(
     let rollout = response.rollout.clone().unwrap_or_default();
     printer.print(response, |_| {
         let waves = format!("rolling out in waves: {}", rollout.waves.join(", then "));
-        with_sign_in_changes(&waves, &response.sign_in_changes)
+        with_access_changes(&waves, &response.exposures, &response.sign_in_changes)
     })?;
     follow(client, &rollout, write).await?;
     if write.explain && write.wait.is_some() {

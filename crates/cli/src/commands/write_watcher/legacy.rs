@@ -179,8 +179,8 @@ pub(super) async fn revert(
         return;
     }
     let comment = format!("roll back failed revision {}", failed.revision);
-    let result = if let WriteScope::Part(id) = scope {
-        part_client::revert(client, id, &failed, comment).await
+    let result = if let WriteScope::Parts(parts) = scope {
+        part_client::revert(client, parts, &failed, comment).await
     } else {
         let request = client.request(v1::RollbackSpecRequest {
             revision: failed.parent,
