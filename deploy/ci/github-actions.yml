@@ -20,9 +20,9 @@ env:
   # The `name` and `audience` of the provider in the spec's `sign_in` section.
   HAFLEET_PROVIDER: github
   HAFLEET_AUDIENCE: hafleet-shop
-  # In a team's repository, its part files. In the fleet's repository, the spec directory, such as `fleet`.
-  SPECS: services/*.yaml
-  # The team, if this repository holds all of its parts. Otherwise empty.
+  # In a team's repository, the directory with its parts. In the fleet's repository, the spec directory, such as `fleet`.
+  SPECS: services
+  # The team, if this repository holds all of its parts: parts that have no file are then removed. Otherwise empty.
   TEAM: shop
   # `true` if the fleet's repository also holds the parts of all teams.
   WITH_PARTS: "false"

@@ -281,7 +281,47 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     let without_file = Service::new("shop", "search").part(&fleet, PORTS[0]);
     member.apply(&without_file, &[]).expect_code(0);
     let drift = repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
-    assert_contains(&drift.stdout, &["shop/search", "hafleet part remove"]);
+    assert_contains(&drift.stdout, &["**Removes parts:**\n\n- `shop/search`"]);
+
+    // A later push renames the part, and adds another file. The pull request keeps its one comment, which starts with
+    // the removals, and the merge is one revision.
+    repository.write(
+        file,
+        &second.replace("part: shop/cart", "part: shop/basket"),
+    );
+    let pay = Service::new("shop", "pay");
+    repository.write("services/pay.yaml", &pay.part(&fleet, PORTS[0]));
+    repository.run_job("plan").expect_code(0);
+    let comments = repository.comments();
+    assert_eq!(comments.len(), 101);
+    assert_contains(
+        &comments[100],
+        &[": changes\n\n**Removes parts:**\n\n- `shop/cart`\n- `shop/search`\n"],
+    );
+    let applied = repository.run_job("apply").expect_code(0);
+    assert_eq!(
+        applied.stdout.matches(" stored by ").count(),
+        1,
+        "{applied}"
+    );
+    pay.wait_served(&fleet, PORTS[0]);
+    cart.wait_served(&fleet, PORTS[1]);
+    repository.run_job("drift").expect_code(0);
+
+    // Without `TEAM`, a deleted file gets a comment, but its part stays.
+    let without_team = [GITHUB_ENV, &[("SPECS", "services")]].concat();
+    let repository = Repository {
+        environment: without_team,
+        ..repository
+    };
+    repository.shell("rm services/pay.yaml").expect_code(0);
+    repository.run_job("plan").expect_code(0);
+    assert_contains(
+        &repository.comments()[101],
+        &["some parts have no file", "`shop/pay`"],
+    );
+    repository.run_job("apply").expect_code(0);
+    assert!(pay.is_served(&fleet, PORTS[0]));
 }
 
 #[test]
