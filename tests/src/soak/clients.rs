@@ -13,7 +13,10 @@ use super::connection::{Connection, Connector, Failure, Protocol};
 use super::entry::Entry;
 use super::plan::Feature;
 use super::record::{Log, Outcome, Request};
-use super::specs::{BLOCKED_CLIENT, LISTED_CLIENT, PLANNED_SERVICE, SCRAPER_PATH, host_of};
+use super::sources::TEAM;
+use super::specs::{
+    BLOCKED_CLIENT, LISTED_CLIENT, PLANNED_SERVICE, SCRAPER_PATH, TEAM_PATH, host_of,
+};
 use super::world::World;
 
 /// The timeout of a request, which allows for two retransmissions of a lost SYN.
@@ -44,6 +47,8 @@ pub(super) enum Client {
     Post,
     /// Requests a path that an access rule protects.
     Intruder,
+    /// Requests a path that a team's access rule protects.
+    TeamIntruder,
     /// Has an address on the deny list that a feed updates.
     Listed,
     Blocked,
@@ -57,7 +62,12 @@ impl Client {
     pub(super) fn must_be_served(self) -> bool {
         !matches!(
             self,
-            Self::Intruder | Self::Listed | Self::Blocked | Self::Scraper | Self::Visitor
+            Self::Intruder
+                | Self::TeamIntruder
+                | Self::Listed
+                | Self::Blocked
+                | Self::Scraper
+                | Self::Visitor
         )
     }
 
@@ -122,6 +132,7 @@ struct Peer {
 pub(super) fn start(world: &World) {
     let start_client = |client: Client, service: &'static str| {
         let paths = match client {
+            Client::TeamIntruder => &[TEAM_PATH],
             Client::Intruder if world.plan.has(Feature::AccessRules) => &SPELLINGS[..],
             Client::Intruder => &SPELLINGS[..1],
             Client::Scraper => &[SCRAPER_PATH],
@@ -160,6 +171,9 @@ pub(super) fn start(world: &World) {
         if world.plan.has(feature) {
             start_client(client, service);
         }
+    }
+    if world.plan.has(Feature::Teams) {
+        start_client(Client::TeamIntruder, TEAM);
     }
     if world.plan.has(Feature::Maintenance) {
         start_client(Client::Visitor, PLANNED_SERVICE);

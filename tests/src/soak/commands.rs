@@ -37,7 +37,8 @@ pub enum Command {
     RenameBackend,
     /// Moves a route to a new backend with a new source.
     SwitchBackend,
-    RenameTeamBackend,
+    /// Applies a team's directory that renames its parts and its backend, and moves an access rule.
+    ReorganizeTeam,
     RenameCertificate,
     RenewCertificate,
     /// Returns to an earlier spec that also works.
@@ -69,7 +70,7 @@ impl Command {
             (1, Self::Apply),
             (3, Self::RenameBackend),
             (2, Self::SwitchBackend),
-            (1, Self::RenameTeamBackend),
+            (1, Self::ReorganizeTeam),
             (2, Self::RenameCertificate),
             (1, Self::RenewCertificate),
             (3, Self::Rollback),
@@ -91,7 +92,7 @@ impl Command {
 
     pub(super) fn needed_feature(self) -> Option<Feature> {
         match self {
-            Self::RenameTeamBackend => Some(Feature::Teams),
+            Self::ReorganizeTeam => Some(Feature::Teams),
             Self::RenameCertificate | Self::RenewCertificate => Some(Feature::Acme),
             _ => None,
         }
@@ -130,10 +131,14 @@ impl Command {
                 variant.reverses_names = !variant.reverses_names;
                 apply(world, variant);
             }
-            Self::RenameTeamBackend => {
-                let part = write_file(world, "part.yaml", &world.specs.part(1));
+            Self::ReorganizeTeam => {
+                let directory = world.specs.write_team_directory(world.fleet().scratch(), 1);
                 let member = world.fleet().member_of(TEAM);
-                run_as(world, &member, &format!("apply {part} {WAIT}"));
+                run_as(
+                    world,
+                    &member,
+                    &format!("apply {directory} --prune --yes {WAIT}"),
+                );
             }
             Self::RenewCertificate => {
                 let [name, _] = variant.certificate_names();

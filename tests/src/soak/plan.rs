@@ -23,7 +23,7 @@ pub enum Feature {
     NewestHaproxy,
     /// The certificate comes from an ACME CA instead of a node-local file.
     Acme,
-    /// A team's part adds a service.
+    /// A team's parts add a service.
     Teams,
     /// A scheduled job updates a deny list.
     Feeds,

@@ -11,6 +11,7 @@ use super::sources::TEAM;
 use crate::acme::MockCa;
 use crate::dns_fleet::LEASE_TTL;
 use crate::knot::Knot;
+use crate::scratch::ScratchDir;
 use crate::spec::{MARKER_HEADER, TRAFFIC_PORT};
 
 /// The name that clients resolve, and that the ACME certificate covers.
@@ -24,6 +25,8 @@ pub(super) const DEFAULT_CLOSED_HOSTS: &str = "closed.example.com\n";
 pub(super) const PLANNED_SERVICE: &str = "planned";
 /// A user agent contains the path of its request, so blocking this text blocks the clients of this path.
 pub(super) const SCRAPER_PATH: &str = "/scraper";
+/// The path that the team denies to all clients.
+pub(super) const TEAM_PATH: &str = "/private";
 pub(super) const DENY_LIST: &str = "denied.txt";
 pub(super) const LISTED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 255, 1);
 pub(super) const BLOCKED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 255, 2);
@@ -191,8 +194,9 @@ backends:
         )
     }
 
-    /// Returns the team's part, whose backend name ends with `generation`.
-    pub(super) fn part(&self, generation: u32) -> String {
+    /// Writes the team's directory, and returns its path. The names of the parts and of the backend end with
+    /// `generation`, and each generation has the rule for [`TEAM_PATH`] in the other file.
+    pub(super) fn write_team_directory(&self, scratch: &ScratchDir, generation: usize) -> String {
         let (_, fields) = self
             .services
             .iter()
@@ -204,11 +208,24 @@ backends:
             true => ", resilient: true",
             false => "",
         };
-        format!(
-            "version: 1\npart: {TEAM}/app\nroutes: [{}]\nbackends:\n{}",
-            self.route(TEAM, &name),
-            self.backend(&name, &(fields[0].clone() + preset), None)
-        )
+        let mut bodies = [
+            format!("routes: [{}]\n", self.route(TEAM, &name)),
+            format!(
+                "backends:\n{}",
+                self.backend(&name, &(fields[0].clone() + preset), None)
+            ),
+        ];
+        bodies[generation % 2] += &format!(
+            "access: [{{host: {}, path_prefix: {TEAM_PATH}, deny: all}}]\n",
+            host_of(TEAM)
+        );
+        let directory = scratch.directory(&format!("team{generation}"));
+        for (file, body) in ["routes", "servers"].into_iter().zip(bodies) {
+            let text = format!("version: 1\npart: {TEAM}/{file}{generation}\n{body}");
+            std::fs::write(directory.join(format!("{file}.yaml")), text)
+                .expect("the directory should be writable");
+        }
+        directory.display().to_string()
     }
 
     fn route(&self, service: &str, backend: &str) -> String {

@@ -152,9 +152,10 @@ impl World {
     fn run_first_commands(&mut self) {
         let fleet = self.runner.fleet();
         if self.plan.has(Feature::Teams) {
+            let directory = self.specs.write_team_directory(fleet.scratch(), 0);
             fleet
                 .member_of(TEAM)
-                .apply(&self.specs.part(0), &[])
+                .run(&["apply", &directory])
                 .expect_code(0);
         }
         if self.plan.has(Feature::Blocks) {
