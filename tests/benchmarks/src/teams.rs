@@ -34,7 +34,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     let mut results = log_results(vec![apply_directory(&fleet, &teams)]);
 
     // The benchmark `servers` changes existing services. `routes` adds new services, numbered after the existing ones.
-    let parts: [Part<'_>; 3] = [
+    let parts: [Part<'_>; 4] = [
+        ("directory", &|| vec![directory_overhead(&fleet, scale(20))]),
         ("servers", &|| {
             change_services(&fleet, "one service's servers", scale(40), 250.0, |round| {
                 numbered_service(round, 0)
@@ -119,6 +120,40 @@ fn change_services(
             .with_note(format!("slowest {slowest:.0} ms")),
         Measurement::must_equal(&format!("{name}: reloads"), reloads, "reloads", 0.0),
     ]
+}
+
+/// Compares applying a team's directory, in which one part has changed, with applying only that part.
+fn directory_overhead(fleet: &Fleet, rounds: u32) -> Measurement {
+    let service = numbered_service(0, 0);
+    let member = fleet.member_of(&service.team);
+    let directory = fleet
+        .scratch()
+        .directory("fleet")
+        .join("parts")
+        .join(&service.team);
+    let file = directory.join(format!("{}.yaml", service.name));
+    let mut times = [Vec::new(), Vec::new()];
+    for round in 0..rounds {
+        for ((path, port), times) in [(&directory, NEW_PORT), (&file, OLD_PORT)]
+            .into_iter()
+            .zip(&mut times)
+        {
+            fs::write(&file, service.part(fleet, port)).expect("the directory is writable");
+            sleep_for(CHANGE_INTERVAL);
+            times.push(
+                member
+                    .run(&["apply", &path.to_string_lossy()])
+                    .expect_code(0)
+                    .elapsed,
+            );
+            service.wait_served(fleet, port);
+        }
+        progress("directory", round + 1, rounds, "served");
+    }
+    let [whole, single] = times.map(|times| percentile_ms(&times, 50));
+    let name = "apply a directory of 50 parts with one changed, relative to that part alone, p50";
+    Measurement::must_be_below(name, whole / single, "x", 2.0)
+        .with_note(format!("{whole:.0} ms and {single:.0} ms"))
 }
 
 fn lost_parts(fleet: &Fleet, teams: &[String]) -> Measurement {
