@@ -446,13 +446,19 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     // servers do not affect the choice of backend.
     let add = ["server", "add", "app/more", "192.0.2.1:80", "--yes"];
     client.run(&add).expect_code(0);
-    // Other edits run the routing tests, so they are rejected unless `--without-tests` is given.
+    // Other edits run the routing tests. The known failure causes only a warning.
     let change = ["backend", "set", "app", "balance=leastconn", "--yes"];
+    let accepted = client.run(&change).expect_code(0);
+    accepted.expect_stderr(&[mismatch, "already fails this test"]);
+    // An edit that makes a test fail is rejected unless `--without-tests` is given.
+    fleet.apply_and_wait(1, &with_test("third", "app"));
+    let change = ["backend", "set", "app", "raw=[http-request deny]", "--yes"];
     client
         .run(&change)
-        .expect_failure(EXIT_INVALID, &[mismatch, "--without-tests"]);
+        .expect_failure(EXIT_INVALID, &["got status 403", "--without-tests"]);
     let change = [&change[..], &["--without-tests"]].concat();
     client.run(&change).expect_code(0);
+    fleet.apply_and_wait(1, &with_test("third", "app"));
 
     fleet.ca().issue_user("eve", "viewer");
     let route_args = ["route", "http://a.test:8080/x", "--output", "json"];

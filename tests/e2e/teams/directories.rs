@@ -65,6 +65,11 @@ fn with_clients(fleet: &Fleet, expected: &[(&Service, Response)], change: impl F
     });
 }
 
+fn without_tests(part: &str) -> String {
+    let (text, _) = part.split_once("tests:").expect("the part has tests");
+    text.to_owned()
+}
+
 fn served(port: u16) -> Response {
     Ok(format!("s{port}"))
 }
@@ -76,7 +81,7 @@ fn moved_rules_and_renamed_parts_leave_no_gap() {
     let (fleet, admin) = (&teams.fleet, Service::new("shop", "admin"));
     let shop = fleet.client_as("shop-ci", &[fleet.wait_follower()]);
     let [cart, web] = [&teams.cart, &admin].map(|service| service.part(fleet, OLD_PORT));
-    let web = web.replace("/\", backend: shop.admin}", "/\", status: 403}");
+    let web = without_tests(&web);
     let path = checkout(
         fleet,
         &[("a.yaml", &(cart.clone() + ADMIN_RULE)), ("b.yml", &web)],
@@ -201,11 +206,8 @@ fn failed_directory_is_rolled_back_as_a_whole() {
 
     // The rule moves into a new part, whose server is down.
     let check = "    health_check: {type: tcp, interval: 200ms, fall: 1}\n    servers:";
-    let broken = admin
-        .part(fleet, CLOSED_PORT)
-        .replace("    servers:", check)
-        .replace("/\", backend: shop.admin}", "/\", status: 403}")
-        + ADMIN_RULE;
+    let broken =
+        without_tests(&admin.part(fleet, CLOSED_PORT)).replace("    servers:", check) + ADMIN_RULE;
     checkout(fleet, &[("cart.yaml", &cart), ("admin.yaml", &broken)]);
     let expected = [
         (&teams.cart, served(OLD_PORT)),
@@ -289,8 +291,9 @@ fn service_moves_from_the_spec_into_a_part_and_to_another_team() {
 
     with_clients(&fleet, &[(&cart, served(OLD_PORT))], || {
         let (shop, part) = (fleet.member_of("shop"), cart.part(&fleet, OLD_PORT));
-        let (without_tests, _) = part.split_once("tests:").expect("the part has tests");
-        let shadowed = shop.apply(without_tests, &["--wait", "60s"]).expect_code(0);
+        let shadowed = shop
+            .apply(&without_tests(&part), &["--wait", "60s"])
+            .expect_code(0);
         shadowed.expect_stderr(&["never matches"]);
         root.apply(&spec, &["--wait", "60s"]).expect_code(0);
         shop.apply(&part, &["--wait", "60s"]).expect_code(0);
