@@ -249,7 +249,10 @@ fn uncovered_hosts(
     installed: &InstalledCertificates,
 ) -> Vec<String> {
     let mut hosts = Vec::new();
-    for tls in frontend.binds.iter().filter_map(|bind| bind.tls.as_ref()) {
+    // A certificate from a bind's `raw` may cover any host.
+    let binds = frontend.binds.iter();
+    let binds = binds.filter(|bind| !bind.has_raw_certificates());
+    for tls in binds.filter_map(|bind| bind.tls.as_ref()) {
         let Some(certificates) =
             certificates_if_all_loaded(served, installed.on_bind(&tls.certificates))
         else {

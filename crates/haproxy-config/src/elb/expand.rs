@@ -265,6 +265,7 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
             tls,
             accept_proxy: false,
             http3: false,
+            raw: Vec::new(),
         }],
         timeouts: Timeouts {
             client: idle_timeout,

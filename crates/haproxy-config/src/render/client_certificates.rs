@@ -41,8 +41,13 @@ fn rules<'a>(
         })
 }
 
+/// Returns a name for the CA with which `bind` verifies all clients, if it does.
 fn bind_ca(bind: &Bind) -> Option<&str> {
     let tls = bind.tls.as_ref()?;
+    if bind.has_raw_option("verify") {
+        // No file has this name, so it differs from every other CA.
+        return Some("(raw)");
+    }
     tls.client_ca
         .as_deref()
         .filter(|_| tls.client_verify != ClientVerify::None)
@@ -60,11 +65,11 @@ pub(super) fn must_disable_resumption(spec: &Spec) -> bool {
     cas.len() > 1
 }
 
-/// Returns the crt-list entries for a bind of `frontend` that serves the `selected` certificates.
+/// Returns the crt-list entries for the `bind` of `frontend`, which serves the `selected` certificates.
 pub(super) fn verified_hosts(
     lines: &mut Lines,
     path: &str,
-    frontend: &Frontend,
+    (frontend, bind): (&Frontend, &Bind),
     selected: &[SelectedCertificate],
     context: FrontendContext<'_>,
 ) -> Vec<VerifiedHost> {
@@ -82,9 +87,9 @@ pub(super) fn verified_hosts(
                 }
                 None => {}
             }
-            let Some(certificates) = certificates_for(&host, selected, context) else {
+            let Some(certificates) = certificates_for(&host, bind, selected, context) else {
                 let message = format!(
-                    "the bind has several local certificate files, so the one for {host} is unknown: upload it with `hafleet certificate put`"
+                    "the bind has several local certificate files, or some in `raw`, so the one for {host} is unknown: upload it with `hafleet certificate put`"
                 );
                 lines.report_error(&origin, message);
                 continue;
@@ -102,6 +107,7 @@ pub(super) fn verified_hosts(
 /// Returns the indices of the `selected` certificates that serve `host`, or `None` if that cannot be known.
 fn certificates_for(
     host: &str,
+    bind: &Bind,
     selected: &[SelectedCertificate],
     context: FrontendContext<'_>,
 ) -> Option<Vec<usize>> {
@@ -139,6 +145,7 @@ fn certificates_for(
         _ if !exact.is_empty() => Some(exact),
         (false, _) => Some(covering),
         _ if !ordered.is_empty() => Some(ordered),
+        _ if bind.has_raw_certificates() => None,
         (_, []) => Some(vec![0]),
         (_, [only]) => Some(vec![*only]),
         _ => None,

@@ -5,7 +5,7 @@
 //! The first matching rule wins, so `raw` rules take precedence over the rules that are generated from other fields.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{
@@ -160,7 +160,7 @@ fn write_binds(
     for (index, bind_spec) in frontend.binds.iter().enumerate() {
         let origin = format!("{path}.binds[{index}]");
         let certificates = match &bind_spec.tls {
-            Some(tls) => bind_certificates(lines, path, frontend, (index, tls), context),
+            Some(tls) => bind_certificates(lines, path, frontend, (index, bind_spec, tls), context),
             None => BindCertificates::Inline(Vec::new()),
         };
         write_bind(
@@ -333,7 +333,7 @@ fn bind_certificates(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    (bind_index, tls): (usize, &BindTls),
+    (bind_index, bind, tls): (usize, &Bind, &BindTls),
     context: FrontendContext<'_>,
 ) -> BindCertificates {
     let dir = &context.node.certificate_dir;
@@ -342,13 +342,15 @@ fn bind_certificates(
         .iter()
         .map(|selected| context.certificates.resolve(&selected.name, dir))
         .collect();
-    let verified = client_certificates::verified_hosts(lines, path, frontend, &selected, context);
+    let verified =
+        client_certificates::verified_hosts(lines, path, (frontend, bind), &selected, context);
     let has_filters = !verified.is_empty()
         || selected
             .iter()
             .any(|selected| !selected.sni_filter.is_empty());
     let can_change_at_runtime = context.supports_dynamic_certificates
         && !has_filters
+        && !files.is_empty()
         && files.iter().all(|file| context.certificates.has_file(file));
     let fits_on_line = files.len() <= MAX_INLINE_CERTIFICATES;
     if fits_on_line && !can_change_at_runtime && !has_filters {
@@ -404,17 +406,25 @@ fn write_bind(
         // An explicit `::` means IPv6 only, so that `0.0.0.0` can be bound as well.
         (Some(IpAddr::V6(v6)), _) => line
             .word(format!("[{v6}]:{port}"))
-            .flag("v6only", v6.is_unspecified()),
+            .flag("v6only", is_ipv6_only(bind, v6)),
     };
     let line = line.flag("accept-proxy", bind.accept_proxy);
     // `transparent` lets HAProxy bind a VIP that this node does not hold yet.
     let is_vip = address.is_some_and(|address| context.vips.contains(&address));
     let line = line.flag("transparent", is_vip);
+    // `raw` precedes the TLS fields, so that a raw `crt` stays the default certificate when teams add theirs.
+    let line = line.flag("ssl", bind.tls.is_some());
+    let line = line.raw_bind_options(path, &bind.raw);
     let line = match &bind.tls {
         Some(tls) => append_tls_options(line, tls, mode, context, certificates),
         None => line,
     };
     line.end();
+}
+
+/// Returns whether `bind` needs `v6only` for its explicit `address`. That option would override a raw `v4v6`.
+pub(super) fn is_ipv6_only(bind: &Bind, address: Ipv6Addr) -> bool {
+    address.is_unspecified() && !bind.has_raw_option("v4v6")
 }
 
 fn append_tls_options<'l>(
@@ -424,7 +434,7 @@ fn append_tls_options<'l>(
     context: FrontendContext<'_>,
     certificates: &BindCertificates,
 ) -> Line<'l> {
-    let line = certificates.append_to(line.literal("ssl"));
+    let line = certificates.append_to(line);
     let alpn = match (&tls.alpn, mode) {
         (Some(protocols), _) => protocols.join(","),
         (None, Mode::Http) => "h2,http/1.1".to_owned(),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use hafleet_model::spec::{Bind, BindAddress, Frontend, Spec};
 
 use super::AddressFamilies;
-use super::frontend::{BindCertificates, FrontendContext, append_client_auth};
+use super::frontend::{BindCertificates, FrontendContext, append_client_auth, is_ipv6_only};
 use super::lines::Lines;
 
 /// How long clients cache `Alt-Svc`. After HTTP/3 is disabled, clients may still try HTTP/3 first for this long.
@@ -37,15 +37,15 @@ pub(super) fn write_bind(
         (Some(IpAddr::V4(v4)), _) => line.word(format!("quic4@{v4}:{port}")),
         (Some(IpAddr::V6(v6)), _) => line
             .word(format!("quic6@[{v6}]:{port}"))
-            .flag("v6only", v6.is_unspecified()),
+            .flag("v6only", is_ipv6_only(bind, v6)),
     };
     // `transparent` lets HAProxy bind a VIP that this node does not hold yet.
     let is_vip = address.is_some_and(|address| context.vips.contains(&address));
     let line = line.flag("transparent", is_vip);
     if let Some(tls) = &bind.tls {
-        let line = certificates
-            .append_to(line.literal("ssl"))
-            .literal("alpn h3");
+        // Raw options may restrict clients, so they apply to QUIC too.
+        let line = line.literal("ssl").raw_bind_options(path, &bind.raw);
+        let line = certificates.append_to(line).literal("alpn h3");
         append_client_auth(line, tls, context).end();
     }
 }

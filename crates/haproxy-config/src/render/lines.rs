@@ -4,8 +4,8 @@
 //! change. A changed signature requires a reload.
 //!
 //! Keywords are passed as `&'static str`. Values from a spec go through [`Line::word`] and related methods, which quote
-//! them. Passing a spec value as a keyword is a type error, which prevents injection. Only [`Lines::verbatim`], for
-//! `raw` fields, copies text unchanged.
+//! them. Passing a spec value as a keyword is a type error, which prevents injection. Only [`Lines::verbatim`] and
+//! [`Line::raw_bind_options`], for `raw` fields, copy text unchanged.
 //!
 //! Quoting does not protect a value inside an HAProxy expression. Such a value must be a *valid name*, which consists
 //! of ASCII letters, digits and the characters `-_.:`.
@@ -47,8 +47,9 @@ impl Origin {
     /// Returns whether the line was copied unchecked from the spec, and may therefore contain anything.
     pub(super) fn is_verbatim(&self) -> bool {
         let verbatim_fields = ["raw", "template", "haproxy_cfg"];
-        let is_verbatim_path =
-            |path: &str| verbatim_fields.contains(&path) || path.contains(".raw[");
+        let is_verbatim_path = |path: &str| {
+            verbatim_fields.contains(&path) || path.contains(".raw[") || path.ends_with(".raw")
+        };
         matches!(self, Self::Path(path) if is_verbatim_path(path))
     }
 }
@@ -308,6 +309,21 @@ impl<'a> Line<'a> {
     pub(super) fn word(mut self, value: impl Display) -> Self {
         let word = self.quoted(&value.to_string());
         self.append(&word, &word);
+        self
+    }
+
+    /// Appends the `raw` options of the bind at `path`, as [`Lines::verbatim`] copies lines. The whole line then counts
+    /// as verbatim text.
+    pub(super) fn raw_bind_options(mut self, path: &str, options: &[String]) -> Self {
+        // File names are recognised only in a complete line.
+        const LINE_START: &str = "bind ADDRESS ";
+        if !options.is_empty() {
+            self.origin = format!("{path}.raw");
+            let line = format!("{LINE_START}{}", options.join(" "));
+            let line = self.lines.file_registry.resolve(&line);
+            let options = line.strip_prefix(LINE_START).unwrap_or_default();
+            self.append(options, options);
+        }
         self
     }
 

@@ -766,3 +766,47 @@ fn header_timeout_defaults_to_the_effective_client_timeout() {
         assert_eq!(Vec::from_iter(timeouts), expected, "{defaults}; {frontend}");
     }
 }
+
+fn spec_with_bind(bind: &str, frontend_fields: &str) -> String {
+    format!(
+        "version: 1\nfiles: {{ca.pem: text}}\nbackends: [{{name: app}}]\n\
+         frontends: [{{name: web, binds: [{bind}], default_backend: app, {frontend_fields}}}]\n"
+    )
+}
+
+#[test]
+fn raw_bind_options_are_verbatim_and_precede_the_certificates() {
+    let bind = "{address: '::', port: 443, http3: true, tls: {certificates: [a.pem]}, \
+        raw: [v4v6, crt /own/, ca-file ca.pem]}";
+    let rendered = render_yaml(&spec_with_bind(bind, ""));
+    let options =
+        r#"ssl v4v6 crt /own/ ca-file "${HAFLEET_MAPS}/files/ca.pem" crt /etc/hafleet/certs/a.pem"#;
+    assert_eq!(
+        Vec::from_iter(rendered.verbatim_lines().map(str::trim)),
+        [
+            format!("bind [::]:443 {options} alpn h2,http/1.1 ssl-min-ver TLSv1.2"),
+            format!("bind quic6@[::]:443 {options} alpn h3"),
+        ]
+    );
+}
+
+#[test]
+fn raw_bind_options_cannot_cut_off_the_line() {
+    for raw in [r#""tfo\nbind :81""#, "'tfo # fast'"] {
+        let text = spec_with_bind(&format!("{{port: 80, raw: [{raw}]}}"), "");
+        let errors = load(&text).unwrap_err().0;
+        assert_eq!(errors[0].path, "frontends[0].binds[0].raw[0]");
+    }
+}
+
+#[test]
+fn client_ca_for_a_host_rejects_conflicting_raw_bind_options() {
+    for bind in [
+        "{port: 443, tls: {certificates: []}, raw: [crt /own/]}",
+        "{port: 443, tls: {certificates: [a.pem]}, raw: [ca-file /other.pem, verify optional]}",
+    ] {
+        let text = spec_with_bind(bind, "access: [{host: a.example, client_ca: ca.pem}]");
+        let errors = render_errors(&load(&text).unwrap().spec);
+        assert_eq!(errors[0].path, "frontends[0].access[0].client_ca");
+    }
+}

@@ -255,6 +255,7 @@ fn tcp_frontend(service: &Service, port: u16) -> Frontend {
         tls: None,
         accept_proxy: false,
         http3: false,
+        raw: Vec::new(),
     });
     frontend.default_backend = Some(service.name.clone());
     frontend

@@ -249,6 +249,7 @@ const FIELDS_0_5: &[&str] = &[
     ".frontends[].access[].path_regex",
     ".frontends[].access[].path_suffix",
     ".frontends[].access[].query",
+    ".frontends[].binds[].raw",
     ".frontends[].default_response",
     ".frontends[].host_policies",
     ".frontends[].rate_limits[].cookies",

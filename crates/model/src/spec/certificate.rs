@@ -191,8 +191,9 @@ impl Spec {
         let frontends = self.frontends.iter().filter(|frontend| {
             let tls = frontend.binds.iter().filter_map(|bind| bind.tls.as_ref());
             let mut references = tls.flat_map(|tls| &tls.certificates);
-            references.any(|reference| reference == name)
-                || frontend.raw.iter().any(|line| line.contains(name))
+            let bind_options = frontend.binds.iter().flat_map(|bind| &bind.raw);
+            let mut raw = frontend.raw.iter().chain(bind_options);
+            references.any(|reference| reference == name) || raw.any(|text| text.contains(name))
         });
         let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
         if mentions(&self.template) {

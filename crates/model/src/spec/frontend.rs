@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use hafleet_haproxy_text::plain_words;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -142,6 +143,22 @@ pub struct Bind {
     /// Whether to also serve and advertise HTTP/3, over QUIC on the same UDP port. Requires `http` mode and `tls`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub http3: bool,
+    /// Additional options for the `bind` line in HAProxy syntax, such as `tfo` or `ssl-max-ver TLSv1.2`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub raw: Vec<String>,
+}
+
+impl Bind {
+    /// Returns whether `raw` has the option `keyword`.
+    pub fn has_raw_option(&self, keyword: &str) -> bool {
+        let mut entries = self.raw.iter();
+        entries.any(|text| plain_words(text).contains(&keyword))
+    }
+
+    /// Returns whether `raw` loads certificates, which `tls.certificates` does not list.
+    pub fn has_raw_certificates(&self) -> bool {
+        self.has_raw_option("crt") || self.has_raw_option("crt-list")
+    }
 }
 
 /// The address that a bind listens on.

@@ -171,7 +171,14 @@ pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verba
     let frontends = frontends.flat_map(|(index, frontend)| {
         let path = format!("frontends[{index}]");
         let list_files = access_list_files(path.clone(), &frontend.access);
-        list_files.chain(raw_lines(path, "frontend", &frontend.raw))
+        let binds = frontend.binds.iter().enumerate();
+        let bind_options = binds.flat_map(move |(bind_index, bind)| {
+            let path = format!("frontends[{index}].binds[{bind_index}]");
+            raw_lines(path, "bind", &bind.raw)
+        });
+        list_files
+            .chain(bind_options)
+            .chain(raw_lines(path, "frontend", &frontend.raw))
     });
     let backends = spec.backends.iter().enumerate();
     let backends = backends.flat_map(|(index, backend)| {

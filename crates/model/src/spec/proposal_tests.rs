@@ -262,3 +262,14 @@ fn embedded_private_key_is_rejected_unless_already_stored() {
         []
     );
 }
+
+#[test]
+fn only_admins_add_raw_bind_options() {
+    let current = spec_with_host("a.example");
+    let text = current.replace("port: 80", "port: 80, raw: [tfo]");
+    let errors = |permission, current| proposal_errors(&text, permission, Some(&spec(current)));
+    let rejected = errors(SpecPermission::Preview, &current);
+    assert_eq!(rejected[0].path, "frontends[0].binds[0].raw[0]");
+    assert_eq!(errors(SpecPermission::Apply, &current), []);
+    assert_eq!(errors(SpecPermission::Preview, &text), []);
+}

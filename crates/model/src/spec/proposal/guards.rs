@@ -82,6 +82,11 @@ fn raw_sections<'a>(spec: &'a Spec) -> RawSections<'a> {
     for (index, frontend) in spec.frontends.iter().enumerate() {
         let label = format!("frontend {}", frontend.name);
         let path = format!("frontends[{index}].raw");
+        for (bind_index, bind) in frontend.binds.iter().enumerate() {
+            let label = format!("the bind on {} port {} of {label}", bind.address, bind.port);
+            let path = format!("frontends[{index}].binds[{bind_index}].raw");
+            add(label, path, None, &bind.raw);
+        }
         add(label, path, Some(frontend.mode), &frontend.raw);
     }
     for (index, backend) in spec.backends.iter().enumerate() {

@@ -2,6 +2,7 @@
 //!
 //! A parameter named `path` is a field's location in the spec, such as `frontends[0].binds[1]`. It is never a URL path.
 
+use hafleet_haproxy_text::without_comment;
 use hafleet_kit::suggest::closest_match;
 
 use super::Validator;
@@ -88,7 +89,22 @@ impl Validator<'_> {
     fn check_bind(&mut self, path: &str, bind: &Bind) {
         self.check_port(&format!("{path}.port"), bind.port);
         if let Some(tls) = &bind.tls {
+            if tls.certificates.is_empty() && !bind.has_raw_certificates() {
+                self.error(
+                    format!("{path}.tls.certificates"),
+                    "the list is empty: add at least one certificate",
+                );
+            }
             self.check_bind_tls(&format!("{path}.tls"), tls);
+        }
+        for (index, text) in bind.raw.iter().enumerate() {
+            // A line break or a comment would cut off the options that follow, such as `verify required`.
+            if text.contains(char::is_control) || without_comment(text) != text {
+                let message = format!(
+                    "{text:?} is not a bind option: use one line without a comment, such as `tfo`"
+                );
+                self.error(format!("{path}.raw[{index}]"), message);
+            }
         }
     }
 
@@ -106,12 +122,6 @@ impl Validator<'_> {
     }
 
     fn check_bind_tls(&mut self, path: &str, tls: &BindTls) {
-        if tls.certificates.is_empty() {
-            self.error(
-                format!("{path}.certificates"),
-                "the list is empty: add at least one certificate",
-            );
-        }
         for (index, file) in tls.certificates.iter().enumerate() {
             self.check_file_name(&format!("{path}.certificates[{index}]"), file);
         }
