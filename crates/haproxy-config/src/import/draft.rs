@@ -10,10 +10,84 @@ use hafleet_model::spec;
 use serde_json::{Map, Value, json};
 
 use super::global_defaults::{self, DefaultsContext};
-use super::proxies::{self, InheritedSettings};
-use super::{ImportNote, SectionName, TlsContext};
+use super::listen::{self, AddedText};
+use super::proxies::{self, ConvertedProxy, InheritedSettings};
+use super::tls::TlsContext;
+use super::words::{are_literal, has_variable_keyword, is_listed};
+use super::{ImportNote, SectionName};
 use crate::render::CAPTURE_RING;
 use crate::text::{Inheritance, Section, keyword, plain_words};
+
+/// The keywords that only a named `defaults` section can have. The spec's `defaults` section has no name.
+const DEFAULTS_RULES: &str =
+    "acl http-after-response http-request http-response quic-initial tcp-request tcp-response";
+
+/// The `global` keywords that affect only the lines below them.
+const POSITIONAL_PREFIXES: &str =
+    "setenv presetenv resetenv unsetenv ssl-default- ssl-load- crt-base ca-base default-path";
+
+const OTHER_DEFAULTS_REASON: &str = "its `defaults` section stays raw, because most proxies use another, or because \
+    it has rules, `.if` or `from`; copy those defaults into the section to convert it to fields";
+
+/// Fails with the reason if the whole file must be kept as raw text, because its sections cannot be reordered.
+pub(super) fn check_convertible(sections: &[Section<'_>]) -> Result<(), &'static str> {
+    let mut has_earlier_section = false;
+    for section in sections {
+        let keywords = || section.lines.iter().map(|(_, line)| keyword(line));
+        let count = |word| keywords().filter(|keyword| *keyword == word).count();
+        if count(".if") != count(".endif") {
+            return Err("an `.if` block spans several sections");
+        }
+        let mut lines = section.lines.iter();
+        if !are_literal(&section.header) || lines.any(|(_, line)| has_variable_keyword(line)) {
+            return Err("a section header or a keyword has a variable");
+        }
+        let is_positional = |keyword: &str| {
+            let mut prefixes = POSITIONAL_PREFIXES.split(' ');
+            prefixes.any(|prefix| keyword.starts_with(prefix))
+        };
+        match section.kind() {
+            "global" if has_earlier_section && keywords().any(is_positional) => {
+                return Err(
+                    "a `global` section applies only to the sections below it: move it to the top",
+                );
+            }
+            "" | "global" => {}
+            _ => has_earlier_section = true,
+        }
+    }
+    Ok(())
+}
+
+/// Returns `sections` with each `listen` section split if possible, and a note for each. `added_texts` has one entry
+/// per section.
+pub(super) fn split_listens<'t>(
+    sections: &[Section<'t>],
+    added_texts: &'t [AddedText],
+) -> (Vec<Section<'t>>, Vec<ImportNote>) {
+    let defaults_by_section = defaults_indices(sections);
+    let base = most_used_defaults(sections, &defaults_by_section);
+    let (mut result, mut notes) = (Vec::new(), Vec::new());
+    for ((section, defaults), added) in sections.iter().zip(defaults_by_section).zip(added_texts) {
+        let replacement = match section.kind() {
+            "listen" if defaults != base => Err(OTHER_DEFAULTS_REASON.to_owned()),
+            "listen" => {
+                let defaults = base.map(|base| &sections[base]);
+                listen::split(section, defaults, sections, added, &mut notes)
+            }
+            _ => Ok(vec![section.clone()]),
+        };
+        result.extend(replacement.unwrap_or_else(|reason| {
+            notes.push(raw_note(section, &reason));
+            vec![section.clone()]
+        }));
+    }
+    (result, notes)
+}
+
+fn raw_note(section: &Section<'_>, reason: &str) -> ImportNote {
+    ImportNote::new(section, &format!("kept as raw text, because {reason}"))
+}
 
 /// Returns, for each section, the index of the `defaults` section that it inherits from.
 fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
@@ -26,33 +100,41 @@ fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     indices.collect()
 }
 
-/// Returns the index of the base, which is the `defaults` section that the most frontends and backends inherit from.
+/// Returns the index of the base, which is the `defaults` section that the most proxies inherit from.
 ///
+/// - A section cannot be the base if it has rules or `.if`, or if `from` links it to another `defaults` section.
 /// - The earliest `defaults` section wins a tie.
 /// - The proxies without a `defaults` section are counted as a group too. If that group wins, the result is `None`.
-/// - If there are no frontends or backends, `listen` sections are counted instead.
 /// - If there are no proxies at all, the last `defaults` section is the base.
 fn most_used_defaults(
     sections: &[Section<'_>],
     defaults_by_section: &[Option<usize>],
 ) -> Option<usize> {
-    let most_used_by = |kinds: &[&str]| {
-        let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
-        for (section, defaults_index) in sections.iter().zip(defaults_by_section) {
-            if kinds.contains(&section.kind()) {
-                *counts.entry(*defaults_index).or_default() += 1;
-            }
+    let heirs = || sections.iter().map(Section::kind).zip(defaults_by_section);
+    let can_be_base = |index: &usize| {
+        let section = &sections[*index];
+        let mut keywords = section.lines.iter().map(|(_, line)| keyword(line));
+        section.parent().is_none()
+            && !section.has_conditions()
+            && !keywords.any(|keyword| is_listed(DEFAULTS_RULES, keyword))
+            && !heirs().any(|heir| heir == ("defaults", &Some(*index)))
+    };
+    let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
+    for (kind, defaults_index) in heirs() {
+        if ["frontend", "backend", "listen"].contains(&kind) {
+            *counts.entry(*defaults_index).or_default() += 1;
         }
-        // `max_by_key` returns the last maximum, so reverse the order to get the earliest.
-        let most_used = counts.into_iter().rev().max_by_key(|(_, count)| *count);
-        most_used.map(|(defaults_index, _)| defaults_index)
-    };
-    let last_defaults = || {
+    }
+    if counts.is_empty() {
         let mut kinds = sections.iter().map(Section::kind);
-        kinds.rposition(|kind| kind == "defaults")
-    };
-    let most_used = most_used_by(&["frontend", "backend"]).or_else(|| most_used_by(&["listen"]));
-    most_used.unwrap_or_else(last_defaults)
+        return kinds
+            .rposition(|kind| kind == "defaults")
+            .filter(can_be_base);
+    }
+    counts.retain(|index, _| index.as_ref().is_none_or(can_be_base));
+    // `max_by_key` returns the last maximum, so reverse the order to get the earliest.
+    let (most_used, _) = counts.into_iter().rev().max_by_key(|(_, count)| *count)?;
+    most_used
 }
 
 #[derive(Default)]
@@ -67,8 +149,8 @@ struct ConvertedSections {
 
 /// An import in progress.
 pub(super) struct ImportDraft<'t> {
-    tls: TlsContext<'t>,
-    sections: Vec<Section<'t>>,
+    tls: &'t TlsContext<'t>,
+    sections: &'t [Section<'t>],
     /// For each section, the index of the `defaults` section that it inherits from.
     defaults_indices: Vec<Option<usize>>,
     /// The index of the `defaults` section that becomes the spec's `defaults`.
@@ -76,46 +158,18 @@ pub(super) struct ImportDraft<'t> {
     /// The sections that have a *mismatch*: they were converted to fields, but rendering those fields did not reproduce
     /// the original. Such a section stays raw. The key is the section's index, and the value describes the mismatch.
     mismatch_reasons: BTreeMap<usize, String>,
-    /// Whether any line uses `so_name`, the sample fetch that returns a bind's name.
-    uses_bind_names: bool,
 }
 
 impl<'t> ImportDraft<'t> {
-    pub(super) fn new(sections: Vec<Section<'t>>, tls: TlsContext<'t>) -> Self {
-        let defaults_by_section = defaults_indices(&sections);
-        let mut lines = sections.iter().flat_map(|section| &section.lines);
+    pub(super) fn new(sections: &'t [Section<'t>], tls: &'t TlsContext<'t>) -> Self {
+        let defaults_by_section = defaults_indices(sections);
         Self {
-            uses_bind_names: lines.any(|(_, line)| line.contains("so_name")),
             tls,
-            base: most_used_defaults(&sections, &defaults_by_section),
+            base: most_used_defaults(sections, &defaults_by_section),
             defaults_indices: defaults_by_section,
             sections,
             mismatch_reasons: BTreeMap::new(),
         }
-    }
-
-    /// Returns `false` if the whole file must be kept as raw text. Conversion to fields requires that:
-    ///
-    /// - every `.if` block ends in the section where it starts;
-    /// - the base has no `.if`;
-    /// - the base does not inherit from another `defaults` section, and no `defaults` section inherits from the base.
-    pub(super) fn is_convertible(&self) -> bool {
-        let base = self.base;
-        let count_directives = |section: &Section<'_>, word: &str| {
-            let lines = section.lines.iter();
-            lines.filter(|(_, line)| keyword(line) == word).count()
-        };
-        let is_balanced = |section: &Section<'_>| {
-            count_directives(section, ".if") == count_directives(section, ".endif")
-        };
-        let extends_base =
-            |index: usize| self.sections[index].kind() == "defaults" && self.inherits_base(index);
-        let is_self_contained = |base: usize| {
-            self.defaults_indices[base].is_none() && !self.sections[base].has_conditions()
-        };
-        self.sections.iter().all(is_balanced)
-            && !(0..self.sections.len()).any(extends_base)
-            && base.is_none_or(is_self_contained)
     }
 
     fn inherits_base(&self, index: usize) -> bool {
@@ -196,15 +250,6 @@ impl<'t> ImportDraft<'t> {
     fn convert_sections(&self, inherited: &InheritedSettings) -> ConvertedSections {
         let mut converted = ConvertedSections::default();
         for (index, section) in self.sections.iter().enumerate() {
-            let to_note = |message: String| ImportNote {
-                line: section.line + 1,
-                message: format!(
-                    "{} {}: {message}",
-                    section.kind(),
-                    section.name().unwrap_or_default()
-                ),
-            };
-            let raw_note = |reason: &str| to_note(format!("kept as raw text, because {reason}"));
             match section.kind() {
                 // The kind is empty for the lines before the first section.
                 "" | "global" => {}
@@ -212,27 +257,21 @@ impl<'t> ImportDraft<'t> {
                 "ring" if section.name() == Some(CAPTURE_RING) => {}
                 "defaults" if Some(index) == self.base => {}
                 "frontend" | "backend" => match self.convert_proxy(index, inherited) {
-                    Ok((fields, explanation)) => {
-                        if section.kind() == "backend" {
-                            converted.backends.push(fields);
-                            // For a backend, `explanation` is set only if its servers stay raw.
-                            converted.has_raw_servers |= explanation.is_some();
-                        } else {
-                            converted.frontends.push(fields);
+                    Ok(proxy) => {
+                        match section.kind() {
+                            "backend" => converted.backends.push(proxy.fields),
+                            _ => converted.frontends.push(proxy.fields),
                         }
-                        converted.notes.extend(explanation.map(to_note));
+                        converted.has_raw_servers |= proxy.has_raw_servers;
+                        let notes = proxy.notes.iter();
+                        let notes = notes.map(|message| ImportNote::new(section, message));
+                        converted.notes.extend(notes);
                     }
                     Err(reason) => {
-                        converted.notes.push(raw_note(&reason));
+                        converted.notes.push(raw_note(section, &reason));
                         self.append_raw_section(index, &mut converted);
                     }
                 },
-                "listen" => {
-                    let reason = "a spec has no `listen` sections; split it into a `frontend` and a `backend` to \
-                        convert it to fields";
-                    converted.notes.push(raw_note(reason));
-                    self.append_raw_section(index, &mut converted);
-                }
                 _ => self.append_raw_section(index, &mut converted),
             }
         }
@@ -259,26 +298,24 @@ impl<'t> ImportDraft<'t> {
         }
     }
 
-    /// Converts the proxy at `index`. Returns its fields, and a note if some lines stay raw. Fails with the reason if
-    /// the whole section must stay raw.
+    /// Converts the proxy at `index`. Fails with the reason if the whole section must stay raw.
     fn convert_proxy(
         &self,
         index: usize,
         inherited: &InheritedSettings,
-    ) -> Result<(Value, Option<String>), String> {
+    ) -> Result<ConvertedProxy, String> {
         let section = &self.sections[index];
         if let Some(reason) = self.mismatch_reasons.get(&index) {
             return Err(reason.clone());
         }
         if self.defaults_indices[index] != self.base {
-            return Err("it uses a different `defaults` section than most proxies; copy those defaults into \
-                 the section to convert it to fields".to_owned());
+            return Err(OTHER_DEFAULTS_REASON.to_owned());
         }
         if section.has_conditions() {
             return Err("it uses `.if`, which fields cannot express".to_owned());
         }
         if section.kind() == "backend" {
-            return proxies::convert_backend(section, inherited, &self.tls);
+            return proxies::convert_backend(section, inherited, self.tls);
         }
         let mut backends = self
             .sections
@@ -290,12 +327,7 @@ impl<'t> ImportDraft<'t> {
                     .to_owned(),
             );
         }
-        if self.uses_bind_names && section.lines.iter().any(|(_, line)| is_named_bind(line)) {
-            return Err(
-                "`so_name` needs bind names, which a spec does not support; match on `dst_port` instead".to_owned(),
-            );
-        }
-        proxies::convert_frontend(section, inherited, &self.tls)
+        proxies::convert_frontend(section, inherited, self.tls)
     }
 
     /// Returns the timeouts that are unset both in the base and in at least one proxy that inherits from it. The spec
@@ -350,11 +382,6 @@ fn append_verbatim(text: &mut String, section: &Section<'_>, inherits_base: bool
         text.push_str(line.trim_end());
         text.push('\n');
     }
-}
-
-fn is_named_bind(line: &str) -> bool {
-    let words = plain_words(line);
-    words.first() == Some(&"bind") && words.contains(&"name")
 }
 
 /// Returns whether the converted `global` section has a `log` line. `log` has no spec field, so only `raw` is searched.

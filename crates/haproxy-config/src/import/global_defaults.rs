@@ -7,7 +7,9 @@ use serde_json::{Map, Value, json};
 
 use super::raw::RawLines;
 use super::server::{MILLISECONDS, parse_duration};
-use super::{as_strs, split_literal};
+use super::tls::OBSOLETE_OPTIONS;
+use super::words::{are_literal, as_strs, words};
+use crate::text::{plain_words, raw_words};
 
 /// The timeouts that have a spec field.
 const TIMEOUTS: [&str; 8] = [
@@ -27,9 +29,18 @@ const DEFAULT_OPTIONS: [&str; 2] = ["redispatch", "dontlognull"];
 pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<String, Value> {
     let mut fields = Map::new();
     let mut raw = RawLines::default();
+    let mut follows_condition = false;
     for line in lines {
-        let words = split_literal(line);
+        let words = words(line);
+        // Fields are rendered first. A line must keep its position below an `.if`, or below a raw line with its keyword.
+        follows_condition |= words.first().is_some_and(|word| word == ".if");
         let field = match as_strs(&words).as_slice() {
+            ["ssl-default-bind-options", ..] => {
+                keep_effective_bind_options(line, &mut raw);
+                continue;
+            }
+            words if follows_condition || !are_literal(words) => None,
+            [keyword, ..] if raw.has_keyword(keyword) => None,
             ["maxconn", number] => number
                 .parse()
                 .ok()
@@ -61,6 +72,17 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
     fields
 }
 
+/// Keeps an `ssl-default-bind-options` line without [`OBSOLETE_OPTIONS`], about which HAProxy would warn for each
+/// structured TLS bind.
+fn keep_effective_bind_options(line: &str, raw: &mut RawLines) {
+    let words = raw_words(line).zip(plain_words(line));
+    let effective = words.filter(|(_, plain)| !OBSOLETE_OPTIONS.contains(plain));
+    match Vec::from_iter(effective.map(|(written, _)| written)).as_slice() {
+        [_keyword] => raw.discard_comments(),
+        words => raw.keep(&words.join(" ")),
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct DefaultsContext {
     /// The timeouts that some proxy leaves unset. They become `0s` (no timeout), to override hafleet's built-in values.
@@ -81,11 +103,11 @@ pub(super) fn convert_defaults<'t>(
     let mut unmentioned_options: Vec<_> = DEFAULT_OPTIONS.to_vec();
 
     // HAProxy's default mode is `tcp`.
-    let mut mode = "tcp".to_owned();
+    let mut is_tcp = true;
     let mut has_log_line = false;
 
     for line in lines {
-        let words = split_literal(line);
+        let words = words(line);
         let words = as_strs(&words);
         if let ["option", name, ..] | ["no", "option", name, ..] = words.as_slice() {
             unmentioned_options.retain(|option| option != name);
@@ -94,8 +116,8 @@ pub(super) fn convert_defaults<'t>(
 
         let is_converted = match words.as_slice() {
             ["mode", word] => {
-                mode = (*word).to_owned();
-                true
+                is_tcp = *word == "tcp";
+                is_tcp || *word == "http"
             }
             ["maxconn", number] => try_set_maxconn(number, &mut fields),
             ["timeout", name, duration] => try_set_timeout(name, duration, &mut timeouts),
@@ -120,8 +142,8 @@ pub(super) fn convert_defaults<'t>(
     if context.has_global_log && !has_log_line {
         raw.add("no log".to_owned());
     }
-    if mode != "http" && context.has_raw_dependents {
-        raw.add(format!("mode {mode}"));
+    if is_tcp && context.has_raw_dependents {
+        raw.add("mode tcp".to_owned());
     }
     for name in &context.unset_timeouts {
         timeouts.insert(name.replace('-', "_"), json!("0s"));

@@ -2,13 +2,25 @@
 
 use serde_json::{Map, Value, json};
 
-use super::as_strs;
+use super::words::{are_literal, as_strs};
+
+/// The statuses that pass a check by default, both in HAProxy and in a spec.
+const DEFAULT_STATUS: &str = "200-399";
+
+/// Returns whether a line selects or scripts the health check, of any protocol.
+pub(super) fn is_check_line(words: &[String]) -> bool {
+    match as_strs(words)[..] {
+        ["option", name, ..] => name.ends_with("chk") || name.ends_with("-check"),
+        ["http-check" | "tcp-check", ..] => true,
+        _ => false,
+    }
+}
 
 /// Converts the HTTP check in `lines` to `health_check` fields. Returns `None` if there is no HTTP check, or if the
 /// spec cannot express it.
 pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<Map<String, Value>> {
     let mut check = HttpCheck::default();
-    for words in lines {
+    for words in lines.filter(|words| is_check_line(words)) {
         check.apply_line(words)?;
     }
     if !check.is_enabled {
@@ -19,7 +31,11 @@ pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<M
         ("method", check.method, "GET"),
         ("path", check.path, "/"),
         ("host", check.host, ""),
-        ("expect_status", check.status, "200-399"),
+        (
+            "expect_status",
+            check.status.unwrap_or_else(|| DEFAULT_STATUS.into()),
+            DEFAULT_STATUS,
+        ),
     ] {
         if value != spec_default {
             fields.insert(name.into(), json!(value));
@@ -28,16 +44,16 @@ pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<M
     Some(fields)
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct HttpCheck {
-    pub(super) is_enabled: bool,
+#[derive(Debug)]
+struct HttpCheck {
+    is_enabled: bool,
     method: String,
     path: String,
     /// Empty for an HTTP/1.0 request without a `Host` header.
     host: String,
-    status: String,
-    /// Whether an `http-check send` line defined the request. This is parser state: reset it before comparing checks.
-    pub(super) has_send_rule: bool,
+    status: Option<String>,
+    /// Whether an `http-check send` line defined the request.
+    has_send_rule: bool,
 }
 
 impl Default for HttpCheck {
@@ -48,18 +64,19 @@ impl Default for HttpCheck {
             method: "OPTIONS".into(),
             path: "/".into(),
             host: String::new(),
-            status: "200-399".into(),
+            status: None,
             has_send_rule: false,
         }
     }
 }
 
 impl HttpCheck {
-    /// Updates the check from one line. Unrelated lines are ignored. Returns `None` if the line uses a health check
-    /// feature that this type cannot represent.
-    pub(super) fn apply_line(&mut self, words: &[String]) -> Option<()> {
+    /// Updates the check from one line. Returns `None` if the line uses a health check feature that this type cannot
+    /// represent.
+    fn apply_line(&mut self, words: &[String]) -> Option<()> {
         let words = as_strs(words);
         match words.as_slice() {
+            words if !are_literal(words) => return None,
             ["option", "httpchk", request @ ..] => {
                 self.is_enabled = true;
 
@@ -80,8 +97,12 @@ impl HttpCheck {
                     }
                 }
             }
-            ["http-check", "expect", "status", status] => self.status = (*status).into(),
-            ["http-check", "send", "meth", method, "uri", path, rest @ ..] => {
+            // `http-check` rules all run, in order. The spec has one request followed by one expectation.
+            ["http-check", ..] if self.status.is_some() => return None,
+            ["http-check", "expect", "status", status] => self.status = Some((*status).into()),
+            ["http-check", "send", "meth", method, "uri", path, rest @ ..]
+                if !self.has_send_rule =>
+            {
                 self.has_send_rule = true;
                 (self.method, self.path) = ((*method).into(), (*path).into());
                 match rest {
@@ -94,8 +115,7 @@ impl HttpCheck {
                     _ => return None,
                 }
             }
-            ["http-check", ..] => return None,
-            _ => {}
+            _ => return None,
         }
         Some(())
     }

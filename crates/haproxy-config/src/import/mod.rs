@@ -4,15 +4,23 @@
 //! The conversion is verified: the spec is rendered again, and the two configurations are compared semantically
 //! ([`normalize`]). A section that differs is kept as raw text. If the configurations still differ after that, the
 //! whole file is stored unchanged in the spec's `haproxy_cfg` field.
+//!
+//! Two steps lie outside that comparison, and accept only what is known to be equivalent: [`listen`] splits sections
+//! before it, and [`routes`] converts `use_backend` rules after it.
 
 mod bind;
+mod compared_server;
 mod draft;
 mod global_defaults;
 mod http_check;
+mod listen;
 mod normalize;
 mod proxies;
 mod raw;
+mod routes;
 mod server;
+mod tls;
+mod words;
 
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{self, Diagnostics};
@@ -20,16 +28,17 @@ use serde_json::{Value, json};
 
 use crate::render::{algorithm, render};
 use crate::template::TemplateEngine;
-use crate::text::{Section, plain_words, sections, split};
+use crate::text::{Section, plain_words, sections};
 use draft::ImportDraft;
 use normalize::NormalizedConfig;
+use tls::TlsContext;
 
 #[derive(Debug, Clone)]
 pub struct Import {
     /// The spec, without fields that have their default value.
     pub spec: Value,
-    /// Notes for the user. They explain why a frontend, backend or server was kept as raw text. They also list the
-    /// `name` options that the conversion dropped from `bind` lines.
+    /// Notes for the user. They explain why a frontend, backend or server was kept as raw text. They also list
+    /// what the conversion renames or assumes.
     pub notes: Vec<ImportNote>,
 }
 
@@ -40,66 +49,48 @@ pub struct ImportNote {
     pub message: String,
 }
 
-/// The node and `global` settings that are needed to convert the TLS options of a `bind` or `server` line.
-#[derive(Debug, Clone, Copy)]
-struct TlsContext<'a> {
-    certificate_dir: &'a str,
-    /// The default minimum TLS version of binds. `None` if `global` sets it in a way that the spec cannot express.
-    min_version: Option<&'a str>,
-}
-
-impl TlsContext<'_> {
-    /// Returns the name by which a spec refers to `file`, which must be directly in the certificate directory.
-    fn certificate_name<'f>(&self, file: &'f str) -> Result<&'f str, String> {
-        let relative = file.strip_prefix(self.certificate_dir);
-        let name = relative.and_then(|rest| rest.strip_prefix('/'));
-        let name = name.filter(|name| !name.is_empty() && !name.contains('/'));
-        name.ok_or_else(|| {
-            let dir = self.certificate_dir;
-            format!(
-                "{file} is not in the nodes' certificate directory {dir}: upload it with `hafleet \
-                 certificate put`, or select your directory with --certificate-dir"
-            )
-        })
+impl ImportNote {
+    fn new(section: &Section<'_>, message: &str) -> Self {
+        let (kind, name) = (section.kind(), section.name().unwrap_or_default());
+        Self {
+            line: section.line + 1,
+            message: format!("{kind} {name}: {message}"),
+        }
     }
 }
 
 /// Converts the configuration `text` to a spec. The spec refers to each file in the certificate directory of `node` by
 /// its file name alone. This function does not validate `text` with HAProxy.
 pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Import {
-    let sections = sections(text);
-    let global = sections.iter().filter(|section| section.kind() == "global");
-    let default_options: Vec<_> = global
-        .flat_map(|section| &section.lines)
-        .map(|(_, line)| plain_words(line))
-        .filter(|words| words.first() == Some(&"ssl-default-bind-options"))
-        .flatten()
-        .collect();
-    let tls = TlsContext {
-        certificate_dir: node.certificate_dir.trim_end_matches('/'),
-        min_version: bind::default_min_version(&default_options),
-    };
-    let original = NormalizedConfig::parse(text, &tls);
-    let mut draft = ImportDraft::new(sections, tls);
-    if !draft.is_convertible() {
-        return import_verbatim(
-            text,
-            "a `defaults` section inherits from another (`from`) or uses `.if`; remove that to \
-             convert the proxies to fields",
-        );
+    let original = sections(text);
+    if let Err(reason) = draft::check_convertible(&original) {
+        return import_verbatim(text, reason);
     }
+    let tls = TlsContext::new(&original, &node.certificate_dir);
+    let added_texts = Vec::from_iter(original.iter().map(listen::AddedText::new));
+    let (original, listen_notes) = draft::split_listens(&original, &added_texts);
+    let mut draft = ImportDraft::new(&original, &tls);
+    let original = NormalizedConfig::new(&original, &tls);
 
     // `draft` is the conversion in progress. Render it, and compare the result with the original. Keep each differing
     // section as raw text, and repeat until all sections match.
     loop {
-        let (spec, mut notes) = draft.to_spec();
+        let (mut spec, mut notes) = draft.to_spec();
         let body = render_body(&spec, node, engine);
         let differing = match &body {
-            Ok(body) => original.differences(&NormalizedConfig::parse(body, &tls)),
+            Ok(body) => original.differences(&NormalizedConfig::new(&sections(body), &tls)),
             Err(diagnostics) => sections_with_errors(&spec, diagnostics),
         };
         let Some((SectionName { kind, name }, difference)) = differing.first() else {
             // No section differs, so the conversion is verified.
+            // `minconn` depends on `fullconn`, whose default HAProxy derives from static `use_backend` rules.
+            if !text
+                .lines()
+                .any(|line| plain_words(line).contains(&"minconn"))
+            {
+                add_routes(&mut spec, node, engine);
+            }
+            notes.splice(..0, listen_notes);
             notes.sort_by_key(|note| note.line);
             return Import { spec, notes };
         };
@@ -111,6 +102,19 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
                 Err(diagnostics) => diagnostics.to_string(),
             };
             return import_verbatim(text, &reason);
+        }
+    }
+}
+
+/// Converts the `use_backend` rules of each frontend in `spec`, unless the spec rejects the resulting routes.
+fn add_routes(spec: &mut Value, node: &NodeContext, engine: &dyn TemplateEngine) {
+    let frontends = spec.get("frontends").and_then(Value::as_array);
+    let converted = Vec::from_iter(frontends.into_iter().flatten().map(routes::convert));
+    for (index, frontend) in converted.into_iter().enumerate() {
+        let Some(frontend) = frontend else { continue };
+        let original = std::mem::replace(&mut spec["frontends"][index], frontend);
+        if render_body(spec, node, engine).is_err() {
+            spec["frontends"][index] = original;
         }
     }
 }
@@ -178,23 +182,10 @@ fn depends_on_server_order(balance: &str) -> bool {
     !["roundrobin", "static-rr", "leastconn", "random"].contains(&algorithm(balance))
 }
 
-/// Returns whether `words` enable consistent hashing (Configuration Manual, section 4.2, `hash-type`).
-fn enables_consistent_hashing<W: AsRef<str>>(words: &[W]) -> bool {
-    let mut words = words.iter().map(AsRef::as_ref);
-    words.next() == Some("hash-type") && words.next() == Some("consistent")
-}
-
-/// Splits `line` into words, unless it contains `$`. Such a line may use environment variables, so it must stay raw
-/// text. It is returned as a single word, so that it matches no keyword and is not converted.
-fn split_literal(line: &str) -> Vec<String> {
-    if line.contains('$') {
-        return vec![line.trim().to_owned()];
-    }
-    split(line)
-}
-
-fn as_strs(words: &[String]) -> Vec<&str> {
-    words.iter().map(String::as_str).collect()
+/// Returns whether `words` may enable consistent hashing (Configuration Manual, section 4.2, `hash-type`). A server's
+/// absolute weight then sets its number of points on the hash ring.
+fn may_enable_consistent_hashing(words: &[String]) -> bool {
+    matches!(words, [keyword, method, ..] if keyword == "hash-type" && method != "map-based")
 }
 
 #[cfg(test)]

@@ -4,18 +4,22 @@
 //! Inherited settings are expanded, durations use one unit, and the implicit options of servers and binds are made
 //! explicit. Lines that hafleet adds to every configuration and that do not affect clients are ignored
 //! (`docs/src/spec.md`, "Import").
+//!
+//! Variables and conditions are never evaluated. A word with a variable equals only the same word, and from a section's
+//! first `.if` onwards, its lines must be equal and in the same order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::bind::ParsedBind;
-use super::http_check::HttpCheck;
-use super::server::{MILLISECONDS, ParsedServer, parse_duration};
-use super::{
-    SectionName, TlsContext, as_strs, depends_on_server_order, enables_consistent_hashing,
-    split_literal,
-};
+use serde_json::{Map, Value};
+
+use super::bind::{ComparedSocket, ParsedBind};
+use super::compared_server::{ComparedServer, normalize_pool};
+use super::server::{MILLISECONDS, parse_duration};
+use super::tls::{OBSOLETE_OPTIONS, TlsContext};
+use super::words::{as_strs, words};
+use super::{SectionName, depends_on_server_order, http_check, may_enable_consistent_hashing};
 use crate::render::{CAPTURE_RING, is_blocklist_line, is_capture_line, is_maintenance_line};
-use crate::text::{Inheritance, Section, sections};
+use crate::text::{Inheritance, Section};
 
 /// The leading words of generated lines. Blocklist and capture lines are generated too, but are detected separately.
 const GENERATED_LINES: [&[&str]; 3] = [
@@ -31,46 +35,41 @@ pub(super) struct NormalizedConfig(BTreeMap<SectionName, NormalizedSection>);
 struct NormalizedSection {
     /// The single-valued settings, by keyword. If a setting is repeated, its last value wins.
     settings: BTreeMap<String, String>,
-    binds: Vec<ParsedBind>,
-    servers: Vec<ParsedServer>,
+    binds: Vec<ComparedSocket>,
+    servers: Vec<ComparedServer>,
     /// The options of the `default-server` lines that have been parsed so far. Later `server` lines inherit them.
     default_server: Vec<String>,
-    check: HttpCheck,
+    /// The lines of the health check, unless `http_check` represents them.
+    check_lines: Vec<Vec<String>>,
+    http_check: Option<Map<String, Value>>,
+    /// Whether an `.if` has been parsed.
+    is_conditional: bool,
     /// The words of all remaining lines, which are compared in order.
     other_lines: Vec<Vec<String>>,
 }
 
 impl NormalizedConfig {
-    pub(super) fn parse(text: &str, tls: &TlsContext<'_>) -> Self {
+    pub(super) fn new(sections: &[Section<'_>], tls: &TlsContext<'_>) -> Self {
         let mut normalized_sections: BTreeMap<_, NormalizedSection> = BTreeMap::new();
         let mut inheritance = Inheritance::<NormalizedSection>::default();
-        for section in sections(text) {
-            let kind = section.kind();
+        for section in sections {
+            let (kind, name) = (section.kind(), SectionName::from(section));
             if section.header == ["ring", CAPTURE_RING] {
                 continue;
             }
-            let is_proxy = ["defaults", "frontend", "backend", "listen"].contains(&kind);
-            let mut normalized = if is_proxy {
-                inheritance.inherited_by(&section)
-            } else {
-                NormalizedSection::default()
+            let mut normalized = match kind {
+                "defaults" | "frontend" | "backend" | "listen" => inheritance.inherited_by(section),
+                // A repeated section such as `global` continues the earlier one.
+                _ => normalized_sections.remove(&name).unwrap_or_default(),
             };
             for (_, line) in &section.lines {
-                normalized.apply_line(&split_literal(line));
+                normalized.apply_line(words(line), tls);
             }
-            inheritance.record(&section, &normalized);
+            inheritance.record(section, &normalized);
             // A `defaults` section is compared only through the proxies that inherit from it.
-            if kind == "defaults" {
-                continue;
-            }
-            normalized.normalize(&section, tls);
-            let name = SectionName::from(&section);
-            match normalized_sections.get_mut(&name) {
-                // Repeated sections such as `global` are merged.
-                Some(existing) => existing.merge(normalized),
-                None => {
-                    normalized_sections.insert(name, normalized);
-                }
+            if kind != "defaults" {
+                normalized.normalize(kind);
+                normalized_sections.insert(name, normalized);
             }
         }
         normalized_sections.retain(|_, normalized| *normalized != NormalizedSection::default());
@@ -94,9 +93,15 @@ impl NormalizedConfig {
 
 impl NormalizedSection {
     /// Adds the effect of one configuration line. Ignores the lines that hafleet generates.
-    fn apply_line(&mut self, words: &[String]) {
-        let word_strs = as_strs(words);
-        if word_strs.is_empty()
+    fn apply_line(&mut self, mut words: Vec<String>, tls: &TlsContext<'_>) {
+        if words
+            .first()
+            .is_some_and(|word| word == "ssl-default-bind-options")
+        {
+            words.retain(|word| !OBSOLETE_OPTIONS.contains(&word.as_str()));
+        }
+        let word_strs = as_strs(&words);
+        if matches!(word_strs[..], [] | ["ssl-default-bind-options"])
             || GENERATED_LINES
                 .iter()
                 .any(|prefix| word_strs.starts_with(prefix))
@@ -107,17 +112,15 @@ impl NormalizedSection {
         if is_blocklist_line(&line) || is_capture_line(&line) || is_maintenance_line(&line) {
             return;
         }
-        // Health check lines are parsed into `self.check`. If `HttpCheck` cannot represent a line, the `match` below
-        // treats it as an ordinary line.
-        let is_represented = self.check.apply_line(words).is_some();
-        let is_check_line = matches!(
-            word_strs[..],
-            ["option", "httpchk", ..] | ["http-check", ..]
-        );
-        if is_check_line && is_represented {
-            return;
-        }
+        self.is_conditional |= word_strs[0] == ".if";
         match word_strs.as_slice() {
+            ["server" | "server-template", ..] if self.is_conditional => {
+                let server = ComparedServer::opaque(&self.default_server, &words);
+                self.servers.push(server);
+                self.other_lines.push(words);
+            }
+            _ if self.is_conditional => self.other_lines.push(words),
+            _ if http_check::is_check_line(&words) => self.check_lines.push(words),
             ["no", "option", name, ..] => {
                 self.settings.remove(&format!("option {name}"));
             }
@@ -139,13 +142,19 @@ impl NormalizedSection {
             ] => {
                 self.set(word_strs[0], values.join(" "));
             }
-            ["bind", ..] => self.binds.push(ParsedBind::new(&words[1..])),
+            ["bind", ..] => {
+                let bind = ParsedBind::new(&words[1..], tls);
+                let sockets = bind.map(ParsedBind::into_sockets);
+                self.binds
+                    .extend(sockets.unwrap_or_else(|_| vec![ComparedSocket::Opaque(words)]));
+            }
             ["default-server", ..] => self.default_server.extend(words[1..].iter().cloned()),
-            ["server", ..] => match ParsedServer::new(&self.default_server, &words[1..]) {
-                Some(server) => self.servers.push(server),
-                None => self.other_lines.push(words.to_vec()),
-            },
-            _ => self.other_lines.push(words.to_vec()),
+            ["server" | "server-template", ..] => {
+                let verify = tls.default_verify.as_deref();
+                let server = ComparedServer::new(&self.default_server, &words, verify);
+                self.servers.push(server);
+            }
+            _ => self.other_lines.push(words),
         }
     }
 
@@ -172,7 +181,11 @@ impl NormalizedSection {
             Some(line) => format!("`{}`", line.join(" ")),
             None if self.binds != other.binds => "the binds".to_owned(),
             None if self.servers != other.servers => "the servers".to_owned(),
-            None if self.check != other.check => "the health check".to_owned(),
+            None if (&self.check_lines, &self.http_check)
+                != (&other.check_lines, &other.http_check) =>
+            {
+                "the health check".to_owned()
+            }
             None => "the order of the lines".to_owned(),
         })
     }
@@ -181,16 +194,8 @@ impl NormalizedSection {
         self.settings.insert(name.to_owned(), value);
     }
 
-    fn merge(&mut self, other: Self) {
-        self.settings.extend(other.settings);
-        self.other_lines.extend(other.other_lines);
-        self.binds.extend(other.binds);
-        self.servers.extend(other.servers);
-    }
-
     /// Makes defaults explicit, and removes settings that have no effect in this kind of section.
-    fn normalize(&mut self, section: &Section<'_>, tls: &TlsContext<'_>) {
-        let kind = section.kind();
+    fn normalize(&mut self, kind: &str) {
         let settings = &mut self.settings;
         // The `default-server` options have already been copied into each server.
         self.default_server.clear();
@@ -209,67 +214,19 @@ impl NormalizedSection {
                 .or_insert_with(|| "roundrobin".into());
         }
 
-        if !has_servers || !self.check.is_enabled {
-            self.check = HttpCheck::default();
+        if has_servers {
+            self.http_check = http_check::to_spec(self.check_lines.iter().map(Vec::as_slice));
         }
-        // `http-check send` and `option httpchk` can define the same request. Ignore which of the two was used.
-        self.check.has_send_rule = false;
+        if !has_servers || self.http_check.is_some() {
+            self.check_lines.clear();
+        }
+        self.binds.sort();
 
-        let binds = std::mem::take(&mut self.binds);
-        self.binds = binds.into_iter().map(|bind| bind.normalized(tls)).collect();
-        self.merge_binds();
-
-        self.normalize_weights();
         let balance = self.settings.get("balance");
-        if !balance.is_some_and(|balance| depends_on_server_order(balance)) {
-            // This `balance` algorithm ignores the order of the servers, so sort them by name. The order of backup
-            // servers always matters, because HAProxy uses the first healthy backup. The sort is stable and all backup
-            // servers have the key `None`, so they keep their order.
-            let sort_key =
-                |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
-            self.servers.sort_by_cached_key(sort_key);
-        }
-    }
-
-    /// Merges binds with equal options, so that `bind :80,:81` equals two separate `bind` lines.
-    fn merge_binds(&mut self) {
-        let mut merged: Vec<ParsedBind> = Vec::new();
-        for bind in self.binds.drain(..) {
-            match merged
-                .iter_mut()
-                .find(|other| other.options == bind.options)
-            {
-                Some(other) => other.endpoints.extend(bind.endpoints),
-                None => merged.push(bind),
-            }
-        }
-        merged.sort_by(|a, b| a.options.cmp(&b.options));
-        self.binds = merged;
-    }
-
-    /// Divides weights by their greatest common divisor, because only their ratio matters. Does nothing with consistent
-    /// hashing, where a server's absolute weight sets its number of points on the hash ring.
-    fn normalize_weights(&mut self) {
-        if self
-            .other_lines
-            .iter()
-            .any(|words| enables_consistent_hashing(words))
-        {
-            return;
-        }
-        fn gcd(a: u64, b: u64) -> u64 {
-            if b == 0 { a } else { gcd(b, a % b) }
-        }
-        let divisor = self
-            .servers
-            .iter()
-            .map(ParsedServer::weight)
-            .fold(0, gcd)
-            .max(1);
-        for server in &mut self.servers {
-            let weight = server.weight() / divisor;
-            server.options.insert("weight".into(), weight.to_string());
-        }
+        let uses_order = balance.is_some_and(|balance| depends_on_server_order(balance));
+        let mut lines = self.other_lines.iter();
+        let uses_absolute_weights = lines.any(|words| may_enable_consistent_hashing(words));
+        normalize_pool(&mut self.servers, uses_order, uses_absolute_weights);
     }
 }
 

@@ -4,13 +4,12 @@
 use hafleet_model::spec::Backend;
 use serde_json::{Map, Value, json};
 
-use super::http_check;
+use super::bind::ParsedBind;
 use super::raw::RawLines;
 use super::server::{ParsedServer, SECONDS, parse_duration};
-use super::{
-    TlsContext, as_strs, bind, depends_on_server_order, enables_consistent_hashing,
-    global_defaults, split_literal,
-};
+use super::tls::TlsContext;
+use super::words::{are_literal, as_strs, has_variable, words};
+use super::{depends_on_server_order, global_defaults, http_check, may_enable_consistent_hashing};
 use crate::render::algorithm;
 use crate::render::is_capture_line;
 use crate::text::Section;
@@ -28,7 +27,7 @@ pub(super) struct InheritedSettings {
     default_server: Vec<String>,
     /// The whole `cookie` line.
     cookie: Option<String>,
-    has_http_check: bool,
+    has_check_lines: bool,
     uses_consistent_hashing: bool,
 }
 
@@ -36,7 +35,7 @@ impl InheritedSettings {
     pub(super) fn new<'t>(lines: impl Iterator<Item = &'t str>) -> Self {
         let mut inherited = Self::default();
         for line in lines {
-            inherited.apply_line(line, &split_literal(line));
+            inherited.apply_line(line, &words(line));
         }
         inherited
     }
@@ -50,12 +49,8 @@ impl InheritedSettings {
             "balance" => self.balance = Some(values.to_vec()),
             "default-server" => self.default_server.extend(values.iter().cloned()),
             "cookie" => self.cookie = Some(line.trim().to_owned()),
-            "http-check" => self.has_http_check = true,
-            "hash-type" => self.uses_consistent_hashing = enables_consistent_hashing(words),
-            "option" if values.first().is_some_and(|name| name == "httpchk") => {
-                self.has_http_check = true;
-            }
-            _ => {}
+            "hash-type" => self.uses_consistent_hashing = may_enable_consistent_hashing(words),
+            _ => self.has_check_lines |= http_check::is_check_line(words),
         }
     }
 
@@ -66,20 +61,24 @@ impl InheritedSettings {
 
 fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
     let lines = section.lines.iter();
-    lines
-        .map(|(_, line)| (*line, split_literal(line)))
-        .collect()
+    lines.map(|(_, line)| (*line, words(line))).collect()
 }
 
-/// Converts a frontend. Returns its spec fields and an optional note for the user. The note reports binds that stay
-/// raw, and bind names that are dropped.
-///
-/// If the whole section must stay raw, returns the reason as the error.
+/// A frontend or backend that has become fields.
+pub(super) struct ConvertedProxy {
+    pub(super) fields: Value,
+    /// Messages for the user about the lines that stay raw, and about assumptions.
+    pub(super) notes: Vec<String>,
+    /// Whether `raw` has servers, which need the `default-server` lines in `defaults`.
+    pub(super) has_raw_servers: bool,
+}
+
+/// Converts a frontend. If the whole section must stay raw, returns the reason as the error.
 pub(super) fn convert_frontend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
     tls: &TlsContext<'_>,
-) -> Result<(Value, Option<String>), String> {
+) -> Result<ConvertedProxy, String> {
     let mut settings = InheritedSettings {
         mode: inherited.mode.clone(),
         ..InheritedSettings::default()
@@ -96,8 +95,7 @@ pub(super) fn convert_frontend(
     // Fields are written in insertion order. This placeholder puts `binds` before the fields that the loop inserts.
     fields.insert("binds".into(), Value::Null);
     let mut binds = Vec::new();
-    let mut bind_names = Vec::new();
-    let mut note = None;
+    let mut notes = Vec::new();
     for (line, owned_words) in &lines {
         let words = as_strs(owned_words);
         let is_converted = match words.as_slice() {
@@ -105,26 +103,26 @@ pub(super) fn convert_frontend(
             // Drop traffic capture rules, because hafleet generates them.
             _ if is_capture_line(line) => true,
             ["bind", addresses, ..] => {
-                match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
-                    Ok(converted) => {
-                        binds.extend(converted);
-                        let (_, bind_name) = bind::split_name(&owned_words[2..]);
-                        bind_names.extend(bind_name);
-                        true
-                    }
-                    Err(reason) => {
-                        note.get_or_insert(format!(
-                            "`bind {addresses}` is kept as a raw line: {reason}"
+                let converted = ParsedBind::new(&owned_words[1..], tls).and_then(|bind| {
+                    if bind.assumes_dual_stack(&words) {
+                        notes.push(format!(
+                            "`bind {addresses}` gets `v4v6`, which assumes Linux's default net.ipv6.bindv6only=0"
                         ));
-                        false
                     }
-                }
+                    bind.to_spec(settings.mode() == "http", tls, &mut notes)
+                });
+                let converted = converted.inspect_err(|reason| {
+                    notes.push(format!(
+                        "`bind {addresses}` is kept as a raw line: {reason}"
+                    ));
+                });
+                converted.map(|converted| binds.extend(converted)).is_ok()
             }
             ["maxconn", number] => global_defaults::try_set_maxconn(number, &mut fields),
             ["timeout", name, duration] => {
                 global_defaults::try_set_timeout(name, duration, &mut timeouts)
             }
-            ["default_backend", name] => {
+            ["default_backend", name] if !has_variable(name) => {
                 fields.insert("default_backend".into(), json!(name));
                 true
             }
@@ -138,9 +136,9 @@ pub(super) fn convert_frontend(
     }
 
     if binds.is_empty() {
-        return Err(
-            note.unwrap_or_else(|| "it has no `bind`, so no client can reach it".to_owned())
-        );
+        return Err(notes
+            .pop()
+            .unwrap_or_else(|| "it has no `bind`, so no client can reach it".to_owned()));
     }
     if raw.is_empty() && !fields.contains_key("default_backend") {
         return Err(
@@ -148,25 +146,21 @@ pub(super) fn convert_frontend(
         );
     }
     fields["binds"] = Value::Array(binds);
-    if !bind_names.is_empty() {
-        let bind_names = bind_names.join(", ");
-        let dropped_names = format!(
-            "bind names are dropped ({bind_names}); this affects `option socket-stats`, but not clients"
-        );
-        note = Some(note.map_or(dropped_names.clone(), |note| {
-            format!("{note}; {dropped_names}")
-        }));
-    }
-    Ok((finish_section(fields, timeouts, raw), note))
+    notes.dedup();
+    Ok(ConvertedProxy {
+        fields: finish_section(fields, timeouts, raw),
+        notes,
+        has_raw_servers: false,
+    })
 }
 
-/// Like [`convert_frontend`], but for a backend. The note reports servers that stay raw.
+/// Like [`convert_frontend`], but for a backend.
 pub(super) fn convert_backend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
     tls: &TlsContext<'_>,
-) -> Result<(Value, Option<String>), String> {
-    // Do not copy `balance`, `cookie` or `has_http_check` from `inherited`. The code below must know whether the
+) -> Result<ConvertedProxy, String> {
+    // Do not copy `balance`, `cookie` or `has_check_lines` from `inherited`. The code below must know whether the
     // backend sets them itself.
     let mut settings = InheritedSettings {
         default_server: inherited.default_server.clone(),
@@ -177,32 +171,42 @@ pub(super) fn convert_backend(
     let lines = split_lines(section);
     let mut servers = Vec::new();
     for (line, words) in &lines {
-        if words.first().is_some_and(|word| word == "server") {
-            servers.push(
-                ParsedServer::new(&settings.default_server, &words[1..])
-                    .ok_or("a `server` has no address")?,
-            );
-        } else {
-            settings.apply_line(line, words);
+        match words.first().map(String::as_str) {
+            Some("server") => {
+                servers.push(ParsedServer::new(&settings.default_server, &words[1..]))
+            }
+            Some("server-template") => {
+                servers.push(Err("`server-template` has no spec field".to_owned()))
+            }
+            _ => settings.apply_line(line, words),
         }
     }
     let mut fields = initial_fields(section);
     set_mode(&settings, &mut fields)?;
     let balance = effective_balance(&settings, inherited)?;
 
-    // Convert the servers first, because the result decides which of the other lines become fields.
-    let mut server_fields = ServerFields {
-        always_write_weights: settings.uses_consistent_hashing,
-        check: None,
-        cookie: None,
-        servers: Vec::new(),
-    };
+    // Convert the servers first, because the result decides which of the other lines become fields. If one server must
+    // stay raw, all do, because structured servers have other default weights and another order.
     let cookie = settings.cookie.as_ref().or(inherited.cookie.as_ref());
-    let servers_error = server_fields.convert(&servers, &balance, cookie, tls).err();
-    let has_structured_servers = servers_error.is_none() && !servers.is_empty();
-    let note = servers_error.map(|reason| format!("servers are kept as raw lines: {reason}"));
+    let server_count = servers.len();
+    let servers: Result<Vec<_>, _> = servers.into_iter().collect();
+    let pool =
+        servers.and_then(|servers| ServerFields::new(&servers, &settings, &balance, cookie, tls));
+    let has_raw_servers = pool.is_err();
+    let mut server_fields = pool.unwrap_or_else(|reason| ServerFields {
+        notes: vec![format!("servers are kept as raw lines: {reason}")],
+        ..ServerFields::default()
+    });
+    let has_structured_servers = !server_fields.servers.is_empty();
+    let mut notes = std::mem::take(&mut server_fields.notes);
+    if server_count > 1 && settings.balance.is_none() && inherited.balance.is_none() {
+        notes.push(
+            "it has no `balance` and gets roundrobin, but HAProxy 3.3 and later default to random"
+                .to_owned(),
+        );
+    }
     let can_convert_http_check =
-        has_structured_servers && server_fields.check.is_some() && !inherited.has_http_check;
+        has_structured_servers && server_fields.check.is_some() && !inherited.has_check_lines;
     let http_check_fields = if can_convert_http_check {
         http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice()))
     } else {
@@ -212,8 +216,17 @@ pub(super) fn convert_backend(
     if balance != "roundrobin" {
         fields.insert("balance".into(), json!(balance));
     }
+    if server_fields.uses_h2 {
+        fields.insert("proto".into(), json!("h2"));
+    }
     let mut raw = RawLines::default();
     let mut timeouts = Map::new();
+    if !server_fields.shared_options.is_empty() {
+        raw.add(format!(
+            "default-server {}",
+            server_fields.shared_options.join(" ")
+        ));
+    }
     // If an inherited `cookie` line could not become a field, copy it into this backend's raw lines.
     if settings.cookie.is_none() && server_fields.cookie.is_none() && has_structured_servers {
         inherited.cookie.iter().for_each(|line| raw.keep(line));
@@ -248,7 +261,11 @@ pub(super) fn convert_backend(
         }
         fields.insert("servers".into(), Value::Array(server_fields.servers));
     }
-    Ok((finish_section(fields, timeouts, raw), note))
+    Ok(ConvertedProxy {
+        fields: finish_section(fields, timeouts, raw),
+        notes,
+        has_raw_servers,
+    })
 }
 
 /// Returns the backend's own or inherited `balance` setting. Fails if the spec does not support its algorithm.
@@ -265,28 +282,30 @@ fn effective_balance(
 }
 
 /// The spec fields that are derived from a backend's `server` lines.
+#[derive(Default)]
 struct ServerFields {
-    /// Whether to write weights even if all are equal. Consistent hashing needs this, because it depends on absolute
-    /// weights, and the spec's default weight differs from HAProxy's.
-    always_write_weights: bool,
-    /// The `health_check` fields that come from server options, or `None` if the servers have no `check`.
+    /// The `health_check` fields that come from server options, or `None` if no server has `check`.
     check: Option<Map<String, Value>>,
     /// `None` if the `cookie` line is kept as raw text.
     cookie: Option<Value>,
+    uses_h2: bool,
+    /// The options without a spec field, which all servers have.
+    shared_options: Vec<String>,
     servers: Vec<Value>,
+    notes: Vec<String>,
 }
 
 impl ServerFields {
-    /// Fills in the fields from `servers`. If the servers must stay raw, returns the reason as the error.
-    fn convert(
-        &mut self,
+    /// Converts `servers`. If they must stay raw, returns the reason as the error.
+    fn new(
         servers: &[ParsedServer],
+        settings: &InheritedSettings,
         balance: &str,
         cookie: Option<&String>,
         tls: &TlsContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<Self, String> {
         let Some(first) = servers.first() else {
-            return Ok(());
+            return Ok(Self::default());
         };
         // Structured servers are rendered in name order.
         if depends_on_server_order(balance) && !servers.is_sorted_by_key(|server| &server.name) {
@@ -295,12 +314,17 @@ impl ServerFields {
                  name, so clients would move to other servers"
             ));
         }
-        if first.is_checked() {
-            self.check = Some(first.check_fields());
-        }
+        let checked = servers.iter().find(|server| server.is_checked());
+        let check = checked.map(ParsedServer::check_fields);
         for server in servers {
-            if server.is_checked().then(|| server.check_fields()) != self.check {
-                return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
+            if server.is_checked() && Some(server.check_fields()) != check {
+                return Err("their health checks differ, but structured servers share one check per backend".to_owned());
+            }
+            if server.shared_options != first.shared_options {
+                return Err(format!(
+                    "servers {} and {} differ in options that have no spec field",
+                    first.name, server.name
+                ));
             }
             let server_cookie = server.options.get("cookie");
             // The spec has no field for a server's cookie value. If the backend has a `cookie` line, the value must be
@@ -312,19 +336,36 @@ impl ServerFields {
                 ));
             }
         }
-        self.cookie = cookie.and_then(|line| cookie_field(&split_literal(line)));
         // If all servers have the same weight, omit the weights. A weight of 0 is always written, because it stops
-        // traffic.
-        let write_weights = self.always_write_weights
+        // traffic. Consistent hashing depends on absolute weights, and the spec's default differs from HAProxy's.
+        let write_weights = settings.uses_consistent_hashing
             || first.weight() == 0
             || servers
                 .iter()
                 .any(|server| server.weight() != first.weight());
         let values = servers
             .iter()
-            .map(|server| server.to_spec(write_weights, tls));
-        self.servers = values.collect::<Result<_, _>>()?;
-        Ok(())
+            .map(|server| server.to_spec(write_weights, check.is_some(), tls));
+
+        // The `proto` field means `alpn h2` for a TLS server, and HTTP/1 for a check on another port.
+        let is_plain = |server: &ParsedServer| {
+            !server.options.contains_key("ssl") && !server.options.contains_key("port")
+        };
+        let mut shared_options = first.shared_options.clone();
+        if settings.mode() == "http" && servers.iter().all(is_plain) {
+            shared_options.retain(|option| option != "proto h2");
+        }
+        let sni_note = servers.iter().any(ParsedServer::may_use_automatic_sni).then(|| {
+            "TLS servers without `sni` get no SNI, but HAProxy 3.3 and later send the request's host by default".to_owned()
+        });
+        Ok(Self {
+            servers: values.collect::<Result<_, _>>()?,
+            check,
+            cookie: cookie.and_then(|line| cookie_field(&words(line))),
+            uses_h2: shared_options != first.shared_options,
+            shared_options,
+            notes: sni_note.into_iter().collect(),
+        })
     }
 }
 
@@ -344,6 +385,9 @@ fn cookie_field(words: &[String]) -> Option<Value> {
     let [_, name, options @ ..] = words else {
         return None;
     };
+    if !are_literal(words) {
+        return None;
+    }
     let mut fields = Map::from_iter([("name".to_owned(), json!(name))]);
     // The spec's `cookie` field always renders these options, so only a line that has all of them can be converted.
     let mut unseen_required_options = vec!["insert", "indirect", "nocache"];

@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
+use crate::text::keyword;
+
 /// The lines that have no spec field. A comment is kept only if the line that follows it is kept. `comments` buffers
 /// the comments until that line is reached.
 #[derive(Debug, Default)]
@@ -33,6 +35,10 @@ impl RawLines {
     /// Discards the buffered comments, because the line that they describe has become a field.
     pub(super) fn discard_comments(&mut self) {
         self.comments.clear();
+    }
+
+    pub(super) fn has_keyword(&self, word: &str) -> bool {
+        self.lines.iter().any(|line| keyword(line) == word)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -1,12 +1,28 @@
 //! Parses `server` lines, including inherited options, and converts them to spec fields.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use hafleet_model::spec::TimeSpan;
+use hafleet_model::spec::{Server, TimeSpan};
 use serde_json::{Map, Value, json};
 
-use super::{TlsContext, as_strs};
-use crate::text::Server;
+use super::tls::TlsContext;
+use super::words::{are_literal, is_listed};
+use crate::text::quote_word;
+
+/// The options that spec fields express, without and with a value (Configuration Manual, section 5.2).
+const FIELD_FLAGS: &str = "backup check check-send-proxy check-ssl send-proxy send-proxy-v2 ssl";
+const FIELD_OPTIONS: &str =
+    "ca-file check-sni cookie fall inter maxconn port rise slowstart sni verify verifyhost weight";
+
+/// The options that a raw `default-server` line can supply if all servers have them, without and with a value.
+const SHARED_FLAGS: &str = "no-ssl-reuse no-tls-tickets tfo";
+const SHARED_OPTIONS: &str = "alpn check-alpn check-proto ciphers ciphersuites downinter error-limit fastinter \
+    init-addr max-reuse maxqueue minconn observe on-error on-marked-down on-marked-up pool-low-conn pool-max-conn \
+    pool-purge-delay proto proxy-v2-options resolve-opts resolve-prefer resolvers sni ssl-max-ver ssl-min-ver";
+
+/// hafleet renders this option for each host name, so that HAProxy starts even if the name does not resolve.
+const INIT_ADDR: &str = "init-addr last,libc,none";
 
 /// Pairs of an HAProxy option and its spec field.
 const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
@@ -14,87 +30,77 @@ const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
     ("send-proxy-v2", "send_proxy_v2"),
 ];
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct ParsedServer {
     pub(super) name: String,
-    pub(super) address: String,
-    /// The options that the parser recognises, which are those that the Runtime API's `add server` accepts. Flags have
-    /// an empty value. If an option is repeated, its last value wins.
+    address: String,
+    /// The options that spec fields express. Flags have an empty value. If an option is repeated, its last value wins.
     pub(super) options: BTreeMap<String, String>,
-    /// The words of all other options. These options have no spec field.
-    pub(super) other_words: Vec<String>,
+    /// The options for a raw `default-server` line, in order, each with its quoted value.
+    pub(super) shared_options: Vec<String>,
 }
 
 impl ParsedServer {
-    /// Parses the words after `server`. `defaults` are the options of `default-server`. Returns `None` if the name or
-    /// address is missing.
-    pub(super) fn new(defaults: &[String], words: &[String]) -> Option<Self> {
-        let parsed = Server::parse(&as_strs(defaults), &as_strs(words))?;
-        let options = parsed.dynamic_options.into_iter();
-        let options =
-            options.map(|(word, value)| (word.to_owned(), value.unwrap_or_default().to_owned()));
-        let mut server = Self {
-            name: parsed.name.to_owned(),
-            address: parsed.address.to_owned(),
-            options: options.collect(),
-            other_words: parsed.other_words.into_iter().map(str::to_owned).collect(),
+    /// Parses the words after `server`. `defaults` are the options of `default-server`. Fails if the server must stay
+    /// raw.
+    pub(super) fn new(defaults: &[String], words: &[String]) -> Result<Self, String> {
+        let [name, address, own_options @ ..] = words else {
+            return Err("a `server` has no address".to_owned());
         };
-        server.normalize();
-        Some(server)
-    }
-
-    /// Makes HAProxy's defaults explicit, and removes options that have no effect (Configuration Manual, section 5.2).
-    fn normalize(&mut self) {
-        let options = &mut self.options;
-        options.remove("enabled");
-        options.entry("weight".into()).or_insert_with(|| "1".into());
-        for word in ["inter", "fastinter", "downinter", "slowstart"] {
-            if let Some(span) = options
-                .get(word)
-                .and_then(|value| parse_duration(value, MILLISECONDS))
+        if !are_literal(defaults) || !are_literal(words) {
+            return Err(format!("server {name} depends on a variable"));
+        }
+        let (mut options, mut shared_options) = (BTreeMap::new(), Vec::new());
+        let mut words = defaults.iter().chain(own_options);
+        while let Some(option) = words.next() {
+            let unsupported = || format!("`{option}` of server {name} has no spec field");
+            let value = match is_listed(FIELD_OPTIONS, option) || is_listed(SHARED_OPTIONS, option)
             {
-                options.insert(word.into(), span.to_string());
+                true => words.next().ok_or_else(unsupported)?,
+                false => "",
+            };
+            let is_sni_expression = option == "sni" && literal_sni(value).is_none();
+            if option == "no-check" {
+                options.remove("check");
+            } else if is_listed(FIELD_FLAGS, option)
+                || (is_listed(FIELD_OPTIONS, option) && !is_sni_expression)
+            {
+                options.insert(option.clone(), value.to_owned());
+            } else if is_listed(SHARED_FLAGS, option) {
+                shared_options.push(option.clone());
+            } else if is_listed(SHARED_OPTIONS, option) {
+                let value = quote_word(value).ok_or_else(unsupported)?;
+                shared_options.push(format!("{option} {value}"));
+            } else {
+                return Err(unsupported());
             }
         }
-        if options.contains_key("check") {
-            for (word, default) in [("inter", "2s"), ("rise", "2"), ("fall", "3")] {
-                options.entry(word.into()).or_insert_with(|| default.into());
+        shared_options.retain(|option| option != INIT_ADDR);
+        for option in ["inter", "slowstart"] {
+            if let Some(value) = options.get_mut(option)
+                && let Some(duration) = parse_duration(value, MILLISECONDS)
+            {
+                *value = duration.to_string();
             }
-        } else {
-            let check_options = [
-                "inter",
-                "rise",
-                "fall",
-                "check-ssl",
-                "check-sni",
-                "check-send-proxy",
-                "port",
-            ];
-            options.retain(|word, _| !check_options.contains(&word.as_str()));
         }
-        if options.contains_key("ssl") {
-            options
-                .entry("verify".into())
-                .or_insert_with(|| "required".into());
-        }
-        // By default, HAProxy verifies the certificate against the SNI. A `verifyhost` with the same name is redundant.
-        let sni_name = options.get("sni").and_then(|sni| literal_sni(sni));
-        if sni_name.is_some() && sni_name == options.get("verifyhost").map(String::as_str) {
-            options.remove("verifyhost");
-        }
-        // `init-addr last,libc,none` lets HAProxy start if a host name does not resolve. hafleet always renders that
-        // option for host names, so the spec does not need it.
-        if as_strs(&self.other_words) == ["init-addr", "last,libc,none"] {
-            self.other_words.clear();
-        }
-    }
-
-    pub(super) fn is_backup(&self) -> bool {
-        self.options.contains_key("backup")
+        Ok(Self {
+            name: name.clone(),
+            address: address.clone(),
+            options,
+            shared_options,
+        })
     }
 
     pub(super) fn is_checked(&self) -> bool {
         self.options.contains_key("check")
+    }
+
+    /// Returns whether HAProxy 3.3 and later would send the request's host as SNI, which structured servers never do.
+    pub(super) fn may_use_automatic_sni(&self) -> bool {
+        let mut shared_options = self.shared_options.iter();
+        self.options.contains_key("ssl")
+            && !self.options.contains_key("sni")
+            && !shared_options.any(|option| option.starts_with("sni "))
     }
 
     fn numeric_option(&self, word: &str) -> Option<u64> {
@@ -143,57 +149,36 @@ impl ParsedServer {
     pub(super) fn to_spec(
         &self,
         write_weight: bool,
+        pool_is_checked: bool,
         tls: &TlsContext<'_>,
     ) -> Result<Value, String> {
-        const SUPPORTED_OPTIONS: [&str; 20] = [
-            "backup",
-            "ca-file",
-            "check",
-            "check-send-proxy",
-            "check-sni",
-            "check-ssl",
-            "cookie",
-            "fall",
-            "inter",
-            "maxconn",
-            "port",
-            "rise",
-            "send-proxy",
-            "send-proxy-v2",
-            "slowstart",
-            "sni",
-            "ssl",
-            "verify",
-            "verifyhost",
-            "weight",
-        ];
         let unsupported_error =
             |word: &str| format!("`{word}` of server {} has no spec field", self.name);
-        let mut options = self.options.keys().map(String::as_str);
-        let first_other_word = self.other_words.first().map(String::as_str);
-        if let Some(word) =
-            first_other_word.or_else(|| options.find(|word| !SUPPORTED_OPTIONS.contains(word)))
-        {
-            return Err(unsupported_error(word));
-        }
         // In the spec, `slow_start` belongs to `health_check`, so an unchecked server cannot have it.
         if self.options.contains_key("slowstart") && !self.is_checked() {
             return Err(unsupported_error("slowstart"));
         }
-        let Some((host, port)) = explicit_host_and_port(&self.address) else {
-            return Err(format!(
-                "server {} needs an explicit host and port to be converted to fields (`{}`)",
-                self.name, self.address
-            ));
-        };
-        let mut fields = Map::new();
-        fields.insert("name".into(), json!(self.name));
-        fields.insert("address".into(), json!(host));
-        fields.insert("port".into(), json!(port));
+        let mut fields = Map::from_iter([("name".to_owned(), json!(self.name))]);
+        if let Some(path) = Server::socket_path(&self.address) {
+            fields.insert("address".into(), json!(path));
+        } else {
+            let (host, port) = explicit_host_and_port(&self.address).ok_or_else(|| {
+                let (name, address) = (&self.name, &self.address);
+                format!("server {name} needs an explicit host and port to be converted to fields (`{address}`)")
+            })?;
+            let mut shared_options = self.shared_options.iter();
+            if shared_options.any(|option| option.starts_with("init-addr"))
+                && host.parse::<IpAddr>().is_err()
+            {
+                return Err(unsupported_error("init-addr"));
+            }
+            fields.insert("address".into(), json!(host));
+            fields.insert("port".into(), json!(port));
+        }
         if write_weight {
             fields.insert("weight".into(), json!(self.weight()));
         }
-        if self.is_backup() {
+        if self.options.contains_key("backup") {
             fields.insert("backup".into(), json!(true));
         }
         for (word, field) in PROXY_PROTOCOL_OPTIONS {
@@ -203,6 +188,9 @@ impl ParsedServer {
         }
         if let Some(maxconn) = self.numeric_option("maxconn") {
             fields.insert("maxconn".into(), json!(maxconn));
+        }
+        if pool_is_checked && !self.is_checked() {
+            fields.insert("check".into(), json!(false));
         }
         if self.options.contains_key("ssl") {
             let tls = self
@@ -217,7 +205,8 @@ impl ParsedServer {
     fn tls_field(&self, tls: &TlsContext<'_>) -> Option<Value> {
         let value = |word: &str| self.options.get(word).map(String::as_str);
         let mut fields = Map::new();
-        match (value("verify"), value("ca-file")) {
+        let verify = value("verify").or(tls.default_verify.as_deref());
+        match (verify, value("ca-file")) {
             (Some("none"), _) => {
                 fields.insert("verify".into(), json!(false));
             }
@@ -227,13 +216,12 @@ impl ParsedServer {
             }
             _ => return None,
         }
-        let sni_name = match value("sni") {
-            Some(sni) => Some(literal_sni(sni)?),
-            None => None,
-        };
-        // The spec's `server_name` sets `sni`, `verifyhost` and `check-sni`, so all three must agree. Any `verifyhost`
-        // here disagrees, because `normalize` has already removed a `verifyhost` that equals the SNI.
-        if value("verifyhost").is_some() || (self.is_checked() && value("check-sni") != sni_name) {
+        let sni_name = value("sni").and_then(literal_sni);
+        // The spec's `server_name` sets `sni`, `verifyhost` and `check-sni`, so all three must agree. By default, HAProxy
+        // verifies the certificate against the SNI.
+        if value("verifyhost").or(sni_name) != sni_name
+            || (self.is_checked() && value("check-sni") != sni_name)
+        {
             return None;
         }
         if let Some(name) = sni_name {

@@ -47,7 +47,7 @@ backend mail
     balance source
     server b 127.0.0.1:9001
     server a 127.0.0.1:9000
-listen origin
+frontend origin
     bind 127.0.0.1:9000
     http-request return status 200 content-type text/plain string site if { path /up } !{ hdr(host) a.example }
     http-request return status 200 content-type text/plain string up if { path /up }
