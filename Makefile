@@ -68,6 +68,7 @@ test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fu
 test-long: test-deps build ## run the fault, attack and alert tests with realistic durations, and the simulated months and years (55 minutes)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e
+	HAFLEET_LONG=1 $(CARGO) nextest run --profile long -p hafleet-haproxy --test it
 	$(MAKE) test-rollouts
 
 .PHONY: test-rollouts

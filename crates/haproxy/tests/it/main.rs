@@ -35,6 +35,7 @@ mod hashing;
 mod health;
 mod http3;
 mod import;
+mod import_equivalence;
 mod logging;
 mod lookup_equivalence;
 mod maintenance;

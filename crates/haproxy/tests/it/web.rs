@@ -72,7 +72,7 @@ pub(crate) async fn serve(
 }
 
 /// Starts a server whose response body is `name`, a space, and the head of the request.
-async fn spawn_echo_app(name: &'static str) -> SocketAddr {
+pub(crate) async fn spawn_echo_app(name: &'static str) -> SocketAddr {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
