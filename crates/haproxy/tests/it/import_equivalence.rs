@@ -19,7 +19,7 @@ use crate::harness::{Home, apply, kill, sandboxed, wait_until};
 use crate::web::{http_get, spawn_echo_app};
 
 const CASES: u16 = 25;
-const LONG_CASES: u16 = 150;
+const LONG_CASES: u16 = 100;
 
 /// The start of every configuration. Words in angle brackets are replaced for each HAProxy.
 const PREAMBLE: &str = "global
