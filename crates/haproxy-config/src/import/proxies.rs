@@ -173,10 +173,10 @@ pub(super) fn convert_backend(
     for (line, words) in &lines {
         match words.first().map(String::as_str) {
             Some("server") => {
-                servers.push(ParsedServer::new(&settings.default_server, &words[1..]))
+                servers.push(ParsedServer::new(&settings.default_server, &words[1..]));
             }
             Some("server-template") => {
-                servers.push(Err("`server-template` has no spec field".to_owned()))
+                servers.push(Err("`server-template` has no spec field".to_owned()));
             }
             _ => settings.apply_line(line, words),
         }
