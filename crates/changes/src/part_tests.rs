@@ -404,3 +404,71 @@ async fn last_wave_continues_after_a_part_change_and_its_revert_keeps_that() {
     assert!(!admin_text(&changes).await.contains("maxconn"));
     assert!(part_texts(&changes).await.is_empty());
 }
+
+async fn apply_directory(changes: &Changes, parts: &[(&str, String)]) -> hafleet_model::Revision {
+    let parts = parts
+        .iter()
+        .map(|(name, text)| (format!("shop/{name}"), text.clone()));
+    let request = v1::ApplyPartsRequest {
+        parts: parts.collect(),
+        ..Default::default()
+    };
+    parts::apply_several(changes, by("ada", request))
+        .await
+        .unwrap();
+    revision(changes).parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revert_is_rejected_if_a_later_change_builds_on_the_failed_one() {
+    let (_node, changes) = start().await;
+    let guarded = |path: &str| {
+        part("cart", 82)
+            + &format!("access: [{{host: shop.example.com, path_prefix: {path}, deny: all}}]")
+    };
+    let revert = async |failed| {
+        changes
+            .writer
+            .revert(failed, "ada", "a test")
+            .await
+            .unwrap()
+    };
+
+    // Reverting only `cart` would leave the new part without its rule, and still failing.
+    let failed = apply_directory(
+        &changes,
+        &[("cart", guarded("/pay")), ("pay", part("pay", 81))],
+    )
+    .await;
+    apply_directory(&changes, &[("pay", part("pay", 82))]).await;
+    assert!(
+        revert(failed)
+            .await
+            .revert_error
+            .unwrap()
+            .contains("the new part shop/pay")
+    );
+
+    // A later part relies on the rule of the failed change.
+    apply_directory(&changes, &[("cart", part("cart", 81))]).await;
+    let failed = apply_directory(&changes, &[("cart", guarded("/vault"))]).await;
+    apply_directory(&changes, &[("vault", part("vault", 81))]).await;
+    assert!(
+        revert(failed)
+            .await
+            .revert_error
+            .unwrap()
+            .contains("shop.example.com/vault")
+    );
+
+    // A later part for another path does not prevent the revert, which names what it exposes again.
+    apply_directory(&changes, &[("cart", part("cart", 81))]).await;
+    let failed = apply_directory(&changes, &[("cart", guarded("/cart"))]).await;
+    apply_directory(&changes, &[("search", part("search", 81))]).await;
+    let outcome = revert(failed).await;
+    assert_eq!(outcome.revert_error, None);
+    assert!(
+        outcome.reason.contains("exposes shop.example.com/cart"),
+        "{outcome:?}"
+    );
+}

@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
 use hafleet_model::Spec;
-use hafleet_model::spec::{Access, Condition, Network, NetworkList, host_covers};
+use hafleet_model::spec::{
+    Access, Condition, Network, NetworkList, Route, host_covers, rule_exposures,
+};
 
 /// Sorted, disjoint ranges of addresses, as [`Network::bounds`] numbers them.
 #[derive(PartialEq)]
@@ -72,7 +74,6 @@ impl<'a> Rule<'a> {
     }
 
     fn applies_to(&self, (host, path): Target<'_>) -> bool {
-        let directory = |path: &str| format!("{}/", path.trim_end_matches('/').to_lowercase());
         let matches_host = |own: &str| host.is_some_and(|host| host_covers(own, host));
         let matches_path = |own: &str| directory(path.unwrap_or("/")).starts_with(&directory(own));
         self.access.host.as_deref().is_none_or(matches_host)
@@ -148,6 +149,57 @@ pub(super) fn newly_admitted(before: &Spec, current: &Spec, reverted: &Spec) -> 
     })
 }
 
+/// Describes what `reverted` exposes of a route that did not exist `before` the change. Such a route was added behind
+/// the change's access rules, so it has never been open.
+pub(super) fn exposed_route(before: &Spec, current: &Spec, reverted: &Spec) -> Option<String> {
+    let old_routes = || {
+        before
+            .frontends
+            .iter()
+            .flat_map(|frontend| &frontend.routes)
+    };
+    reverted.frontends.iter().find_map(|frontend| {
+        let protected = current
+            .frontends
+            .iter()
+            .find(|other| other.name == frontend.name)?;
+        let lifted = protected
+            .access
+            .iter()
+            .filter(|rule| !frontend.access.contains(rule));
+        let guarding = lifted.filter(|rule| {
+            let mut routes = frontend.routes.iter();
+            routes.any(|route| may_guard(rule, route) && !old_routes().any(|old| old == route))
+        });
+        let guarding: Vec<_> = guarding.cloned().collect();
+        rule_exposures(&guarding, &frontend.access)
+            .into_iter()
+            .next()
+    })
+}
+
+/// Returns whether `rule` and `route` have a host and a path in common.
+fn may_guard(rule: &Access, route: &Route) -> bool {
+    let (hosts, routed_hosts) = (rule.host_list(), route.host_list());
+    let overlaps = |a: &String| {
+        routed_hosts
+            .iter()
+            .any(|b| host_covers(a, b) || host_covers(b, a))
+    };
+    let [a, b] = [
+        (&rule.path, &rule.path_prefix),
+        (&route.path, &route.path_prefix),
+    ]
+    .map(|(path, prefix)| directory(path.as_deref().or(prefix.as_deref()).unwrap_or_default()));
+    (hosts.is_empty() || routed_hosts.is_empty() || hosts.iter().any(overlaps))
+        && (a.starts_with(&b) || b.starts_with(&a))
+}
+
+/// Returns `path` in a form in which `starts_with` compares whole segments, as access rules do.
+fn directory(path: &str) -> String {
+    format!("{}/", path.trim_end_matches('/').to_lowercase())
+}
+
 fn rules_on_port(spec: &Spec, port: u16) -> Vec<Rule<'_>> {
     let frontends = spec.frontends.iter();
     let frontends =
@@ -156,7 +208,7 @@ fn rules_on_port(spec: &Spec, port: u16) -> Vec<Rule<'_>> {
     rules.map(|access| Rule::new(spec, access)).collect()
 }
 
-/// Returns the `raw` lines that may deny a client by its address or credentials.
+/// Returns the `raw` lines that may deny a client by its address or credentials, and the client CAs of binds.
 fn raw_client_rules(spec: &Spec) -> BTreeSet<&str> {
     let frontends = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
     let backends = spec.backends.iter().flat_map(|backend| &backend.raw);
@@ -170,7 +222,15 @@ fn raw_client_rules(spec: &Spec) -> BTreeSet<&str> {
             word == "src" || word.starts_with("http_auth") || word.starts_with("ssl_c_")
         })
     };
-    lines.filter(tests_client).collect()
+    let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
+    let client_cas = binds.flat_map(|bind| {
+        let raw = bind.raw.iter().filter(|text| text.contains("verify"));
+        raw.chain(bind.tls.as_ref().and_then(|tls| tls.client_ca.as_ref()))
+    });
+    lines
+        .filter(tests_client)
+        .chain(client_cas.map(String::as_str))
+        .collect()
 }
 
 /// Returns whether the last list of rules equals an earlier one, and keeps all `raw` rules of that list's spec.

@@ -15,7 +15,7 @@ use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
 use hafleet_model::{Attachments, Document, Revision};
 use hafleet_state::{Fleet, SpecCache, StoredPart, join_parts, split_parts};
 
-use super::admission::newly_admitted;
+use super::admission::{exposed_route, newly_admitted};
 use super::{CommitCause, SpecWriter, spec_headers};
 use crate::edit::revert::{has_same_value, revert_text};
 use crate::files::{ResolvedSpec, SpecFiles};
@@ -89,6 +89,7 @@ impl Change {
         let [old_parts, new_parts, current_parts] = texts.map(|text| parts::read(specs, text));
         let (old_parts, new_parts, current_parts) = (old_parts?, new_parts?, current_parts?);
         let mut reverted_parts = current_parts.clone();
+        let mut kept_new_part = None;
         for id in parts::changed(&old_parts, &new_parts) {
             let texts =
                 [&old_parts, &new_parts, &current_parts].map(|parts| parts::text_of(parts, id));
@@ -97,8 +98,12 @@ impl Change {
                     Some(block_in_place(|| revert_text([before, after, current], kept))?.into())
                 }
                 [None, Some(after), Some(current)] if has_same_value(after, current)? => None,
+                [None, Some(_), Some(_)] => {
+                    kept_new_part = Some(id);
+                    continue;
+                }
                 [before, None, None] => before.cloned(),
-                // A later change has removed, recreated or modified the whole part.
+                // A later change has removed or recreated the whole part.
                 _ => continue,
             };
             match reverted {
@@ -110,6 +115,11 @@ impl Change {
             };
         }
         if !parts::changed(&current_parts, &reverted_parts).is_empty() {
+            // The new part may be what fails, or may rely on the other parts of the team's change.
+            if let Some(id) = kept_new_part.filter(|_| self.after.header().part().is_some()) {
+                let problem = format!("a later change has modified the new part {id}");
+                return Err(Failure::invalid("parts", problem));
+            }
             parts_digest = parts::attach(specs, parts::encode(&reverted_parts)?, attachments);
         }
         Ok(join_parts(&admin_text, parts_digest))
@@ -307,14 +317,18 @@ impl SpecWriter {
         let before = specs.read(before).map_err(Failure::InvalidSpec)?;
         let current = specs.read(current).map_err(Failure::InvalidSpec)?;
         let reverted = specs.read_text(reverted).map_err(Failure::InvalidSpec)?;
-        let Some(client) =
-            block_in_place(|| newly_admitted(&before.spec, &current.spec, &reverted.spec))
-        else {
+        let (before, current, reverted) = (&before.spec, &current.spec, &reverted.spec);
+        let problem = if let Some(client) =
+            block_in_place(|| newly_admitted(before, current, reverted))
+        {
+            format!(
+                "the result would admit {client}, which is denied both before the change and now"
+            )
+        } else if let Some(exposure) = block_in_place(|| exposed_route(before, current, reverted)) {
+            format!("the result would expose a route that a later change added ({exposure})")
+        } else {
             return Ok(());
         };
-        let problem = format!(
-            "the result would admit {client}, which is denied both before the change and now"
-        );
         Err(Failure::invalid("access", problem))
     }
 }

@@ -39,7 +39,7 @@ pub fn exposures(before: &Spec, after: &Spec) -> Vec<String> {
     lines.into_iter().collect()
 }
 
-/// Like [`exposures`], for two lists of rules that have hosts. The content of files is taken to be unchanged.
+/// Like [`exposures`], for two versions of the rules of one frontend. The content of files is taken to be unchanged.
 pub fn rule_exposures(before: &[Access], after: &[Access]) -> Vec<String> {
     let files = BTreeMap::new();
     let [old, new] = [before, after].map(|rules| AccessRules {
@@ -191,7 +191,10 @@ impl<'a> AccessRules<'a> {
 
     /// Names the host and the path of `requests`, followed by any other conditions.
     fn describe(&self, requests: &Conditions<'_>) -> String {
-        let mut host = format!("any host of frontend {}, ", self.frontend);
+        let mut host = match self.frontend {
+            "" => "any host, ".to_owned(),
+            name => format!("any host of frontend {name}, "),
+        };
         let (mut path, mut others) = ("/", String::new());
         for condition in requests.iter() {
             match condition {
