@@ -23,7 +23,7 @@ use hafleet_state::{Features, outdated_specs};
 
 use crate::lockout::LockoutGuard;
 use crate::renderer::Renderer;
-use crate::server_overrides::ServerOverrides;
+use crate::server_overrides::{ServerOverrides, renamed_backend_warnings};
 use crate::{sign_in_checks, vip_checks};
 
 /// The source of a spec, which determines the checks that apply to it.
@@ -168,6 +168,8 @@ impl Renderer {
             (loaded.check_part_addresses(id, agents)).map_err(Failure::InvalidSpec)?;
         }
         if let Some(current) = current {
+            let overrides = self.fleet.overrides.unexpired();
+            warnings.extend(renamed_backend_warnings(&loaded.spec, current, &overrides));
             let endpoints = self.fleet.endpoints.newest().readable.endpoints;
             warnings.extend(spec::dropped_server_warnings(
                 &loaded.spec,

@@ -1,12 +1,15 @@
 //! Applies overrides during rendering. An override temporarily sets a server's state, such as drained, or its weight,
 //! or puts a backend or host into maintenance.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hafleet_haproxy::{ManualStates, RenderedConfig};
 use hafleet_model::endpoints::SUCCESSOR_SUFFIX;
-use hafleet_model::overrides::{AdminState, MaintenancePlan, ServerOverride, ServerPath};
+use hafleet_model::overrides::{
+    AdminState, MaintenancePlan, MaintenanceTarget, ServerOverride, ServerPath,
+};
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Overrides, Revision, Spec};
 use hafleet_state::Timed;
 use tokio::time::Instant;
@@ -30,6 +33,41 @@ impl From<Timed<Overrides>> for ActiveOverrides {
                 .and_then(|ms| stored.clock.instant_at(ms)),
         }
     }
+}
+
+/// Warns about the overrides of each backend that `spec` removes from `current`, if a new backend may be its successor.
+pub(crate) fn renamed_backend_warnings(
+    spec: &Spec,
+    current: &Spec,
+    overrides: &Overrides,
+) -> Vec<Diagnostic> {
+    fn names(spec: &Spec) -> BTreeSet<&String> {
+        spec.backends.iter().map(|backend| &backend.name).collect()
+    }
+    let drained = overrides.servers.keys().map(|path| &path.backend);
+    let planned = overrides
+        .maintenance
+        .keys()
+        .filter_map(|target| match target {
+            MaintenanceTarget::Backend(name) => Some(name),
+            MaintenanceTarget::Host(_) => None,
+        });
+    let overridden: BTreeSet<_> = drained.chain(planned).collect();
+    if overridden.is_empty() {
+        return Vec::new();
+    }
+    let (old, new) = (names(current), names(spec));
+    let renamed = old
+        .difference(&new)
+        .filter(|name| overridden.contains(*name) && !new.is_subset(&old));
+    let warning = |name| {
+        let message = format!(
+            "the drains, weights and maintenance of backend {name} do not carry over to a new name: see \
+             `hafleet overrides list`, and give drained servers `weight: 0` first"
+        );
+        Diagnostic::new("", message)
+    };
+    renamed.map(warning).collect()
 }
 
 /// The overridden state and weight of each server, and the planned maintenance, without authors and comments.

@@ -298,6 +298,7 @@ fn service_moves_from_the_spec_into_a_part_and_to_another_team() {
         root.apply(&spec, &["--wait", "60s"]).expect_code(0);
         shop.apply(&part, &["--wait", "60s"]).expect_code(0);
 
+        run(&shop, "server weight shop.cart/one 7 --yes").expect_code(0);
         let directory = fleet.scratch().new_path("fleet");
         let path = directory.display();
         run(&root, &format!("spec get --into {path}")).expect_code(0);
@@ -315,7 +316,8 @@ fn service_moves_from_the_spec_into_a_part_and_to_another_team() {
             &root,
             &format!("apply {path} --with-parts --expect {revision} --yes --wait 60s"),
         )
-        .expect_code(0);
+        .expect_code(0)
+        .expect_stderr(&["backend shop.cart do not carry over"]);
         fleet
             .member_of("blog")
             .apply(&(part + "# ours\n"), &["--wait", "60s"])
