@@ -127,6 +127,21 @@ fn moved_rules_and_renamed_parts_leave_no_gap() {
     let applied = run(&shop, &format!("apply {path}")).expect_code(0);
     assert_contains(&applied.stdout, &[EXPOSURE]);
     admin.wait_served(fleet, OLD_PORT);
+
+    // The team's last change may be an admin's. The rollback undoes only that one, and lists it.
+    let export = fleet.scratch().new_path("fleet");
+    let root = fleet.client_for(fleet.wait_leader());
+    run(&root, &format!("spec get --into {}", export.display())).expect_code(0);
+    fs::remove_file(export.join("parts/shop/admin.yaml")).expect("the part was exported");
+    run(
+        &root,
+        &format!("apply {} --with-parts --yes --wait 60s", export.display()),
+    )
+    .expect_code(0);
+    let rollback = run(&shop, "rollback --team shop --yes --wait 60s").expect_code(0);
+    assert_eq!(rollback.stderr.matches("undoes ").count(), 1, "{rollback}");
+    rollback.expect_stderr(&[" by ada "]);
+    admin.wait_served(fleet, OLD_PORT);
 }
 
 #[test]

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use hafleet_api::v1;
-use hafleet_model::spec::{self, PartSelection};
+use hafleet_model::spec::{self, PartId, PartSelection};
 use hafleet_model::{Revision, diff};
 
 use super::{
     MAX_DIFF_LINES, RollbackArgs, describe_with_diff, fetch_current_revision, fetch_history,
-    parse_revision, show_plan,
+    show_plan,
 };
 use crate::client::{self, Client, into_message};
 use crate::commands::part_client::{self, fetch_with_text};
@@ -33,19 +33,31 @@ pub(super) async fn roll_back(
     let base = fetch_current_revision(&mut client).await?.revision;
     let team_parts = fetch_with_text(&mut client, &base, selected.team()).await?;
     let (current, others): (Vec<_>, Vec<_>) = team_parts.into_iter().partition(is_selected);
-    let mut undone = fetch_history(&mut client).await?;
-    undone.retain(|info| may_have_changed(info, &selected));
-    let revision = match args.revision {
-        Some(revision) => revision,
-        None => before_last_change(&mut client, &selected, &current, &undone).await?,
+    let history = fetch_history(&mut client).await?;
+    let mut changes = ChangeSearch::new(&selected, &current, &history);
+    let mut undone = Vec::new();
+    let revision = match (args.revision, &selected) {
+        (Some(revision), _) => revision,
+        (None, PartSelection::Part(id)) => {
+            before_last_change(&mut client, id, current.first(), &history).await?
+        }
+        (None, PartSelection::Team(team)) => {
+            undone.extend(changes.next(&mut client, None).await);
+            let parent = undone.first().and_then(|change| change.parent.parse().ok());
+            parent.ok_or_else(|| Failure::invalid(format_args!(
+                "cannot roll back: the history has no earlier state of the parts of team {team}; see `hafleet part list`"
+            )))?
+        }
     };
-    undone.retain(|info| parse_revision(&info.revision).is_ok_and(|change| change > revision));
+    while let Some(change) = changes.next(&mut client, Some(revision)).await {
+        undone.push(change);
+    }
     let mut restored = fetch_with_text(&mut client, &revision.to_string(), selected.team()).await?;
     let (team, parent) = (selected.team(), revision.to_string());
     if restored
         .iter()
         .any(|part| !is_selected(part) && !others.iter().any(|other| other.digest == part.digest))
-        && undone.iter().any(|info| info.part != selected.to_string())
+        && undone.iter().any(|info| info.part.ends_with('*'))
     {
         print::note(&format!(
             "several parts were changed together since {parent}; pass --team {team} to restore them together (warning)"
@@ -119,56 +131,117 @@ pub(super) async fn roll_back(
     finish(client, &response, write, watcher, printer).await
 }
 
-fn may_have_changed(info: &v1::RevisionInfo, selected: &PartSelection) -> bool {
-    match info.part.parse() {
-        Ok(PartSelection::Part(id)) => selected.contains(&id),
-        Ok(PartSelection::Team(team)) => team == selected.team(),
-        Err(_) => false,
+/// Finds the revisions that changed the `selected` parts, newest first. A revision's label does not suffice, because an
+/// admin's write can change parts too, and `TEAM/*` does not name them.
+struct ChangeSearch<'a> {
+    selected: &'a PartSelection,
+    /// The digests of the parts before the revisions that have been searched.
+    digests: Option<BTreeSet<String>>,
+    /// The revisions that may have changed the parts and have not been searched, oldest first.
+    candidates: Vec<&'a v1::RevisionInfo>,
+}
+
+impl<'a> ChangeSearch<'a> {
+    fn new(
+        selected: &'a PartSelection,
+        current: &[v1::PartInfo],
+        history: &'a [v1::RevisionInfo],
+    ) -> Self {
+        let is_candidate = |info: &&v1::RevisionInfo| match info.part.parse() {
+            Ok(PartSelection::Part(id)) => selected.contains(&id),
+            Ok(PartSelection::Team(team)) => team == selected.team(),
+            Err(_) => info.feed_file.is_empty(),
+        };
+        Self {
+            selected,
+            digests: Some(current.iter().map(|part| part.digest.clone()).collect()),
+            candidates: history.iter().rev().filter(is_candidate).collect(),
+        }
+    }
+
+    /// Returns the next change after the revision `floor`.
+    async fn next(
+        &mut self,
+        client: &mut Client,
+        floor: Option<Revision>,
+    ) -> Option<v1::RevisionInfo> {
+        self.candidates
+            .retain(|info| info.revision.parse().ok() > floor);
+        // An admin's revisions can be many, and rarely change parts. Try to skip all consecutive ones with one lookup.
+        let run = self
+            .candidates
+            .iter()
+            .rev()
+            .take_while(|info| info.part.is_empty());
+        if let Some((index, oldest)) = run.enumerate().last()
+            && self.digests_before(client, oldest).await == self.digests
+        {
+            self.candidates.truncate(self.candidates.len() - index - 1);
+        }
+        while let Some(info) = self.candidates.pop() {
+            let before = self.digests_before(client, info).await;
+            if before != self.digests || (before.is_none() && !info.part.is_empty()) {
+                self.digests = before;
+                return Some(info.clone());
+            }
+        }
+        None
+    }
+
+    /// Returns `None` if the history no longer has the parent of `info`.
+    async fn digests_before(
+        &self,
+        client: &mut Client,
+        info: &v1::RevisionInfo,
+    ) -> Option<BTreeSet<String>> {
+        if info.parent.is_empty() {
+            return Some(BTreeSet::new());
+        }
+        let request = client.request(v1::ListPartsRequest {
+            revision: info.parent.clone(),
+            team: self.selected.team().to_owned(),
+            ..v1::ListPartsRequest::default()
+        });
+        let mut parts = client
+            .admin
+            .list_parts(request)
+            .await
+            .ok()?
+            .into_inner()
+            .parts;
+        parts.retain(|part| {
+            part.name
+                .parse()
+                .is_ok_and(|id| self.selected.contains(&id))
+        });
+        Some(parts.into_iter().map(|part| part.digest).collect())
     }
 }
 
-/// Returns the revision before the last change of the `selected` parts, of which the `current` ones exist. `changes`
-/// are the part changes that may have affected them, newest first.
+/// Returns the revision before the last change of the part `id`. `current` is `None` if that change removed the part.
 async fn before_last_change(
     client: &mut Client,
-    selected: &PartSelection,
-    current: &[v1::PartInfo],
-    changes: &[v1::RevisionInfo],
+    id: &PartId,
+    current: Option<&v1::PartInfo>,
+    history: &[v1::RevisionInfo],
 ) -> Result<Revision, Failure> {
-    let mut candidates: Vec<_> = current
-        .iter()
-        .map(|part| part.previous_revision.clone())
-        .collect();
-    // A removal leaves no part that could name the revision.
-    match selected {
-        PartSelection::Team(_) => {
-            candidates.extend(changes.first().map(|change| change.parent.clone()))
-        }
-        PartSelection::Part(id) if current.is_empty() => {
-            let request = client.request(v1::ListPartsRequest {
-                name: id.to_string(),
-                ..v1::ListPartsRequest::default()
-            });
-            candidates.push(
-                into_message(client.admin.list_parts(request).await)?.revision_before_removal,
-            );
-            // A 0.4.0 agent does not report that revision.
-            let removal = changes.iter().find(|change| change.part == id.as_str());
-            candidates.extend(removal.map(|removal| removal.parent.clone()));
-        }
-        PartSelection::Part(_) => {}
+    if let Some(part) = current {
+        return part.previous_revision.parse().map_err(|_| Failure::invalid(format_args!(
+            "cannot roll back: part {id} has no earlier version, because a restore or the fleet's first spec added \
+             it; specify a revision, or run `hafleet part remove {id}`"
+        )));
     }
-    let newest = candidates.iter().filter_map(|text| text.parse().ok()).max();
-    newest.ok_or_else(|| match current.first() {
-        Some(v1::PartInfo { name, .. }) => Failure::invalid(format_args!(
-            "cannot roll back: part {name} has no earlier version, because a restore or the fleet's first spec added \
-             it; specify a revision, or run `hafleet part remove {name}`"
-        )),
-        None => Failure::invalid(format_args!(
-            "cannot roll back: the history has no earlier state of part {selected}; see `hafleet part list`, or \
-             specify a revision"
-        )),
-    })
+    let request = client.request(v1::ListPartsRequest {
+        name: id.to_string(),
+        ..v1::ListPartsRequest::default()
+    });
+    let reported = into_message(client.admin.list_parts(request).await)?.revision_before_removal;
+    // A 0.4.0 agent does not report that revision. The part's newest change is its removal.
+    let removal = history.iter().find(|change| change.part == id.as_str());
+    let revision = (reported.parse().ok()).or_else(|| removal?.parent.parse().ok());
+    revision.ok_or_else(|| Failure::invalid(format_args!(
+        "cannot roll back: the history has no earlier state of part {id}; see `hafleet part list`, or specify a revision"
+    )))
 }
 
 fn diff_parts(current: &[v1::PartInfo], restored: &[v1::PartInfo], revision: Revision) -> String {
