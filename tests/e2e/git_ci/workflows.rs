@@ -308,13 +308,21 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     cart.wait_served(&fleet, PORTS[1]);
     repository.run_job("drift").expect_code(0);
 
+    // A pattern that misses a part because of its extension must not prune it.
+    repository
+        .shell("mkdir services/pay && mv services/pay.yaml services/pay/lb.yml")
+        .expect_code(0);
+    let nested = vec![("SPECS", "services/*.yaml services/*/*.yaml".to_owned())];
+    let missed = repository.shell_with("ci/hafleet-ci apply", nested);
+    missed.expect_failure(EXIT_INVALID, &["misses the part services/pay/lb.yml"]);
+
     // Without `TEAM`, a deleted file gets a comment, but its part stays.
     let without_team = [GITHUB_ENV, &[("SPECS", "services")]].concat();
     let repository = Repository {
         environment: without_team,
         ..repository
     };
-    repository.shell("rm services/pay.yaml").expect_code(0);
+    repository.shell("rm -r services/pay").expect_code(0);
     repository.run_job("plan").expect_code(0);
     assert_contains(
         &repository.comments()[101],

@@ -1,7 +1,7 @@
 //! The layout of a *spec directory*, which `hafleet spec get --into` writes and `hafleet apply` reads. It contains
 //! `spec.yaml`, the files that the spec refers to, and a `parts` directory with one file per part.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -143,23 +143,20 @@ pub(super) fn part_paths_below(directory: &Path) -> Result<Vec<PathBuf>, Failure
     Ok(paths)
 }
 
-/// Returns the YAML and JSON files beside `files` that have none of their extensions. A pattern such as `*.yaml` misses
-/// those files.
+/// Returns the YAML and JSON files whose extension none of `files` in the same directory has. A pattern such as `*.yaml`
+/// misses those files.
 pub(super) fn siblings_with_other_extensions(files: &[PathBuf]) -> Vec<PathBuf> {
-    let files = files
-        .iter()
-        .filter(|path| has_part_extension(path) && path.is_file());
-    let extensions: BTreeSet<_> = files.clone().map(|path| path.extension()).collect();
-    let directories: BTreeSet<_> = files.map(|path| path.with_file_name(".")).collect();
-    let siblings = directories
-        .iter()
-        .flat_map(|directory| visible_entries(directory).unwrap_or_default());
-    siblings
-        .filter(|path| {
-            has_part_extension(path) && !extensions.contains(&path.extension()) && path.is_file()
-        })
-        .map(|path| path.components().collect())
-        .collect()
+    let is_candidate = |path: &PathBuf| has_part_extension(path) && path.is_file();
+    let mut by_directory = BTreeMap::<_, BTreeSet<_>>::new();
+    for path in files.iter().filter(|path| is_candidate(path)) {
+        let extensions = by_directory.entry(path.with_file_name(".")).or_default();
+        extensions.insert(path.extension());
+    }
+    let siblings = by_directory.iter().flat_map(|(directory, extensions)| {
+        let entries = visible_entries(directory).unwrap_or_default().into_iter();
+        entries.filter(|path| is_candidate(path) && !extensions.contains(&path.extension()))
+    });
+    siblings.map(|path| path.components().collect()).collect()
 }
 
 fn has_part_extension(path: &Path) -> bool {
