@@ -3,9 +3,11 @@
 //! `jsonwebtoken` parses the token and verifies its signature. This module checks the claims itself, because
 //! `jsonwebtoken` always uses the system clock, and its errors do not include the rejected values.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hafleet_model::spec::{Claims, SignInProvider};
 use jiff::{SignedDuration, Timestamp};
-use jsonwebtoken::{AlgorithmFamily, Header, Validation};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKeyKind, Header, Validation};
 use serde_json::Value;
 
 use super::{KeySet, excerpt, nonce};
@@ -17,6 +19,8 @@ const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 /// The maximum age of an interactive user's token. Nodes do not track used tokens, so this limit bounds the replay
 /// window. The limit does not apply to CI jobs, which may get their token long before they sign in.
 const MAX_USER_TOKEN_AGE: SignedDuration = SignedDuration::from_mins(5);
+/// The size of the shortest RSA modulus that the crypto library accepts.
+const MIN_RSA_BYTES: usize = 2048 / 8;
 
 /// The reason for rejecting a token. No message contains the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -28,9 +32,13 @@ pub enum IdTokenError {
     #[error("the token is not a signed JWT; use an ID token, not an access token")]
     Malformed,
     #[error(
-        "the token's signature algorithm is symmetric (HMAC); configure the provider to sign with RS256 or ES256"
+        "the token's signature algorithm {0} is not supported; configure the provider to sign with RS256 or ES256"
     )]
-    SymmetricAlgorithm,
+    UnsupportedAlgorithm(String),
+    #[error(
+        "the provider's RSA key is too short; configure the provider to use at least 2048 bits"
+    )]
+    ShortKey,
     #[error(
         "the token is signed with an unknown key; if the provider has just rotated its keys, retry in a minute, or update the spec's `keys` file"
     )]
@@ -76,20 +84,18 @@ impl<'a> IdToken<'a> {
     /// keys for a token that is obviously invalid.
     ///
     /// # Errors
-    /// Fails if `text` is not a JWT, has the wrong issuer, or uses a symmetric signature algorithm.
+    /// Fails if `text` is not a JWT, has the wrong issuer, or uses an unsupported signature algorithm.
     pub fn parse(text: &'a str, provider: &'a SignInProvider) -> Result<Self, IdTokenError> {
         if text.len() > MAX_TOKEN_BYTES {
             return Err(IdTokenError::TooLarge(text.len()));
         }
+        check_algorithm(text)?;
         let unverified = jsonwebtoken::dangerous::insecure_decode::<Value>(text);
         let unverified = unverified.map_err(|_| IdTokenError::Malformed)?;
         let header = unverified.header;
         // `crit` lists mandatory header extensions (RFC 7515, section 4.1.11). hafleet supports no extensions.
         if header.crit.is_some() {
             return Err(IdTokenError::Malformed);
-        }
-        if header.alg.family() == AlgorithmFamily::Hmac {
-            return Err(IdTokenError::SymmetricAlgorithm);
         }
         let issuer = required_text(&Claims(unverified.claims), "iss")?;
         if issuer != provider.issuer {
@@ -137,8 +143,10 @@ impl<'a> IdToken<'a> {
 
         let mut error = IdTokenError::UnknownKey;
         for key in keys.candidates(&self.header) {
+            let is_short = matches!(key.kind(), DecodingKeyKind::RsaModulusExponent { n, .. } if n.len() < MIN_RSA_BYTES);
             match jsonwebtoken::decode(self.text, key, &signature_only) {
                 Ok(token) => return Ok(Claims(token.claims)),
+                Err(_) if is_short => error = IdTokenError::ShortKey,
                 Err(_) => error = IdTokenError::BadSignature,
             }
         }
@@ -161,6 +169,19 @@ impl<'a> IdToken<'a> {
             None if !self.provider.device => Err(IdTokenError::NoNonce),
             _ => Ok(()),
         }
+    }
+}
+
+/// Accepts only known asymmetric algorithms. Decodes the header itself, because `jsonwebtoken` reports an unknown
+/// algorithm as a syntax error.
+fn check_algorithm(token: &str) -> Result<(), IdTokenError> {
+    let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default());
+    let header: Value = serde_json::from_slice(&header.unwrap_or_default()).unwrap_or_default();
+    let name = header["alg"].as_str().filter(|name| *name != "none");
+    let name = name.ok_or(IdTokenError::Malformed)?;
+    match name.parse::<Algorithm>() {
+        Ok(algorithm) if algorithm.family() != AlgorithmFamily::Hmac => Ok(()),
+        _ => Err(IdTokenError::UnsupportedAlgorithm(excerpt(name))),
     }
 }
 

@@ -91,7 +91,7 @@ impl CachedKeys {
         if let Some(result) = self.keys_newer_than(REFRESH_AGE).map(|keys| verify(&keys))
             && !matches!(
                 result,
-                Err(IdTokenError::UnknownKey | IdTokenError::BadSignature)
+                Err(IdTokenError::UnknownKey | IdTokenError::BadSignature | IdTokenError::ShortKey)
             )
         {
             return result;

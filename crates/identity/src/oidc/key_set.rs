@@ -1,5 +1,7 @@
 //! A provider's public signing keys.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Header};
 use serde::Deserialize;
@@ -45,7 +47,22 @@ impl KeySet {
     }
 }
 
-fn signing_key(json: Value) -> Option<(Option<String>, DecodingKey)> {
+fn signing_key(mut json: Value) -> Option<(Option<String>, DecodingKey)> {
+    let coordinate_len = match json["crv"].as_str() {
+        Some("P-256" | "Ed25519") => 32,
+        Some("P-384") => 48,
+        _ => 0,
+    };
+    for (name, len) in [
+        ("n", 0),
+        ("e", 0),
+        ("x", coordinate_len),
+        ("y", coordinate_len),
+    ] {
+        if let Some(Value::String(text)) = json.get_mut(name) {
+            *text = canonical_number(text, len)?;
+        }
+    }
     let jwk: Jwk = serde_json::from_value(json).ok()?;
     let key = DecodingKey::from_jwk(&jwk).ok()?;
     let is_for_signing = matches!(
@@ -53,4 +70,17 @@ fn signing_key(json: Value) -> Option<(Option<String>, DecodingKey)> {
         None | Some(PublicKeyUse::Signature)
     );
     (is_for_signing && key.family() != AlgorithmFamily::Hmac).then_some((jwk.common.key_id, key))
+}
+
+/// Encodes a key parameter as RFC 7518 requires: in unpadded base64url, with leading zeros only to fill `min_len`
+/// bytes. Some providers use padding, standard base64, or a sign byte. None of these changes the key.
+fn canonical_number(text: &str, min_len: usize) -> Option<String> {
+    let text = text
+        .trim_end_matches('=')
+        .replace('+', "-")
+        .replace('/', "_");
+    let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+    let digits: Vec<_> = bytes.into_iter().skip_while(|byte| *byte == 0).collect();
+    let zeros = vec![0; min_len.saturating_sub(digits.len())];
+    Some(URL_SAFE_NO_PAD.encode([zeros, digits].concat()))
 }

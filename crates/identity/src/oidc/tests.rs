@@ -11,8 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::rsa::{KeyPair, KeySize};
+use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256};
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE, URL_SAFE_NO_PAD};
 use hafleet_model::spec::SignInProvider;
 use jiff::Timestamp;
 use jsonwebtoken::jwk::Jwk;
@@ -203,7 +206,10 @@ fn forged_signatures_are_rejected() {
             format!("{critical}.{payload}.{signature}"),
             IdTokenError::Malformed,
         ),
-        (hmac.unwrap(), IdTokenError::SymmetricAlgorithm),
+        (
+            hmac.unwrap(),
+            IdTokenError::UnsupportedAlgorithm(excerpt("HS256")),
+        ),
         (format!("{header}.{payload}."), IdTokenError::BadSignature),
         (
             format!("{header}.{payload}.{signature}"),
@@ -246,6 +252,74 @@ fn key_set_skips_unusable_keys_and_accepts_keys_without_id() {
         Ok(())
     );
     assert!(verify(&encrypter.sign(&json!({})), &user_provider, &keys).is_err());
+}
+
+/// Returns the text that the signature of a valid token with `algorithm` covers.
+fn signing_input(algorithm: &str) -> String {
+    let parts = [json!({"alg": algorithm}), claims(&json!({}))];
+    let parts = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
+    parts.join(".")
+}
+
+#[test]
+fn rsa_key_may_have_padding_and_leading_zeros() {
+    let pair = KeyPair::generate(KeySize::Rsa2048).unwrap();
+    let (input, mut signature) = (signing_input("RS256"), [0; 256]);
+    let random = SystemRandom::new();
+    pair.sign(&RSA_PKCS1_SHA256, &random, input.as_bytes(), &mut signature)
+        .unwrap();
+    let token = format!("{input}.{}", URL_SAFE_NO_PAD.encode(signature));
+    let modulus = pair.public_key().modulus();
+    let modulus = modulus.big_endian_without_leading_zero();
+    let prefixed = [&[0], modulus].concat();
+    let check = |n: &str, e: &str| {
+        let keys = key_set(&[json!({"kty": "RSA", "n": n, "e": e})]);
+        verify(&token, &provider("client_id"), &keys)
+    };
+    for (n, e) in [
+        (URL_SAFE_NO_PAD.encode(modulus), "AQAB"),
+        (URL_SAFE_NO_PAD.encode(&prefixed), "AQAB"),
+        (URL_SAFE.encode(modulus), "AQAB"),
+        (STANDARD.encode(&prefixed), "AAEAAQ=="),
+    ] {
+        assert_eq!(check(&n, e), Ok(()), "{n} {e}");
+    }
+    for too_short in [&modulus[..128], &[0; 256], &[]] {
+        let error = check(&URL_SAFE.encode(too_short), "AQAB").unwrap_err();
+        assert!(error.to_string().contains("2048 bits"), "{error}");
+    }
+}
+
+#[test]
+fn elliptic_curve_key_may_have_padding_and_any_number_of_leading_zeros() {
+    let x = |signer: &Signer| {
+        let decoded = URL_SAFE_NO_PAD.decode(signer.jwk()["x"].as_str().unwrap());
+        decoded.unwrap()
+    };
+    let mut signers = std::iter::repeat_with(|| Signer::new("a"));
+    let signer = signers.find(|signer| x(signer)[0] == 0).unwrap();
+    let exact = x(&signer);
+    for variant in [&exact, &exact[1..], &[&[0], &exact[..]].concat()] {
+        let mut jwk = signer.jwk();
+        jwk["x"] = URL_SAFE.encode(variant).into();
+        let token = signer.sign(&json!({}));
+        let result = verify(&token, &provider("client_id"), &key_set(&[jwk]));
+        assert_eq!(result, Ok(()), "{variant:?}");
+    }
+}
+
+#[test]
+fn unsupported_algorithm_is_named() {
+    let keys = key_set(&[Signer::new("a").jwk()]);
+    for (algorithm, expected) in [
+        ("ES512", r#"algorithm "ES512""#),
+        ("HS384", r#"algorithm "HS384""#),
+        ("\u{1b}[2J", r#"algorithm "\u{1b}[2J""#),
+    ] {
+        let token = format!("{}.AAAA", signing_input(algorithm));
+        let error = verify(&token, &provider("client_id"), &keys).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
 }
 
 /// A key cache with a simulated provider, whose responses take a second.
