@@ -208,6 +208,7 @@ fn claims_determine_access_and_the_explain_flag_shows_why() {
     let email = |verified: Value| json!({"email": "eve@example.com", "email_verified": verified});
     for (claims, reason) in [
         (email(json!(false)), "email_verified"),
+        (email(json!(false)), "the token lacks \"groups\""),
         // If a user has many groups, some providers omit the list. They send `_claim_names`, which only refers to it.
         (
             json!({"_claim_names": {"groups": "src1"}}),
@@ -220,6 +221,8 @@ fn claims_determine_access_and_the_explain_flag_shows_why() {
     ] {
         login(claims, &[]).expect_failure(EXIT_REFUSED, &[reason]);
     }
+    // Missing claims are not fetched with the access token.
+    assert_eq!(issuer.count("/userinfo"), 0);
 
     // `email_verified` may be a string. `groups` may be a single string or a long list, here 200 UUID-sized names.
     let many_groups = (0..200).map(|number| format!("{number:036}"));
@@ -240,6 +243,28 @@ fn claims_determine_access_and_the_explain_flag_shows_why() {
     login(namesake, &[]).expect_code(0);
     let part = Service::new("shop", "cart").part(&fleet, 8101);
     user.apply(&part, &[]).expect_code(EXIT_REFUSED);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn authorization_parameters_are_sent_but_only_rules_enforce_them() {
+    let acr_values = "mfa a&response_type=token#";
+    let rules = json!([{"claims": {"groups": "ops"}}, {"claims": {"groups": "ops", "amr": "otp"}, "role": "admin"}]);
+    let fields = json!({"prompt": "login consent", "acr_values": acr_values, "max_age": "0s", "rules": rules});
+    let fields = merge(company_fields(), fields);
+    let (fleet, issuer) = start_fleet(1, |issuer| vec![issuer.entry("company", fields.clone())]);
+    let user = fleet.client_as("user", &[1]);
+    for (options, methods, role) in [
+        (&[][..], json!(["pwd"]), "(viewer)"),
+        (&["--device"], json!(["pwd", "otp"]), "(admin)"),
+    ] {
+        issuer.state().claims = json!({"groups": ["ops"], "amr": methods});
+        let output = login_with_curl(&fleet, &user, options).expect_code(0);
+        assert!(output.stdout.contains(role), "{output}");
+        let received = issuer.state().authorization.clone();
+        let values = ["prompt", "acr_values", "max_age"].map(|name| received[name].as_str());
+        assert_eq!(values, ["login consent", acr_values, "0"]);
+    }
 }
 
 #[test]

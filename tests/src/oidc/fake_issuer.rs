@@ -33,6 +33,8 @@ pub struct IssuerState {
     pub is_down: bool,
     /// Errors for the token endpoint to return, one per request, as (HTTP status, OAuth error code).
     pub token_errors: VecDeque<(u16, &'static str)>,
+    /// The parameters of the last authorization request, in the browser flow or the device flow.
+    pub authorization: BTreeMap<String, String>,
     /// The paths of all requests so far.
     paths: Vec<String>,
     url: String,
@@ -51,6 +53,7 @@ impl FakeIssuer {
             claims: json!({}),
             is_down: false,
             token_errors: VecDeque::new(),
+            authorization: BTreeMap::new(),
             paths: Vec::new(),
             // The issuer URL ends with a slash, as the issuer URLs of Auth0 and Authentik do.
             url: format!("https://{}/", server.address),
@@ -130,8 +133,12 @@ impl IssuerState {
 
         let form = form_urlencoded::parse(&request.body);
         let parameters = form_urlencoded::parse(query.as_bytes()).chain(form);
+        let parameters = parameters.map(|(name, value)| (name.into_owned(), value.into_owned()));
         let parameters: BTreeMap<_, _> = parameters.collect();
-        let parameter = |name: &str| parameters.get(name).map(AsRef::as_ref);
+        if matches!(path, "/authorize" | "/device") {
+            self.authorization.clone_from(&parameters);
+        }
+        let parameter = |name: &str| parameters.get(name).map(String::as_str);
         let is_actions_job =
             request.header("authorization") == Some(&format!("Bearer {ACTIONS_CREDENTIAL}"));
 
@@ -168,6 +175,7 @@ impl IssuerState {
             "jwks_uri": format!("{url}keys"),
             "authorization_endpoint": format!("{url}authorize"),
             "token_endpoint": format!("{url}token"),
+            "userinfo_endpoint": format!("{url}userinfo"),
             "device_authorization_endpoint": format!("{url}device"),
         })
     }

@@ -279,6 +279,9 @@ fn provider_message(settings: &Spec, provider: &SignInProvider) -> wire::Provide
         ca_pem: ca_pem.unwrap_or_default().to_string(),
         public_client_secret: provider.public_client_secret.clone().unwrap_or_default(),
         redirect_uri: provider.effective_redirect_uri().to_owned(),
+        prompt: provider.prompt.clone(),
+        acr_values: provider.acr_values.clone(),
+        max_age_seconds: provider.max_age.map(|age| age.duration().as_secs()),
     }
 }
 

@@ -294,6 +294,9 @@ const FIELDS_0_5: &[&str] = &[
     ".frontends[].routes[].response_headers",
     r#".frontends[].routes[].share_by: "cookie""#,
     ".frontends[].routes[].split",
+    ".sign_in[].acr_values",
+    ".sign_in[].max_age",
+    ".sign_in[].prompt",
     ".teams[].quotas.rate_limits",
 ];
 

@@ -7,6 +7,7 @@ use hafleet_haproxy_text::plain_words;
 use super::certificate_warnings::certificate_warnings;
 use super::kubernetes::kubernetes_warnings;
 use super::sign_in::ci_warnings::ci_rule_warnings;
+use super::sign_in::scope::wildcard_warnings;
 use super::{Diagnostic, Frontend, LogFormat, Route, ShareBy, Spec};
 
 /// Returns the warnings that can be found without contacting a fleet or running HAProxy.
@@ -15,6 +16,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(kubernetes_warnings(spec));
     warnings.extend(json_log_warnings(spec));
     warnings.extend(ci_rule_warnings(spec));
+    warnings.extend(wildcard_warnings(spec));
     warnings.extend(resilience_warnings(spec));
     warnings.extend(session_warnings(spec));
     warnings.extend(spec.frontends.iter().enumerate().flat_map(share_warnings));

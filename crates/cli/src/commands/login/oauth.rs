@@ -101,8 +101,11 @@ impl<'a> OAuthProvider<'a> {
         let client = self.client()?.set_auth_uri(AuthUrl::from_url(endpoint));
         let client = client.set_redirect_uri(callback.url.clone());
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
-        let (url, _) = client
-            .authorize_url(|| callback.state.clone())
+        let mut request = client.authorize_url(|| callback.state.clone());
+        for (name, value) in self.authorization_parameters() {
+            request = request.add_extra_param(name, value);
+        }
+        let (url, _) = request
             .add_scopes(self.scopes())
             .add_extra_param("nonce", nonce)
             .set_pkce_challenge(challenge)
@@ -143,8 +146,11 @@ impl<'a> OAuthProvider<'a> {
         // sending the PKCE parameters is safe, because OAuth providers must ignore unknown parameters.
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
         let send = |request| self.send(request);
-        let authorization = client
-            .exchange_device_code()
+        let mut request = client.exchange_device_code();
+        for (name, value) in self.authorization_parameters() {
+            request = request.add_extra_param(name, value);
+        }
+        let authorization = request
             .add_scopes(self.scopes())
             .add_extra_param("code_challenge", challenge.as_str())
             .add_extra_param("code_challenge_method", challenge.method().as_str())
@@ -189,6 +195,19 @@ impl<'a> OAuthProvider<'a> {
 
     fn scopes(&self) -> impl Iterator<Item = Scope> {
         self.provider.scopes.iter().cloned().map(Scope::new)
+    }
+
+    /// Returns the optional parameters that the spec sets. Their names are fixed, so that a fleet cannot override a
+    /// parameter such as `redirect_uri` or `response_type`.
+    fn authorization_parameters(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let max_age = self.provider.max_age_seconds;
+        let parameters = [
+            ("prompt", self.provider.prompt.clone()),
+            ("acr_values", self.provider.acr_values.clone()),
+            ("max_age", max_age.map(|seconds| seconds.to_string())),
+        ];
+        let parameters = parameters.into_iter();
+        parameters.filter_map(|(name, value)| Some((name, value?)))
     }
 
     /// Sends an HTTP request for the `oauth2` crate. Returns a 5xx or 429 response as a transport error, so that the

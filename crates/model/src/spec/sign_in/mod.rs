@@ -1,7 +1,7 @@
 //! Single sign-on: the OpenID Connect providers whose tokens can be exchanged for short-lived user certificates.
 //!
 //! - [`permissions`] maps the OIDC claims of a verified token to a user name, a role and teams.
-//! - [`scope`] detects rules that admit more callers than their author intends. It is unrelated to OAuth scopes.
+//! - [`scope`] detects rules that admit more or fewer callers than intended. It is unrelated to OAuth scopes.
 //! - [`ci_warnings`] warns about rules that give write access to unreviewed CI jobs.
 //! - [`changes`] describes how the sign-in settings of two specs differ, for review.
 
@@ -41,6 +41,17 @@ pub struct SignInProvider {
     /// The scopes to request in addition to `openid`. Defaults to `profile` and `email`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scopes: Option<Vec<String>>,
+    /// The `prompt` parameter of the authorization request: `none`, or any of `login`, `consent` and `select_account`,
+    /// separated by spaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prompt: Option<String>,
+    /// The authentication context classes to request, in order of preference and separated by spaces. Only a rule on
+    /// the `acr` or `amr` claim enforces them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acr_values: Option<String>,
+    /// The time after which the provider should authenticate the user again. hafleet does not enforce it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age: Option<TimeSpan>,
     /// Whether users may sign in with the OAuth device flow. Unlike browser sign-in, this flow does not bind the ID
     /// token to the key of the requested certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -69,10 +69,7 @@ pub struct SignInPermissions {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SignInDenial {
     #[error("no rule of provider {provider} matches the token; {hint}")]
-    NoMatchingRule {
-        provider: String,
-        hint: &'static str,
-    },
+    NoMatchingRule { provider: String, hint: String },
     #[error(
         "the token has no {0:?} claim to use as the user name; ask an admin to change `name_claim` or `scopes`"
     )]
@@ -118,16 +115,37 @@ impl SignInProvider {
         name.map(|name| to_user_name(&name)).ok_or_else(missing)
     }
 
-    fn mismatch_hint(&self, claims: &Claims) -> &'static str {
+    fn mismatch_hint(&self, claims: &Claims) -> String {
+        let mut hints = Vec::new();
+        let missing = self
+            .rules
+            .iter()
+            .flat_map(|rule| rule.missing_claims(claims));
+        let missing: BTreeSet<_> = missing.map(|name| format!("{name:?}")).collect();
         // If a user has too many groups, Microsoft Entra ID omits `groups` and lists that claim under `_claim_names`.
         if claims.get("/_claim_names/groups").is_some() {
-            "the provider omitted `groups`, because the user has too many groups: configure it to send only the groups \
-             that are assigned to this application"
-        } else if self.rules.iter().any(SignInRule::uses_email) && !claims.has_verified_email() {
-            "rules on `email` were skipped, because `email_verified` is not true"
-        } else {
-            "show its claims with `hafleet login --explain`, and ask an admin for access"
+            let hint = "the provider omitted `groups`, because the user has too many groups: configure it to send only \
+                the groups that are assigned to this application";
+            hints.push(hint.to_owned());
+        } else if !missing.is_empty() {
+            let names = Vec::from_iter(missing).join(", ");
+            let remedy = match self.is_for_users() {
+                true => "check `scopes`, and which claims the provider puts into ID tokens",
+                false => "check which claims the CI system sets for this kind of job",
+            };
+            hints.push(format!("the token lacks {names}: {remedy}"));
         }
+        let has_unverified_email = claims.get("email").is_some() && !claims.has_verified_email();
+        if has_unverified_email && self.rules.iter().any(SignInRule::uses_email) {
+            hints.push(
+                "rules on `email` were skipped, because `email_verified` is not true".to_owned(),
+            );
+        }
+        hints.push(
+            "show its claims with `hafleet login --explain`, and ask an admin for access"
+                .to_owned(),
+        );
+        hints.join("; ")
     }
 }
 
@@ -136,6 +154,15 @@ impl SignInRule {
         let mut required = self.claims.iter();
         required.all(|(name, value)| claims.contains(name, &value.to_string()))
             && (!self.uses_email() || claims.has_verified_email())
+    }
+
+    /// Returns the required claims that the token lacks. Returns none if another claim has the wrong value, because
+    /// the rule would not match even with them.
+    fn missing_claims(&self, claims: &Claims) -> Vec<&str> {
+        let required = self.claims.iter();
+        let unmet = required.filter(|(name, value)| !claims.contains(name, &value.to_string()));
+        let missing = unmet.map(|(name, _)| claims.get(name).is_none().then_some(name.as_str()));
+        missing.collect::<Option<_>>().unwrap_or_default()
     }
 
     fn uses_email(&self) -> bool {

@@ -1,9 +1,10 @@
-//! Detects sign-in rules that admit more callers than their author intends.
+//! Detects sign-in rules that admit more or fewer callers than their author intends.
 //!
 //! A *shared issuer*, such as GitHub Actions, serves many customers, and each customer can request a token for any
 //! audience. Only the spec's rules keep other customers out. In this module, a *claim* is a field of an ID token.
 
 use super::{SignInProvider, SignInRule};
+use crate::spec::{Diagnostic, Spec};
 
 pub const GITHUB_ISSUER: &str = "https://token.actions.githubusercontent.com";
 
@@ -83,6 +84,26 @@ pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule)
         let value = value.to_string();
         format!("`{name}` is {value:?}: use the numeric ID, not the name")
     })
+}
+
+/// Warns about claim values that look like patterns.
+pub(in crate::spec) fn wildcard_warnings(spec: &Spec) -> Vec<Diagnostic> {
+    let mut warnings = Vec::new();
+    for (provider_index, provider) in spec.sign_in.iter().enumerate() {
+        for (index, rule) in provider.rules.iter().enumerate() {
+            let values = rule
+                .claims
+                .iter()
+                .map(|(name, value)| (name, value.to_string()));
+            for (name, value) in values.filter(|(_, value)| value.contains('*')) {
+                warnings.push(Diagnostic::new(
+                    format!("sign_in[{provider_index}].rules[{index}].claims"),
+                    format!("`*` is not a wildcard, so {name:?} must be exactly {value:?}: write one rule for each value"),
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 impl SignInRule {

@@ -104,6 +104,70 @@ fn denial_reports_when_a_user_has_too_many_groups_for_the_token() {
 }
 
 #[test]
+fn denial_names_the_missing_claims_of_rules_that_could_match() {
+    let rules = "{claims: {groups: ops, acr: mfa}}, {claims: {hd: example.com, /realm/roles: ops}},
+      {claims: {hd: example.com, email: ada@example.com}}";
+    for (claims, expected) in [
+        (json!({"hd": "other", "groups": ["ops"]}), r#"lacks "acr":"#),
+        (
+            json!({"hd": "other", "groups": null}),
+            r#"lacks "acr", "groups":"#,
+        ),
+        (
+            json!({"hd": "example.com", "acr": "pwd"}),
+            r#"lacks "/realm/roles", "email":"#,
+        ),
+        (
+            json!({"hd": "other", "groups": []}),
+            "the token; show its claims",
+        ),
+    ] {
+        let denial = evaluate(USER_PROVIDER, rules, claims).unwrap_err();
+        assert!(denial.contains(expected), "{expected}: {denial}");
+        assert!(!denial.contains("email_verified"), "{denial}");
+    }
+    let rule = "{claims: {sub: ci, environment: production}}";
+    let denial = evaluate(CI_PROVIDER, rule, json!({"sub": "ci"})).unwrap_err();
+    let expected = r#"lacks "environment": check which claims the CI system"#;
+    assert!(denial.contains(expected), "{denial}");
+}
+
+#[test]
+fn asterisk_in_a_rule_gets_a_warning() {
+    for (settings, claims, expected) in [
+        (USER_PROVIDER, "groups: 'lb-*'", r#""lb-*""#),
+        (GITHUB, "repository_id: 1, ref: 'refs/tags/*'", r#""ref""#),
+    ] {
+        let rules = format!("{{claims: {{repository_id: 1}}}}, {{claims: {{{claims}}}}}");
+        let found = warnings(&spec(settings, &rules));
+        assert_eq!(found.len(), 1, "{claims}: {found:?}");
+        assert_eq!(found[0].path, "sign_in[0].rules[1].claims");
+        assert!(found[0].message.contains(expected), "{found:?}");
+    }
+}
+
+#[test]
+fn authorization_parameters_are_validated() {
+    let valid = "prompt: login consent, acr_values: 'urn:a:mfa phr', max_age: 0s";
+    spec(&format!("{USER_PROVIDER}, {valid}"), "");
+    for (provider, field, value, expected) in [
+        (USER_PROVIDER, "prompt", "logon", "select_account"),
+        (USER_PROVIDER, "prompt", "none login", "select_account"),
+        (USER_PROVIDER, "prompt", "''", "select_account"),
+        (USER_PROVIDER, "acr_values", r#""a\nb""#, "printable ASCII"),
+        (USER_PROVIDER, "max_age", "1500ms", "whole seconds"),
+        (USER_PROVIDER, "response_type", "token", "unknown field"),
+        (CI_PROVIDER, "prompt", "login", "only to users"),
+        (CI_PROVIDER, "acr_values", "mfa", "only to users"),
+        (CI_PROVIDER, "max_age", "5m", "only to users"),
+    ] {
+        let error = load(&text(&format!("{provider}, {field}: {value}"), "")).unwrap_err();
+        let error = error.to_string();
+        assert!(error.contains(field) && error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn user_name_comes_from_the_rule_or_the_name_claim() {
     let user = |settings: &str, rule: &str| {
         let claims = json!({"sub": "system:serviceaccount:shop:ci", "upn": "ada", "x": 1});

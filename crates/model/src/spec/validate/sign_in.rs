@@ -24,6 +24,7 @@ impl Validator<'_> {
             }
             self.check_provider(&path, provider);
             self.check_oauth_client(&path, provider);
+            self.check_authorization_parameters(&path, provider);
             for (index, rule) in provider.rules.iter().enumerate() {
                 self.check_sign_in_rule(&format!("{path}.rules[{index}]"), provider, rule);
             }
@@ -64,6 +65,9 @@ impl Validator<'_> {
     fn check_oauth_client(&mut self, path: &str, provider: &SignInProvider) {
         for (field, is_set) in [
             ("scopes", provider.scopes.is_some()),
+            ("prompt", provider.prompt.is_some()),
+            ("acr_values", provider.acr_values.is_some()),
+            ("max_age", provider.max_age.is_some()),
             ("device", provider.device),
             ("redirect_uri", provider.redirect_uri.is_some()),
             (
@@ -86,6 +90,30 @@ impl Validator<'_> {
                 "{uri:?} is not a loopback URL: use one such as http://localhost:8400/callback"
             );
             self.error(format!("{path}.redirect_uri"), message);
+        }
+    }
+
+    /// Checks the optional parameters of OpenID Connect Core 1.0, section 3.1.2.1.
+    fn check_authorization_parameters(&mut self, path: &str, provider: &SignInProvider) {
+        let is_interaction = |word| ["login", "consent", "select_account"].contains(&word);
+        if let Some(prompt) = &provider.prompt
+            && prompt != "none"
+            && !prompt.split(' ').all(is_interaction)
+        {
+            let message = format!(
+                "{prompt:?} is not allowed: use `none`, or any of `login`, `consent` and `select_account`, separated by spaces"
+            );
+            self.error(format!("{path}.prompt"), message);
+        }
+        for value in provider.acr_values.iter().flat_map(|text| text.split(' ')) {
+            self.check_word(&format!("{path}.acr_values"), value);
+        }
+        if let Some(age) = provider
+            .max_age
+            .filter(|age| age.duration().subsec_nanos() > 0)
+        {
+            let message = format!("{age} is not allowed: use whole seconds");
+            self.error(format!("{path}.max_age"), message);
         }
     }
 
