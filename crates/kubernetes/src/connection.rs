@@ -10,23 +10,29 @@ use futures_util::future::{BoxFuture, Shared};
 use hafleet_discovery::SourceError;
 use hafleet_discovery::kubernetes::ClusterSettings;
 use hafleet_model::Digest;
-use kube::config::{ExecInteractiveMode, KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config};
+use kube::Client;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::error;
+use crate::{error, kubeconfig};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time limit for building a client. Building runs the kubeconfig's credential plugin, which may hang.
-const BUILD_TIMEOUT: Duration = Duration::from_secs(15);
-/// A client whose build or request failed is replaced only once it is this old. This limits how often the credential
-/// plugin runs.
+/// The longest wait for a client. It exceeds the time limit of a credential plugin, whose error is more specific.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(20);
+/// A client that has failed or whose credentials are expiring is replaced only once it is this old. This limits how
+/// often the credential plugin runs.
 const MIN_CLIENT_AGE: Duration = Duration::from_secs(5);
 
 /// A client that may still be under construction. All callers await the same build, and get clones of its result.
-type PendingClient = Shared<BoxFuture<'static, Result<Client, String>>>;
+type PendingClient = Shared<BoxFuture<'static, Result<BuiltClient, String>>>;
+
+#[derive(Clone)]
+struct BuiltClient {
+    client: Client,
+    /// The age at which the credentials must be loaded again.
+    refresh_after: Option<Duration>,
+}
 
 pub(crate) struct Connection {
     /// The cluster's name, for messages.
@@ -47,13 +53,15 @@ struct CachedClient {
 impl CachedClient {
     /// Returns whether the client should be rebuilt. A running build is replaced only if the kubeconfig has changed.
     fn is_stale(&self, kubeconfig_digest: Digest) -> bool {
-        // `peek` returns `None` while the build is running.
-        let is_broken = self
-            .client
-            .peek()
-            .is_some_and(|built| built.is_err() || self.has_failed);
+        let age = self.created_at.elapsed();
+        let is_unusable = match self.client.peek() {
+            // The build is still running.
+            None => false,
+            Some(Err(_)) => true,
+            Some(Ok(built)) => self.has_failed || built.refresh_after.is_some_and(|at| age >= at),
+        };
         let has_file_changed = self.kubeconfig_digest != kubeconfig_digest;
-        has_file_changed || (is_broken && self.created_at.elapsed() >= MIN_CLIENT_AGE)
+        has_file_changed || (is_unusable && age >= MIN_CLIENT_AGE)
     }
 }
 
@@ -73,15 +81,11 @@ impl Connection {
             let content = content.map_err(|error| error.to_string())?;
             self.cached_or_new(Digest::of(&content)).await
         };
-        let timed_out = |_| {
-            Err(format!(
-                "its credential plugin did not finish within {BUILD_TIMEOUT:?}"
-            ))
-        };
+        let timed_out = |_| Err(format!("loading it took more than {BUILD_TIMEOUT:?}"));
         let built = timeout(BUILD_TIMEOUT, build)
             .await
             .unwrap_or_else(timed_out);
-        built.map_err(|reason| {
+        built.map(|built| built.client).map_err(|reason| {
             let file = self.settings.kubeconfig.display();
             error::denied(&self.cluster, format!("cannot use {file}: {reason}"))
         })
@@ -99,12 +103,8 @@ impl Connection {
         let mut cached = self.cached.lock();
         cached.take_if(|cached| cached.is_stale(kubeconfig_digest));
         let cached = cached.get_or_insert_with(|| {
-            let settings = self.settings.clone();
-            #[expect(
-                clippy::disallowed_methods,
-                reason = "one build runs at a time per kubeconfig"
-            )]
-            let build = tokio::task::spawn_blocking(move || build_client(&settings));
+            // The build has its own task, so that a plugin's time limit applies even if no caller is waiting.
+            let build = AbortOnDropHandle::new(tokio::spawn(build_client(self.settings.clone())));
             let client = build.map(|joined| joined.map_err(|error| error.to_string())?);
             CachedClient {
                 client: client.boxed().shared(),
@@ -117,21 +117,21 @@ impl Connection {
     }
 }
 
-/// Builds a client. Blocks while it reads files and runs a credential plugin.
-fn build_client(settings: &ClusterSettings) -> Result<Client, String> {
-    let kubeconfig =
-        Kubeconfig::read_from(&settings.kubeconfig).map_err(error::describe_kubeconfig)?;
-    let options = KubeConfigOptions {
-        context: settings.context.clone(),
-        ..KubeConfigOptions::default()
-    };
-    let config = Handle::current().block_on(Config::from_custom_kubeconfig(kubeconfig, &options));
-    let mut config = config.map_err(error::describe_kubeconfig)?;
+async fn build_client(settings: ClusterSettings) -> Result<BuiltClient, String> {
+    let (mut config, refresh_after) = kubeconfig::load(settings).await?;
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // With retries, a throttled or failing request would end in a timeout, which hides the API server's status code.
     config.default_retry = false;
-    if let Some(plugin) = &mut config.auth_info.exec {
-        plugin.interactive_mode = Some(ExecInteractiveMode::Never);
-    }
-    Client::try_from(config).map_err(|error| error::describe(&error))
+    // The conversion blocks while it reads certificates and keys.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "one build runs at a time per kubeconfig"
+    )]
+    let build = tokio::task::spawn_blocking(|| {
+        Client::try_from(config).map_err(|error| error::describe(&error))
+    });
+    Ok(BuiltClient {
+        client: build.await.map_err(|error| error.to_string())??,
+        refresh_after,
+    })
 }

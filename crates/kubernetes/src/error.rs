@@ -47,11 +47,15 @@ pub(crate) fn describe(error: &Error) -> String {
     match error {
         Error::Api(status) => format!("{}: {}", status.code, quote(&status.message)),
         Error::Auth(error) => describe_auth(error),
-        // If a credential plugin fails to refresh a token, `kube` wraps the `AuthError` in `Error::Service`.
+        // If a legacy `auth-provider` fails to refresh a token, `kube` wraps the `AuthError` in `Error::Service`.
         Error::Service(error) => match error.downcast_ref() {
             Some(error) => describe_auth(error),
             None => format_error_chain(&**error),
         },
+        // rustls reports this cause as an invalid private key, and only in its message.
+        Error::RustlsTls(error) if error.to_string().contains("UnsupportedCertVersion") => {
+            "the client certificate is X.509 v1, which is not supported: use a token, or reissue the certificate as v3".to_owned()
+        }
         _ => format_error_chain(error),
     }
 }
@@ -65,9 +69,6 @@ fn describe_auth(error: &AuthError) -> String {
                 out.status
             )
         }
-        AuthError::AuthExecParse(_) => {
-            "the credential plugin did not print an ExecCredential".to_owned()
-        }
         _ => format_error_chain(error),
     }
 }
@@ -77,15 +78,11 @@ pub(crate) fn describe_kubeconfig(error: KubeconfigError) -> String {
         KubeconfigError::Parse(_) => {
             "it is not a valid kubeconfig: check it with `kubectl config view`".to_owned()
         }
-        KubeconfigError::CurrentContextNotSet => {
-            "it has no current-context: set `context` in agent.toml".to_owned()
-        }
-        KubeconfigError::LoadContext(name) => format!("it has no context {name:?}"),
         other => format_error_chain(&other),
     }
 }
 
-fn quote(text: &str) -> String {
+pub(crate) fn quote(text: &str) -> String {
     let start: String = text.trim().chars().take(MAX_QUOTED_CHARS).collect();
     escape_control(&start, &[]).into_owned()
 }

@@ -1,6 +1,8 @@
 //! Kubernetes service discovery, implemented with the `kube` crate. All access is read-only.
 //!
-//! - `connection` builds a cluster's client from its kubeconfig, and `error` explains failed requests.
+//! - `connection` builds a cluster's client, and `error` explains failed requests.
+//! - `kubeconfig` reads the client's settings as kubectl does, `proxy` selects its proxy, and `plugin` runs its
+//!   credential plugin.
 //! - `reflector` lists and watches one kind of resource, and caches the fields that `resources` selects.
 //! - `cluster` shares the reflectors among discovery sources.
 //! - `source` is the discovery source for one Service. It watches the reflectors' caches.
@@ -9,6 +11,9 @@
 mod cluster;
 mod connection;
 mod error;
+mod kubeconfig;
+mod plugin;
+mod proxy;
 mod reflector;
 mod resources;
 mod servers;

@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 /// The number of items per page. The server ignores the client's `limit`, so that small lists are paginated too.
 const PAGE_SIZE: usize = 5;
@@ -31,8 +31,12 @@ pub struct ServerState {
     pub failure: Option<(&'static str, u16)>,
     /// Whether the server simulates a hang: its watches send nothing and do not time out.
     pub is_frozen: bool,
-    /// The URL path of every watch request so far.
-    pub watches: Vec<String>,
+    /// Whether a watch's response headers wait for its first event or its end, as they do behind some proxies.
+    pub withholds_headers: bool,
+    /// The `timeoutSeconds` of every watch request so far.
+    pub watches: Vec<u64>,
+    /// The `Authorization` header of the last request.
+    pub authorization: Option<String>,
 }
 
 /// A running server, which stops accepting connections on drop.
@@ -147,30 +151,42 @@ async fn respond(stream: TcpStream, state: watch::Sender<ServerState>) -> io::Re
         .filter_map(|pair| pair.split_once('='))
         .collect();
 
+    state.send_modify(|state| {
+        let mut lines = head.lines();
+        let header = lines.find_map(|line| line.strip_prefix("authorization: "));
+        state.authorization = header.map(str::to_owned);
+    });
+
     let failure = state
         .borrow()
         .failure
         .filter(|(text, _)| head.contains(text));
-    let code = failure.map_or(200, |(_, code)| code);
-    let response_head = format!("HTTP/1.1 {code} Fake\r\nConnection: close\r\n\r\n");
-    stream.write_all(response_head.as_bytes()).await?;
-    if failure.is_some() {
-        return stream.write_all(status(code).to_string().as_bytes()).await;
+    if let Some((_, code)) = failure {
+        let response = format!("{}{}", response_head(code), status(code));
+        return stream.write_all(response.as_bytes()).await;
     }
 
     if !params.contains_key("watch") {
         let page = state.borrow().page(kind, params.get("continue").copied());
-        return stream.write_all(page.to_string().as_bytes()).await;
+        let response = format!("{}{page}", response_head(200));
+        return stream.write_all(response.as_bytes()).await;
     }
 
     // A watch ends after `timeoutSeconds`, unless the server is frozen.
-    state.send_modify(|state| state.watches.push(path.to_owned()));
-    let duration = Duration::from_secs(params["timeoutSeconds"].parse().unwrap());
+    let seconds = params["timeoutSeconds"].parse().unwrap();
+    state.send_modify(|state| state.watches.push(seconds));
+    let end = Instant::now() + Duration::from_secs(seconds);
     let version = params["resourceVersion"].parse().unwrap();
+    let may_send_headers = |state: &ServerState| {
+        let mut events = state.events.iter().skip(version);
+        !state.withholds_headers || events.any(|(other, _)| *other == kind)
+    };
+    let _ = timeout_at(end, state.subscribe().wait_for(may_send_headers)).await;
+    stream.write_all(response_head(200).as_bytes()).await?;
     let (mut reader, mut writer) = stream.into_inner().into_split();
     let events = async {
-        let _ = timeout(
-            duration,
+        let _ = timeout_at(
+            end,
             send_events(&mut writer, state.subscribe(), kind, version),
         )
         .await;
@@ -212,6 +228,10 @@ async fn send_events(
             writer.write_all(format!("{event}\n").as_bytes()).await?;
         }
     }
+}
+
+fn response_head(code: u16) -> String {
+    format!("HTTP/1.1 {code} Fake\r\nConnection: close\r\n\r\n")
 }
 
 /// Returns the Kubernetes `Status` object that describes a failure.

@@ -5,4 +5,5 @@ mod dns_responses;
 mod docker;
 mod ec2;
 mod file;
+mod kubeconfig;
 mod kubernetes;
