@@ -235,6 +235,9 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
     pods.iter().for_each(|pod| cluster.set_ready(pod, false));
     wait_source_list_contains(&fleet, "has no ready pods");
     wait_source_list_contains(&fleet, "health checks decide for 2 unready");
+    fleet.wait_sources(1, "the kept pods are not listed as skipped", |list| {
+        list.sources.iter().all(|source| source.left_out.is_empty())
+    });
     for number in fleet.node_numbers() {
         let response = fleet.http_get(number).unwrap();
         assert!(
@@ -277,6 +280,7 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
     );
     cluster.set_node_ready("node-4", false);
     fleet.wait_routes_to_names(&[2], &["blue-node-1", "blue-node-2", "blue-node-3"]);
+    wait_source_list_contains(&fleet, "skipped blue.node-4: the Node is not ready");
     // With the traffic policy `Local`, only Kubernetes nodes that run a pod are used.
     cluster.api().patch(
         &Cluster::path("services/web"),
@@ -287,6 +291,59 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
     apply("port: 80, via: pods");
     fleet.wait_routes_to_names(&[1], &[&pods[1].name]);
     fleet.wait_routes_to_names(&[2], &Pod::names(&pods));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn nodes_are_selected_by_label_and_address_type() {
+    let (fleet, mut cluster) = start_fleet();
+    cluster.add_node("b");
+    cluster.add_node("b");
+    let _pods = cluster.start_pods(1);
+    // The NodePort of `node-3` listens on the address that becomes its ExternalIP.
+    let patch =
+        json!([{"op": "replace", "path": "/status/addresses/1/type", "value": "ExternalIP"}]);
+    let command = format!("patch node node-3 --subresource=status --type=json --patch={patch}");
+    let arguments: Vec<_> = command.split(' ').collect();
+    cluster.control_plane.kubectl(&arguments);
+    let apply = |fields: &str| {
+        let spec = spec_with_sources(&[&cluster.source("web", fields)], &[]);
+        fleet.apply_and_wait(1, &spec)
+    };
+
+    apply("node_selector: { topology.kubernetes.io/zone: b }");
+    wait_routes(&fleet, &["blue-node-2"]);
+    wait_source_list_contains(&fleet, "skipped blue.node-1: `node_selector` requires");
+    wait_source_list_contains(&fleet, "skipped blue.node-3: no IPv4 InternalIP");
+
+    // A misspelt label selects no Node, so the previous servers stay.
+    let load = start_load(&fleet);
+    apply("node_selector: { zone: b }");
+    wait_source_list_contains(&fleet, "no Node is eligible");
+    wait_routes(&fleet, &["blue-node-2"]);
+    apply("node_address: ExternalIP");
+    wait_routes(&fleet, &["blue-node-3"]);
+    load.stop_expecting_no_errors();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn token_file_and_no_proxy_work_as_with_kubectl() {
+    let mut fleet = fleet_builder(&["blue"]).nodes(1).prepare();
+    let cluster = Cluster::start(&fleet, "blue", 1);
+    // Nothing listens at the proxy's address.
+    fleet.node_mut(1).settings_mut().environment.extend([
+        ("HTTPS_PROXY".into(), "http://127.0.0.1:1".into()),
+        ("NO_PROXY".into(), format!("{}/24,", cluster.address())),
+    ]);
+    let path = cluster.kubeconfig_path(&fleet, 1);
+    let original = fs::read_to_string(&path).unwrap();
+    let (before, rest) = original.split_once("token: ").unwrap();
+    let (token, after) = rest.split_once('\n').unwrap();
+    fs::write(path.with_file_name("token"), format!("{token}\n")).unwrap();
+    fs::write(&path, format!("{before}tokenFile: token\n{after}")).unwrap();
+    fleet.start_agents();
+    let _pods = cluster.serve_pods(&fleet, 1);
 }
 
 /// Waits until node 1 splits requests among exactly the given servers, in roughly the given percentages.

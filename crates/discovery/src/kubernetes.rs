@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use hafleet_model::spec::{ServicePort, Via};
+use hafleet_model::spec::{KubernetesAddress, ServicePort, Via};
 use serde::Deserialize;
 
 use crate::response::SourceError;
@@ -40,6 +40,8 @@ pub struct KubernetesQuery {
     pub service: String,
     pub port: Option<ServicePort>,
     pub via: Via,
+    pub node_selector: BTreeMap<String, String>,
+    pub node_address: KubernetesAddress,
 }
 
 impl fmt::Display for KubernetesQuery {
@@ -51,7 +53,14 @@ impl fmt::Display for KubernetesQuery {
         f.write_str(match self.via {
             Via::Nodes => " via nodes",
             Via::Pods => " via pods",
-        })
+        })?;
+        for (key, value) in &self.node_selector {
+            write!(f, " {key}={value}")?;
+        }
+        if self.node_address != KubernetesAddress::default() {
+            write!(f, " at {}", self.node_address.as_str())?;
+        }
+        Ok(())
     }
 }
 

@@ -8,13 +8,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use hafleet_model::endpoints::{Endpoint, sanitize_name};
-use hafleet_model::spec::{Server, Source};
+use hafleet_model::spec::{Server, Source, Via};
 use tokio::time::Instant;
 
 use crate::checks::is_passing;
 use crate::evaluation::Evaluation;
 use crate::kubernetes;
 use crate::listing::{Listing, ListingContext, addresses};
+use crate::query::Query;
 use crate::response::{Readiness, SkippedItem};
 
 /// A control plane that loses contact with its Nodes marks them as not ready one by one. If no server is ready in the
@@ -54,6 +55,7 @@ impl PodFallback {
             return 0;
         }
         let unready = self.keep_unready(context, listings);
+        report_unready(context, listings, &unready, evaluation);
         fall_back_to_terminating(context, listings, &unready, evaluation);
         unready.len()
     }
@@ -100,6 +102,30 @@ impl PodFallback {
             }
         }
         kept
+    }
+}
+
+/// Records the unready servers as skipped, except those that are `kept` in service.
+fn report_unready(
+    context: &ListingContext<'_>,
+    listings: &[Listing<'_>],
+    kept: &BTreeSet<SocketAddr>,
+    evaluation: &mut Evaluation,
+) {
+    for Listing { binding, .. } in listings {
+        let reason = match &binding.query {
+            Query::Kubernetes(query) if query.via == Via::Nodes => {
+                "the Node is not ready, or forwards to no ready pod"
+            }
+            _ => "not ready",
+        };
+        let mut unready = context.unready(binding);
+        unready.retain(|server| !kept.contains(&server.socket_addr()));
+        let items = unready.into_iter().map(|server| SkippedItem {
+            name: server.name,
+            reason: reason.to_owned(),
+        });
+        evaluation.record_skipped(&binding.name, items);
     }
 }
 

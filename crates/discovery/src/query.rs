@@ -80,6 +80,8 @@ impl Query {
                 service: source.service.clone(),
                 port: source.port.clone(),
                 via: source.via,
+                node_selector: source.node_selector.clone(),
+                node_address: source.node_address.unwrap_or_default(),
             }),
         }
     }

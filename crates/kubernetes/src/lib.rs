@@ -6,7 +6,7 @@
 //! - `reflector` lists and watches one kind of resource, and caches the fields that `resources` selects.
 //! - `cluster` shares the reflectors among discovery sources.
 //! - `source` is the discovery source for one Service. It watches the reflectors' caches.
-//! - `servers` computes the Service's servers from those caches, without I/O.
+//! - `servers` computes the Service's servers from those caches, without I/O, and `skipped` explains the omissions.
 
 mod cluster;
 mod connection;
@@ -17,6 +17,7 @@ mod proxy;
 mod reflector;
 mod resources;
 mod servers;
+mod skipped;
 mod source;
 
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use hafleet_discovery::SourceError;
 use hafleet_kit::backoff::{Backoff, with_jitter};
 use kube::api::{ListParams, ObjectList, WatchEvent, WatchParams};
 use kube::core::Request;
-use kube::{Resource as _, ResourceExt as _};
+use kube::{Client, Resource as _, ResourceExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -28,11 +28,13 @@ use crate::resources::Projection;
 
 /// The number of objects per page of a list. At most one page of complete objects is in memory at a time.
 const PAGE_SIZE: u32 = 100;
-/// The time limit for one page of a list, or for the start of a watch.
+/// The time limit for one page of a list, or for the start of a short watch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time after which the API server ends a watch. A watch that ends on time shows that the server still responds.
 const WATCH_SECONDS: u32 = 15;
-const WATCH_DURATION: Duration = Duration::from_secs(WATCH_SECONDS as u64);
+/// The duration of the first watch after a list. Some proxies send a watch's headers only with its first event or at
+/// its end, so only a short watch is certain to start soon.
+const SHORT_WATCH_SECONDS: u32 = 1;
 /// The client's time limit for a watch. If a watch is still open after this time, the server counts as unreachable.
 const WATCH_DEADLINE: Duration = Duration::from_secs(20);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
@@ -89,8 +91,9 @@ impl<P: Projection> Collection<P> {
     pub(crate) async fn check_access(&self) -> Result<(), SourceError> {
         let page = self.list_page(&ListParams::default().limit(1)).await?;
         let version = page.metadata.resource_version.unwrap_or_default();
-        let watch_seconds = 1;
-        self.open_watch(&version, watch_seconds).await.map(drop)
+        let client = self.connection.client().await?;
+        let watch = self.open_watch(&client, &version, SHORT_WATCH_SECONDS);
+        self.send(watch, REQUEST_TIMEOUT).await.map(drop)
     }
 
     /// Updates `cache` indefinitely. After a failure, the cache holds the error until a new list and watch succeed.
@@ -114,8 +117,15 @@ impl<P: Projection> Collection<P> {
         let (objects, mut version) = self.list().await?;
         let mut uncached_list = Some(objects);
         loop {
+            let (seconds, start_limit) = match uncached_list {
+                Some(_) => (SHORT_WATCH_SECONDS, REQUEST_TIMEOUT),
+                None => (WATCH_SECONDS, WATCH_DEADLINE),
+            };
+            // Renewing the credentials takes time, which must not count toward the watch's deadline.
+            let client = self.connection.client().await?;
             let started_at = Instant::now();
-            let events = self.open_watch(&version, WATCH_SECONDS).await?;
+            let watch = self.open_watch(&client, &version, seconds);
+            let events = self.send(watch, start_limit).await?;
             // Store the list in the cache only after a watch has opened. The credentials may allow `list` but not
             // `watch`. Storing the list earlier would then make the cache alternate between the list and an error.
             if let Some(objects) = uncached_list.take() {
@@ -130,7 +140,9 @@ impl<P: Projection> Collection<P> {
                 Err(error) => return Err(self.record_error(&error)),
                 // The watch ended early, so list again. The server may have restarted with different data, or a proxy
                 // may be dropping events.
-                Ok(()) if started_at.elapsed() < WATCH_DURATION.mul_f64(0.9) => return Ok(()),
+                Ok(()) if started_at.elapsed().as_secs_f64() < f64::from(seconds) * 0.9 => {
+                    return Ok(());
+                }
                 // The watch ended on schedule, so the next watch can resume at `version`.
                 Ok(()) => backoff.reset(),
             }
@@ -154,15 +166,13 @@ impl<P: Projection> Collection<P> {
 
     async fn list_page(&self, params: &ListParams) -> Result<ObjectList<P::Resource>, SourceError> {
         let client = self.connection.client().await?;
-        let page: ObjectList<_> = self
-            .send(async {
-                let request = self
-                    .request
-                    .list(params)
-                    .map_err(kube::Error::BuildRequest)?;
-                client.request(request).await
-            })
-            .await?;
+        let request = async {
+            let request = self.request.list(params);
+            client
+                .request(request.map_err(kube::Error::BuildRequest)?)
+                .await
+        };
+        let page: ObjectList<_> = self.send(request, REQUEST_TIMEOUT).await?;
         // Unrelated JSON, for example from a proxy, can parse as an empty list.
         if page
             .metadata
@@ -180,28 +190,24 @@ impl<P: Projection> Collection<P> {
     /// Starts a watch for the changes after resource version `version`. The API server ends the watch after `seconds`.
     async fn open_watch(
         &self,
+        client: &Client,
         version: &str,
         seconds: u32,
-    ) -> Result<impl Stream<Item = kube::Result<WatchEvent<P::Resource>>> + use<P>, SourceError>
-    {
-        let client = self.connection.client().await?;
+    ) -> kube::Result<impl Stream<Item = kube::Result<WatchEvent<P::Resource>>> + use<P>> {
         let params = WatchParams::default().timeout(seconds);
-        self.send(async {
-            let request = self
-                .request
-                .watch(&params, version)
-                .map_err(kube::Error::BuildRequest)?;
-            client.request_events(request).await
-        })
-        .await
+        let request = self.request.watch(&params, version);
+        client
+            .request_events(request.map_err(kube::Error::BuildRequest)?)
+            .await
     }
 
     async fn send<T>(
         &self,
         request: impl Future<Output = kube::Result<T>>,
+        limit: Duration,
     ) -> Result<T, SourceError> {
-        let response = timeout(REQUEST_TIMEOUT, request).await;
-        let response = response.map_err(|_| self.record_timeout(REQUEST_TIMEOUT))?;
+        let response = timeout(limit, request).await;
+        let response = response.map_err(|_| self.record_timeout(limit))?;
         response.map_err(|error| self.record_error(&error))
     }
 

@@ -1,16 +1,16 @@
 //! The fields of Services, EndpointSlices and Nodes that discovery needs. Only these are kept in memory.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use hafleet_discovery::Readiness;
+use hafleet_model::spec::KubernetesAddress;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use kube::ResourceExt as _;
 use serde::de::DeserializeOwned;
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The taint with which the Cluster Autoscaler announces that it will delete a Node (KEP-3836).
 const SCALE_DOWN_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
@@ -72,6 +72,8 @@ pub(crate) struct Slice {
     /// Pairs of a Service port's name and its target port number. The number can differ between slices.
     pub(crate) ports: Vec<(String, u16)>,
     pub(crate) pods: Vec<Pod>,
+    /// The endpoint addresses that are not IP addresses, as in a slice of the type `FQDN`.
+    pub(crate) host_names: Vec<String>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -92,6 +94,10 @@ impl Projection for Slice {
         let ports = slice.ports.into_iter().flatten();
         let ports = ports
             .filter_map(|port| Some((port.name.unwrap_or_default(), port_number(port.port?)?)));
+        let endpoints = slice.endpoints.iter();
+        let addresses = endpoints.filter_map(|endpoint| endpoint.addresses.first());
+        let host_names = addresses.filter(|address| address.parse::<IpAddr>().is_err());
+        let host_names = host_names.cloned().collect();
         let mut pods: Vec<_> = slice
             .endpoints
             .into_iter()
@@ -103,6 +109,7 @@ impl Projection for Slice {
             service,
             ports: ports.collect(),
             pods,
+            host_names,
         }
     }
 }
@@ -131,19 +138,17 @@ fn project_endpoint(endpoint: discovery::Endpoint) -> Option<Pod> {
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Node {
-    /// Whether the Node accepts traffic from external load balancers.
-    pub(crate) is_eligible: bool,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// Whether the Cluster Autoscaler is about to delete the Node.
+    pub(crate) is_leaving: bool,
     pub(crate) is_ready: bool,
-    pub(crate) internal_ips: Vec<IpAddr>,
-    pub(crate) zone: Option<String>,
+    pub(crate) addresses: Vec<(KubernetesAddress, IpAddr)>,
 }
 
 impl Projection for Node {
     type Resource = core::Node;
 
     fn project(node: core::Node) -> Self {
-        let zone = node.labels().get(ZONE_LABEL).cloned();
-        let is_excluded = node.labels().contains_key(EXCLUDE_LABEL);
         let mut taints = node.spec.into_iter().flat_map(|spec| spec.taints).flatten();
         let is_leaving = taints.any(|taint| taint.key == SCALE_DOWN_TAINT);
         let status = node.status.unwrap_or_default();
@@ -151,12 +156,16 @@ impl Projection for Node {
         let is_ready =
             conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
         let addresses = status.addresses.iter().flatten();
-        let internal = addresses.filter(|address| address.type_ == "InternalIP");
+        let addresses = addresses.filter_map(|address| {
+            let mut types = [KubernetesAddress::Internal, KubernetesAddress::External].into_iter();
+            let kind = types.find(|kind| kind.as_str() == address.type_)?;
+            Some((kind, address.address.parse().ok()?))
+        });
         Self {
-            is_eligible: !is_excluded && !is_leaving,
+            labels: node.metadata.labels.unwrap_or_default(),
+            is_leaving,
             is_ready,
-            internal_ips: internal.filter_map(|ip| ip.address.parse().ok()).collect(),
-            zone,
+            addresses: addresses.collect(),
         }
     }
 }

@@ -18,7 +18,10 @@ use hafleet_model::spec::ServicePort;
 
 use crate::reflector::Objects;
 use crate::resources::{Node, Pod, Port, Service, Slice};
+use crate::skipped::{self, Reason};
 
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The warning about a missing Service names at most this many of the namespace's other Services.
 const MAX_LISTED_SERVICES: usize = 8;
 
@@ -50,9 +53,9 @@ pub(crate) fn response(
 
     let mismatch = |reason| SourceError::unconfigured(&what, reason);
     let port = select_port(service, query.port.as_ref()).map_err(mismatch)?;
-    let pods = pods(query, service, port, slices);
-    let servers = match nodes {
-        None => pod_servers(query, &pods),
+    let (pods, skipped_pods) = pods(query, service, port, slices);
+    let (servers, skipped_nodes) = match nodes {
+        None => (pod_servers(query, &pods), Vec::new()),
         Some(nodes) => {
             let node_port = port.node_port.ok_or_else(|| {
                 let number = port.number;
@@ -77,15 +80,18 @@ pub(crate) fn response(
         .any(|pod| pod.readiness == Readiness::InService);
     let warning = if has_ready_pod {
         // With `via: pods`, every pod is a server. `servers` can therefore be empty here only with `via: nodes`.
-        servers.is_empty().then(|| {
-            "no Node is eligible: a Node must be ready, have an InternalIP, and not be excluded from load balancers".to_owned()
-        })
-    } else {
+        let warning = "no Node is eligible: `hafleet source list` shows why each was skipped";
+        servers.is_empty().then(|| warning.to_owned())
+    } else if skipped_pods.is_empty() {
         Some(format!("{what} has no ready pods"))
+    } else {
+        Some(format!("{what} has no usable endpoint that is ready"))
     };
+    let skipped = skipped_pods.into_iter().chain(skipped_nodes);
     Ok(SourceResponse {
         servers,
         unready,
+        skipped: skipped::items(skipped, &query.cluster, service.is_ipv6),
         warnings: warning.into_iter().collect(),
         ..SourceResponse::default()
     })
@@ -128,36 +134,52 @@ fn port_mismatch_reason(service: &Service, selector: Option<&ServicePort>) -> St
     }
 }
 
-/// Returns the pods of all slices of the Service, by address.
+/// Returns the pods of all slices of the Service by address, and the other endpoints by name.
 ///
 /// The slices can list an address twice: a pod can be in several slices, and a new pod can reuse the address of a
 /// terminating pod. For such an address, the result has the pod with the best readiness.
 fn pods<'a>(
     query: &KubernetesQuery,
     service: &Service,
-    port: &Port,
+    port: &'a Port,
     slices: &'a Objects<Slice>,
-) -> BTreeMap<SocketAddr, &'a Pod> {
-    let mut pods = BTreeMap::new();
+) -> (BTreeMap<SocketAddr, &'a Pod>, BTreeMap<&'a str, Reason<'a>>) {
+    let (mut pods, mut skipped) = (BTreeMap::new(), BTreeMap::new());
+    let mut skip = |name: &'a str, reason: Reason<'a>| {
+        let first = skipped.entry(name).or_insert(reason);
+        *first = reason.min(*first);
+    };
     let slices = slices.values();
     for slice in slices.filter(|slice| slice.service.as_ref() == Some(&query.service)) {
-        let Some((_, target_port)) = slice.ports.iter().find(|(name, _)| *name == port.name) else {
-            continue;
-        };
-        for pod in slice
-            .pods
-            .iter()
-            .filter(|pod| pod.ip.is_ipv6() == service.is_ipv6)
-        {
-            let best = pods
-                .entry(SocketAddr::new(pod.ip, *target_port))
-                .or_insert(pod);
-            if pod.readiness < best.readiness {
-                *best = pod;
+        for name in &slice.host_names {
+            skip(name, Reason::HostName);
+        }
+        let target = slice.ports.iter().find(|(name, _)| *name == port.name);
+        for pod in &slice.pods {
+            let Some((_, target_port)) = target else {
+                skip(&pod.name, Reason::MissingPort(&port.name));
+                continue;
+            };
+            if pod.ip.is_ipv6() != service.is_ipv6 {
+                skip(&pod.name, Reason::OtherFamily);
+                continue;
+            }
+            let address = SocketAddr::new(pod.ip, *target_port);
+            if let Some(other) = pods.insert(address, pod) {
+                let (best, worst) = match pod.readiness < other.readiness {
+                    true => (pod, other),
+                    false => (other, pod),
+                };
+                pods.insert(address, best);
+                skip(&worst.name, Reason::DuplicateAddress);
             }
         }
     }
-    pods
+    // A pod is not skipped if another slice provides it, as for a dual-stack pod.
+    for pod in pods.values() {
+        skipped.remove(pod.name.as_str());
+    }
+    (pods, skipped)
 }
 
 fn pod_servers(
@@ -172,45 +194,73 @@ fn pod_servers(
     servers.collect()
 }
 
-/// Returns one server per eligible Node. A ready Node has the best readiness of the pods that it forwards to.
-/// A Node that forwards to no pod is omitted, because it would reject or drop connections.
-fn node_servers(
-    query: &KubernetesQuery,
+/// Returns one server per eligible Node, and the other Nodes. A ready Node has the best readiness of the pods that it
+/// forwards to. A Node that forwards to no pod is skipped, because it would reject or drop connections.
+fn node_servers<'a>(
+    query: &'a KubernetesQuery,
     service: &Service,
     node_port: u16,
     pods: &BTreeMap<SocketAddr, &Pod>,
-    nodes: &Objects<Node>,
-) -> Vec<DiscoveredServer> {
+    nodes: &'a Objects<Node>,
+) -> (Vec<DiscoveredServer>, Vec<(&'a str, Reason<'a>)>) {
     let best_in_cluster = pods.values().map(|pod| pod.readiness).min();
     let mut best_by_node = BTreeMap::new();
     for pod in pods.values() {
         let best = best_by_node
-            .entry(pod.node.as_ref())
+            .entry(pod.node.as_deref())
             .or_insert(pod.readiness);
         *best = pod.readiness.min(*best);
     }
 
-    let eligible = nodes.iter().filter(|(_, node)| node.is_eligible);
-    let servers = eligible.filter_map(|(name, node)| {
+    let to_server = |name: &'a str, node: &Node| {
+        let ip = node_ip(query, service, node)?;
         // With `externalTrafficPolicy: Local`, a Node forwards only to its own pods. Otherwise it forwards to all pods.
         let readiness = match service.is_local {
-            true => *best_by_node.get(&Some(name))?,
-            false => best_in_cluster?,
+            true => *best_by_node.get(&Some(name)).ok_or(Reason::NoLocalPod)?,
+            false => best_in_cluster.ok_or(Reason::NoPod)?,
         };
         let readiness = match readiness {
             _ if node.is_ready => readiness,
             Readiness::InService | Readiness::OutOfService => Readiness::OutOfService,
-            Readiness::Terminating | Readiness::Draining => return None,
+            Readiness::Terminating | Readiness::Draining => return Err(Reason::NotReady),
         };
-        let mut ips = node.internal_ips.iter();
-        let ip = ips.find(|ip| ip.is_ipv6() == service.is_ipv6)?;
-        Some(DiscoveredServer {
-            zone: node.zone.clone(),
+        Ok(DiscoveredServer {
+            zone: node.labels.get(ZONE_LABEL).cloned(),
             readiness,
-            ..server(query, name, *ip, node_port)
+            ..server(query, name, ip, node_port)
         })
-    });
-    servers.collect()
+    };
+    let (mut servers, mut skipped) = (Vec::new(), Vec::new());
+    for (name, node) in nodes {
+        match to_server(name, node) {
+            Ok(server) => servers.push(server),
+            Err(reason) => skipped.push((name.as_str(), reason)),
+        }
+    }
+    (servers, skipped)
+}
+
+/// Returns the address of `node`, if `query` selects the Node and it accepts traffic from external load balancers.
+fn node_ip<'a>(
+    query: &'a KubernetesQuery,
+    service: &Service,
+    node: &Node,
+) -> Result<IpAddr, Reason<'a>> {
+    let mut required = query.node_selector.iter();
+    if let Some((key, value)) = required.find(|(key, value)| node.labels.get(*key) != Some(value)) {
+        return Err(Reason::MissingLabel(key, value));
+    }
+    if node.labels.contains_key(EXCLUDE_LABEL) {
+        return Err(Reason::ExclusionLabel(EXCLUDE_LABEL));
+    }
+    if node.is_leaving {
+        return Err(Reason::ScaleDown);
+    }
+    let mut addresses = node.addresses.iter();
+    let address =
+        addresses.find(|(kind, ip)| *kind == query.node_address && ip.is_ipv6() == service.is_ipv6);
+    let (_, ip) = address.ok_or(Reason::MissingAddress(query.node_address))?;
+    Ok(*ip)
 }
 
 /// Builds a server. Its ID includes the cluster, because pods or Nodes in different clusters can have the same name.

@@ -222,6 +222,8 @@ const FIELDS_0_5: &[&str] = &[
     ".backends[].max_queue",
     ".backends[].resilient",
     ".backends[].retries",
+    ".backends[].sources[].kubernetes.node_address",
+    ".backends[].sources[].kubernetes.node_selector",
     ".defaults.resilient",
     ".backends[].health_check.headers",
     r#".backends[].health_check.type: "grpc""#,

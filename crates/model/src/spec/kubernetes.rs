@@ -1,5 +1,6 @@
 //! The `kubernetes` discovery source.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use schemars::JsonSchema;
@@ -24,6 +25,12 @@ pub struct KubernetesSource {
     /// Whether the servers are the cluster's Nodes or the Service's pods.
     #[serde(default)]
     pub via: Via,
+    /// The labels that a Node must have, with their exact values. Only for `via: nodes`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_selector: BTreeMap<String, String>,
+    /// The type of the Nodes' addresses. Defaults to `InternalIP`. Only for `via: nodes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_address: Option<KubernetesAddress>,
     /// The weight of each server, 0 to 256.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
@@ -78,6 +85,47 @@ pub enum Via {
     Nodes,
     /// The pods' own addresses, which must be routable from the load balancers.
     Pods,
+}
+
+/// The type of an entry in a Node's `status.addresses`.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+)]
+pub enum KubernetesAddress {
+    /// An address in the cluster's network.
+    #[default]
+    #[serde(rename = "InternalIP")]
+    Internal,
+    /// An address that is routable from outside the cluster's network.
+    #[serde(rename = "ExternalIP")]
+    External,
+}
+
+impl KubernetesAddress {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Internal => "InternalIP",
+            Self::External => "ExternalIP",
+        }
+    }
+}
+
+/// Returns whether `key` and `value` have only the characters of a Kubernetes label. The value may be empty.
+pub(super) fn is_label(key: &str, value: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let is_part = |part: &str| !part.is_empty() && part.chars().all(is_allowed);
+    key.splitn(2, '/').all(is_part) && value.chars().all(is_allowed)
 }
 
 /// Returns whether `name` is valid for a cluster, namespace, Service or port: a lowercase DNS label (RFC 1123).

@@ -79,7 +79,7 @@ pub use global::{Defaults, Global, Mode, Timeouts};
 pub use haproxy_cfg::wrap_haproxy_cfg;
 pub use headers::{Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, LogFormat, RequestLog};
 pub use incremental::{item_line_range, load_incremental, server_line_range};
-pub use kubernetes::{KubernetesSource, ServicePort, Via, is_kubernetes_name};
+pub use kubernetes::{KubernetesAddress, KubernetesSource, ServicePort, Via, is_kubernetes_name};
 pub use load::{
     LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, needs_unlimited_aliases, parse_yaml,
 };

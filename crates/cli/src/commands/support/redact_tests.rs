@@ -131,7 +131,14 @@ fn template_secrets_are_redacted() {
 }
 
 /// The spec fields that are maps with user-defined keys, and whose values need no redaction.
-const NON_SECRET_MAPS: [&str; 5] = ["split", "tags", "filters", "additional", "claims"];
+const NON_SECRET_MAPS: [&str; 6] = [
+    "split",
+    "tags",
+    "filters",
+    "additional",
+    "claims",
+    "node_selector",
+];
 
 /// A map is *free-form* if users define its keys. Each such map must be in `SECRET_MAPS` or in `NON_SECRET_MAPS`.
 #[test]

@@ -8,10 +8,10 @@
 
 use hafleet_discovery::kubernetes::KubernetesQuery;
 use hafleet_discovery::{SourceError, SourceResponse};
-use hafleet_model::spec::{ServicePort, Via};
+use hafleet_model::spec::{KubernetesAddress, ServicePort, Via};
 use serde_json::{Value, json};
 
-use crate::fixture::{Fixture as _, NO_POLLING};
+use crate::fixture::{Fixture as _, NO_POLLING, wait_until};
 use crate::fixtures::KubernetesFixture as Fake;
 use crate::watcher::SourceWatcher;
 
@@ -120,6 +120,12 @@ async fn nodes_are_selected_by_readiness_and_traffic_policy() {
         json!({"spec": {"ports": ports, "externalTrafficPolicy": "Local"}}),
     );
     assert_eq!(servers(&fake, Via::Nodes).await, expected[1..]);
+    let response = first_result(&fake, Fake::query(Via::Nodes)).await.unwrap();
+    let expected = [
+        format!("blue.n4: the Node has the label {exclude}"),
+        "blue.n1: no pod on the Node, which `externalTrafficPolicy: Local` requires".to_owned(),
+    ];
+    assert_eq!(skipped(&response)[..2], expected);
 }
 
 #[tokio::test]
@@ -264,8 +270,10 @@ async fn sources_share_watches_and_detect_a_frozen_api_server() {
     for watcher in &mut watchers {
         watcher.next().await.result.unwrap();
     }
-    // One watch each for Services, EndpointSlices and Nodes, regardless of the number of sources.
-    assert_eq!(fake.api.state.borrow().watches.len(), 3);
+    // One series of watches each for Services, EndpointSlices and Nodes, regardless of the number of sources. Each
+    // series starts with a watch of one second.
+    let watches = fake.api.state.borrow().watches.clone();
+    assert_eq!(watches.iter().filter(|seconds| **seconds == 1).count(), 3);
 
     // A frozen API server keeps the watches open but sends nothing, so only a timeout can detect the fault.
     fake.api.state.send_modify(|state| state.is_frozen = true);
@@ -276,4 +284,114 @@ async fn sources_share_watches_and_detect_a_frozen_api_server() {
     );
     fake.api.state.send_modify(|state| state.is_frozen = false);
     watchers[0].wait_for(|update| update.result.is_ok()).await;
+}
+
+#[tokio::test]
+async fn quiet_watch_works_through_a_proxy_that_withholds_its_headers() {
+    let mut fake = Fake::start().await.unwrap();
+    fake.api
+        .state
+        .send_modify(|state| state.withholds_headers = true);
+    fake.add(1).await;
+    let mut watcher = SourceWatcher::spawn(fake.source(NO_POLLING));
+    assert_eq!(watcher.next().await.result.unwrap().servers.len(), 1);
+
+    // Services and EndpointSlices each complete a short and a full watch without an event, and start a third.
+    wait_until("the third watches", async || {
+        fake.api.state.borrow().watches.len() >= 6
+    })
+    .await;
+    let mut watches = fake.api.state.borrow().watches.clone();
+    watches.sort_unstable();
+    assert_eq!(watches, [1, 1, 15, 15, 15, 15]);
+    fake.add(2).await;
+    assert_eq!(watcher.next().await.result.unwrap().servers.len(), 2);
+}
+
+/// Returns each skipped item as `NAME: REASON`.
+fn skipped(response: &SourceResponse) -> Vec<String> {
+    let items = response.skipped.iter();
+    let lines = items.map(|item| format!("{}: {}", item.name, item.reason));
+    lines.collect()
+}
+
+#[tokio::test]
+async fn unused_endpoints_are_listed_with_the_reason() {
+    let fake = Fake::start().await.unwrap();
+    let ready = |name, ip| pod(name, ip, "n1", &json!({}));
+    let old = pod("old", "192.0.2.1", "n1", &json!({"terminating": true}));
+    let ipv4 = json!([ready("dual", "192.0.2.1"), old]);
+    fake.api.put_slice("ipv4", 8080, &ipv4);
+    let ipv6 = json!([ready("dual", "2001:db8::1"), ready("six", "2001:db8::2")]);
+    fake.api.put_slice("ipv6", 8080, &ipv6);
+    let fqdn = json!([{"addresses": ["db.example.com"]}]);
+    fake.api.put_slice("fqdn", 8080, &fqdn);
+    let portless = json!([ready("portless", "192.0.2.3")]);
+    fake.api.put_slice("portless", 0, &portless);
+
+    let response = first_result(&fake, Fake::query(Via::Pods)).await.unwrap();
+    let expected = [
+        "blue.db.example.com: not an IP address: use a `dns` source",
+        "blue.portless: its EndpointSlice lacks the Service's port \"http\"",
+        "blue.old: another endpoint has the same address and port",
+        "blue.six: no IPv4 address: only the first of the Service's `ipFamilies` is used",
+    ];
+    assert_eq!(skipped(&response), expected);
+
+    // The warning must not claim that the Service has no ready pods, because `six` is ready.
+    fake.api.delete("endpointslices", "ipv4");
+    let response = first_result(&fake, Fake::query(Via::Pods)).await.unwrap();
+    let warning = "Service shop/web has no usable endpoint that is ready";
+    assert_eq!(response.warnings, [warning.to_owned()].into());
+}
+
+#[tokio::test]
+async fn nodes_are_selected_by_label_and_address_type() {
+    let mut fake = Fake::start().await.unwrap();
+    fake.add(1).await;
+    let put_node = |name: &str, pool: &str, external: &[&str], taint: &str| {
+        let external = external
+            .iter()
+            .map(|ip| json!({"type": "ExternalIP", "address": ip}));
+        let mut addresses = vec![json!({"type": "InternalIP", "address": "192.0.2.9"})];
+        addresses.extend(external);
+        let node = json!({
+            "metadata": {"labels": {"pool": pool, "worker": ""}},
+            "spec": {"taints": [{"key": taint, "effect": "NoSchedule"}]},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": addresses},
+        });
+        fake.api.put("nodes", name, node);
+    };
+    put_node("dual", "edge", &["2001:db8::1", "198.51.100.1"], "other");
+    put_node("private", "edge", &[], "other");
+    put_node("leaving", "edge", &[], "ToBeDeletedByClusterAutoscaler");
+    for number in 10..33 {
+        put_node(&format!("n{number}"), "batch", &["198.51.100.2"], "other");
+    }
+    let labels = [("pool", "edge"), ("worker", "")];
+    let query = KubernetesQuery {
+        node_selector: labels.map(|(key, value)| (key.into(), value.into())).into(),
+        node_address: KubernetesAddress::External,
+        ..Fake::query(Via::Nodes)
+    };
+    let name = " blue/shop/web via nodes pool=edge worker= at ExternalIP";
+    assert_eq!(query.to_string(), name);
+
+    let mut watcher = SourceWatcher::spawn(fake.client().source(query, NO_POLLING));
+    let response = watcher.next().await.result.unwrap();
+    assert_eq!(response.servers.len(), 1);
+    assert_eq!(
+        response.servers[0].addresses[0].ip.to_string(),
+        "198.51.100.1"
+    );
+    let expected = [
+        "blue.n29: `node_selector` requires the label pool=edge",
+        "3 more: `node_selector` requires the label pool=edge",
+        "blue.leaving: the cluster autoscaler is deleting the Node",
+        "blue.private: no IPv4 ExternalIP: check `node_address` and the Service's `ipFamilies`",
+    ];
+    assert_eq!(skipped(&response)[19..], expected);
+
+    put_node("n10", "edge", &["198.51.100.2"], "other");
+    assert_eq!(watcher.next().await.result.unwrap().servers.len(), 2);
 }

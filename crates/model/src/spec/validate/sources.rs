@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Validator, is_dns_name};
+use crate::spec::kubernetes::is_label;
 use crate::spec::{
-    DnsRecord, DnsSource, Ec2Source, KubernetesSource, Server, ServicePort, Source,
+    DnsRecord, DnsSource, Ec2Source, KubernetesSource, Server, ServicePort, Source, Via,
     is_kubernetes_name,
 };
 
@@ -143,7 +144,28 @@ impl Validator<'_> {
                 self.error(format!("{path}.{field}"), message);
             }
         }
+        self.check_node_selection(path, source);
         self.check_port_and_weight(path, None, source.weight);
+    }
+
+    fn check_node_selection(&mut self, path: &str, source: &KubernetesSource) {
+        for (field, is_set) in [
+            ("node_selector", !source.node_selector.is_empty()),
+            ("node_address", source.node_address.is_some()),
+        ] {
+            if is_set && source.via == Via::Pods {
+                let message = "this field applies only to Nodes: remove it, or set `via: nodes`";
+                self.error(format!("{path}.{field}"), message);
+            }
+        }
+        for (key, value) in &source.node_selector {
+            if !is_label(key, value) {
+                let message = format!(
+                    "{key:?}: {value:?} is not a label: use an exact key and value, such as `example.com/pool: edge`"
+                );
+                self.error(format!("{path}.node_selector"), message);
+            }
+        }
     }
 
     pub(super) fn check_port_and_weight(

@@ -23,6 +23,8 @@ fn valid_sources_are_accepted() {
         {dns: {name: _http._tcp.app, record: srv}},
         {kubernetes: {cluster: blue, namespace: shop, service: web, port: http, via: pods}},
         {kubernetes: {cluster: blue, namespace: shop, service: web, port: 80}},
+        {kubernetes: {cluster: blue, namespace: shop, service: web, node_address: ExternalIP,
+          node_selector: {node-role.kubernetes.io/worker: '', edge: 'true'}}},
         {docker: {}}, {file: {path: /etc/servers.json}}]";
     assert_eq!(error_paths("{}", sources), NO_ERRORS);
 }
@@ -55,6 +57,22 @@ fn each_error_is_reported_at_its_path() {
         (
             "{kubernetes: {cluster: a, namespace: b, service: c, weight: 300}}",
             "kubernetes.weight",
+        ),
+        (
+            "{kubernetes: {cluster: a, namespace: b, service: c, node_selector: {pool: 'a,b'}}}",
+            "kubernetes.node_selector",
+        ),
+        (
+            "{kubernetes: {cluster: a, namespace: b, service: c, node_selector: {'!pool': ''}}}",
+            "kubernetes.node_selector",
+        ),
+        (
+            "{kubernetes: {cluster: a, namespace: b, service: c, via: pods, node_selector: {a: b}}}",
+            "kubernetes.node_selector",
+        ),
+        (
+            "{kubernetes: {cluster: a, namespace: b, service: c, via: pods, node_address: InternalIP}}",
+            "kubernetes.node_address",
         ),
     ] {
         assert_eq!(
