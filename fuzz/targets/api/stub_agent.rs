@@ -240,6 +240,8 @@ stub_admin! {
         follow_fleet(FollowFleetRequest) -> FollowFleetResponse;
         plan_part(PlanPartRequest) -> PlanSpecResponse;
         apply_part(ApplyPartRequest) -> WriteSpecResponse;
+        plan_parts(PlanPartsRequest) -> PlanSpecResponse;
+        apply_parts(ApplyPartsRequest) -> WriteSpecResponse;
         remove_part(RemovePartRequest) -> WriteSpecResponse;
         rollback_part(RollbackPartRequest) -> WriteSpecResponse;
         list_parts(ListPartsRequest) -> ListPartsResponse;
