@@ -49,6 +49,7 @@ fn with_clients(fleet: &Fleet, expected: &[(&Service, Response)], change: impl F
                     }
                 }
                 rounds.fetch_add(1, Ordering::Relaxed);
+                #[expect(clippy::disallowed_methods, reason = "paces the clients")]
                 thread::sleep(Duration::from_millis(5));
             }
         });

@@ -202,16 +202,22 @@ impl HelpOption {
             None => (self.signature.as_str(), None),
         };
         let allows_no_value = value_name.is_none() || self.signature.contains('[');
-        let value_name = value_name.map(|value_name| value_name.trim_matches(['<', '>', ']', '.']));
+        let value_name =
+            value_name.map(|value_name| value_name.trim_matches(['=', '<', '>', ']', '.']));
         let values = match value_name {
             Some(value_name) if self.possible_values.is_empty() => vec![example_value(value_name)],
             Some(_) => self.possible_values.iter().map(String::as_str).collect(),
             None => Vec::new(),
         };
+        let separator = if self.signature.contains("[=") {
+            '='
+        } else {
+            ' '
+        };
         let mut spellings = Vec::new();
         for name in names.split(", ").map(str::trim) {
             for value in &values {
-                spellings.push(format!("{name} {value}"));
+                spellings.push(format!("{name}{separator}{value}"));
             }
             if allows_no_value {
                 spellings.push(name.to_owned());
