@@ -11,6 +11,7 @@ use hafleet_model::secrets::CertificateName;
 
 use crate::options::{AGENT_CONFIG_PATH, BasicWriteArgs, WriteArgs, canary_expiry};
 use crate::prompt::ConfirmArgs;
+use crate::spec_file::InputArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentCommand {
@@ -52,20 +53,6 @@ pub(crate) struct StatusArgs {
 pub(crate) struct ServersArgs {
     /// List only this backend's servers
     pub backend: Option<String>,
-}
-
-/// The files that `plan` and `apply` read.
-#[derive(Debug, Args)]
-pub(crate) struct InputArgs {
-    /// A spec (YAML or JSON), a spec directory, a team's parts or a haproxy.cfg (one or more files, or a directory), or - for standard input
-    #[arg(required = true, value_name = "FILE")]
-    pub files: Vec<PathBuf>,
-    /// Replace all the fleet's parts with those in the spec directory
-    #[arg(long)]
-    pub with_parts: bool,
-    /// Remove the team's parts that have no file. With TEAM, fail if the files belong to another team
-    #[arg(long, value_name = "TEAM", num_args = 0..=1, require_equals = true, default_missing_value = "", conflicts_with = "with_parts")]
-    pub prune: Option<String>,
 }
 
 #[derive(Debug, Args)]

@@ -9,6 +9,7 @@
 
 pub(crate) mod directory;
 mod encoding;
+mod input;
 mod part_file;
 mod referenced_files;
 
@@ -25,11 +26,11 @@ use hafleet_model::spec::{
 };
 use tonic::{Code, Status};
 
+pub(crate) use input::InputArgs;
 pub(crate) use part_file::PartFile;
 pub(crate) use referenced_files::read as read_content;
 
 use crate::client::Client;
-use crate::commands::args::InputArgs;
 use crate::failure::Failure;
 
 /// The spec field that holds a complete haproxy.cfg.
@@ -140,40 +141,6 @@ impl SpecFile {
             selection: Some(selection),
             ..Self::default()
         })
-    }
-
-    /// Reads the input of `plan` or `apply`.
-    pub(crate) fn read_input(input: &InputArgs) -> Result<Self, Failure> {
-        let mut file = Self::read_with(&input.files, input.with_parts)?;
-        let Some(selection) = &mut file.selection else {
-            return match input.prune {
-                Some(_) => Err(Failure::invalid(format_args!(
-                    "{}: --prune needs a team's parts, not a spec; omit it, or use --with-parts to replace all parts",
-                    file.name
-                ))),
-                None => Ok(file),
-            };
-        };
-        let team = selection.team().to_owned();
-        if let Some(expected) = &input.prune {
-            if !expected.is_empty() && *expected != team {
-                return Err(Failure::invalid(format_args!(
-                    "--prune names team {expected}, but the parts belong to team {team}; correct the name"
-                )));
-            }
-            *selection = PartSelection::Team(team.clone());
-        }
-        match (
-            part_file::missed_by_pattern(&input.files, &file.parts, &team),
-            &selection,
-        ) {
-            (Some(problem), PartSelection::Team(_)) => return Err(Failure::invalid(problem)),
-            (Some(problem), PartSelection::Part(_)) => {
-                crate::print::note(&format!("{problem} (warning)"))
-            }
-            (None, _) => {}
-        }
-        Ok(file)
     }
 
     /// Like [`Self::read`], but includes the parts if `with_parts` is set. `paths` must then be a spec directory.

@@ -201,11 +201,8 @@ impl<'a> AccessRules<'a> {
                 Condition::Host(name) => host.clone_from(name),
                 Condition::Path(text) | Condition::PathPrefix(text) => path = text,
                 _ => {
-                    others = format!(
-                        "{others} ({}: {})",
-                        condition.field(),
-                        condition.values().join(", ")
-                    )
+                    let values = condition.values().join(", ");
+                    others = format!("{others} ({}: {values})", condition.field());
                 }
             }
         }
