@@ -13,7 +13,7 @@ use super::global_defaults::{self, DefaultsContext};
 use super::listen::{self, AddedText};
 use super::proxies::{self, ConvertedProxy, InheritedSettings};
 use super::tls::TlsContext;
-use super::words::{are_literal, has_variable_keyword, is_listed};
+use super::words::{are_literal, has_variable_keyword, is_listed, mentions};
 use super::{ImportNote, SectionName};
 use crate::render::CAPTURE_RING;
 use crate::text::{Inheritance, Section, keyword, plain_words};
@@ -41,6 +41,15 @@ pub(super) fn check_convertible(sections: &[Section<'_>]) -> Result<(), &'static
         let mut lines = section.lines.iter();
         if !are_literal(&section.header) || lines.any(|(_, line)| has_variable_keyword(line)) {
             return Err("a section header or a keyword has a variable");
+        }
+        if section
+            .lines
+            .iter()
+            .any(|(_, line)| mentions(line, "fe_id be_id"))
+        {
+            return Err(
+                "`fe_id` and `be_id` depend on the order of sections: use `fe_name` or `be_name`",
+            );
         }
         let is_positional = |keyword: &str| {
             let mut prefixes = POSITIONAL_PREFIXES.split(' ');

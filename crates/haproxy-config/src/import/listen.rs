@@ -3,7 +3,7 @@
 //! The backend keeps the section's name, so that servers keep their paths. Rules move to the frontend.
 
 use super::ImportNote;
-use super::words::{has_variable, is_listed};
+use super::words::{has_variable, is_listed, mentions};
 use crate::text::{Section, keyword, plain_words};
 
 /// The keywords of rules that belong in the frontend.
@@ -123,6 +123,8 @@ pub(super) fn split<'t>(
 /// Returns the side of each line of `listen`.
 fn line_sides(listen: &Section<'_>) -> Result<Vec<Side>, String> {
     let has_stick_table = has_line(listen, "stick-table");
+    let has_tarpit_timeout = (listen.lines.iter())
+        .any(|(_, line)| plain_words(line).starts_with(&["timeout", "tarpit"]));
     let backend_has_condition = listen.lines.iter().any(|(_, line)| {
         let words = plain_words(line);
         !is_listed(RULES, keyword(line)) && (words.contains(&"if") || words.contains(&"unless"))
@@ -140,6 +142,15 @@ fn line_sides(listen: &Section<'_>) -> Result<Vec<Side>, String> {
                 };
                 if let Some(word) = words.iter().copied().find(depends_on_proxy) {
                     return Err(format!("`{word}` may mean something else in a frontend"));
+                }
+                match words[..] {
+                    ["http-request", "tarpit", ..] if !has_tarpit_timeout => {
+                        return Err("`tarpit` needs `timeout tarpit` in a frontend".to_owned());
+                    }
+                    ["http-request", "auth", ..] if !words.contains(&"realm") => {
+                        return Err("`auth` without a `realm` uses the section's name".to_owned());
+                    }
+                    _ => {}
                 }
                 if has_stick_table {
                     return Err("its rules may use its `stick-table`".to_owned());
@@ -171,7 +182,12 @@ fn may_need_both_sides(line: &str, name: &str) -> bool {
             target == name || target.contains('%') || has_variable(target)
         }
         ["stats", "scope", scope] => scope == name || scope == ".",
-        _ => line.contains("fe_") && line.contains(&format!("({name})")),
+        // A backend's rule can test the name of the frontend.
+        [rule, ..] if is_listed(RULES, rule) && line.contains("%f") => true,
+        _ => {
+            mentions(line, "fe_name")
+                || (line.contains("fe_") && line.contains(&format!("({name})")))
+        }
     }
 }
 

@@ -83,11 +83,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
         };
         let Some((SectionName { kind, name }, difference)) = differing.first() else {
             // No section differs, so the conversion is verified.
-            // `minconn` depends on `fullconn`, whose default HAProxy derives from static `use_backend` rules.
-            if !text
-                .lines()
-                .any(|line| plain_words(line).contains(&"minconn"))
-            {
+            if !text.lines().any(prevents_routes) {
                 add_routes(&mut spec, node, engine);
             }
             notes.splice(..0, listen_notes);
@@ -103,6 +99,18 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
             };
             return import_verbatim(text, &reason);
         }
+    }
+}
+
+/// Returns whether `line` makes routes, which select their backend at runtime, differ from `use_backend` rules.
+fn prevents_routes(line: &str) -> bool {
+    match plain_words(line)[..] {
+        // HAProxy skips a rule whose backend is disabled, but does not continue with the next route.
+        ["disabled"] => true,
+        // Routes use variables, which a size limit may reject.
+        [setting, ..] if setting.starts_with("tune.vars.") => true,
+        // `minconn` depends on `fullconn`, whose default HAProxy derives from static `use_backend` rules.
+        ref words => words.contains(&"minconn"),
     }
 }
 

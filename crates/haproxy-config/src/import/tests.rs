@@ -292,6 +292,7 @@ fn unusual_files_are_imported_either_fully_or_verbatim() {
 fn files_whose_sections_cannot_be_reordered_stay_verbatim() {
     for text in [
         "defaults\n option \"$OPTION\"\n",
+        "backend a\n http-request deny if { fe_id 2 }\n",
         "defaults a\nbackend b from \"$DEFAULTS\"\n",
         "backend a\n server a \"$APP\":80\nglobal\n setenv APP 192.0.2.1\n",
     ] {
@@ -603,6 +604,10 @@ fn listen_stays_raw_if_its_halves_might_behave_differently() {
         "frontend other\n bind :81\n default_backend app",
         "frontend other\n bind :81\n use_backend %[req.hdr(host)]",
         "backend app-frontend",
+        "backend admin\n http-request deny if { fe_name app }",
+        "backend admin\n http-request set-header via %f",
+        "http-request tarpit",
+        "http-request auth",
     ] {
         let import = imported(&format!(
             "{DEFAULTS}listen app\n bind :80\n server a 192.0.2.1:80\n {lines}\n"
@@ -661,6 +666,7 @@ fn inexact_or_invalid_routes_stay_raw() {
         "{ path no-slash }",
         "!{ path /a }",
         "{ path /a }\nbackend limited\nserver s 192.0.2.1:80 minconn 1 maxconn 9\nfrontend rest",
+        "{ path /a }\nbackend off\ndisabled\nfrontend rest",
         "{ hdr(accept) a,b }",
         "{ path_beg /a\\nb }",
         "late\nacl late path /a\nacl late ssl_fc",

@@ -1,6 +1,6 @@
 //! Splits lines into words, and recognises the words whose value is unknown until HAProxy starts.
 
-use crate::text::{quote_word, raw_words, split};
+use crate::text::{quote_word, raw_words, split, without_comment};
 
 /// Splits `line` into words as HAProxy does, except that a word with an environment variable keeps its quotes. It
 /// therefore equals no literal word, and [`has_variable`] still recognises it.
@@ -42,4 +42,10 @@ pub(super) fn as_strs(words: &[String]) -> Vec<&str> {
 /// Returns whether `word` is in the space-separated `list`.
 pub(super) fn is_listed(list: &str, word: &str) -> bool {
     list.split(' ').any(|listed| listed == word)
+}
+
+/// Returns whether `line` has one of the space-separated `names` outside a comment, even within a longer expression.
+pub(super) fn mentions(line: &str, names: &str) -> bool {
+    let mut identifiers = without_comment(line).split(|c: char| !c.is_alphanumeric() && c != '_');
+    identifiers.any(|identifier| is_listed(names, identifier))
 }
