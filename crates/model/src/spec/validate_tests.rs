@@ -173,3 +173,11 @@ fn health_check_headers_and_grpc_host_are_validated() {
         assert_eq!(paths, Vec::from_iter(expected), "{fields}");
     }
 }
+
+#[test]
+fn raw_bind_option_cannot_set_the_minimum_tls_version() {
+    let text = "version: 1
+frontends: [{name: web, default_response: {}, binds: [{port: 443, tls: {certificates: [a.pem]}, raw: [ssl-min-ver TLSv1.3]}]}]";
+    let errors = load(text).unwrap_err().to_string();
+    assert!(errors.contains("set `tls.min_version`"), "{errors}");
+}

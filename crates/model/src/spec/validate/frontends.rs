@@ -95,6 +95,13 @@ impl Validator<'_> {
                     "the list is empty: add at least one certificate",
                 );
             }
+            // `min_version` follows `raw` on the line, so it would silently override a stricter minimum.
+            let mut minimums = ["ssl-min-ver", "force-tlsv13", "no-tlsv12"].into_iter();
+            if let Some(option) = minimums.find(|option| bind.has_raw_option(option)) {
+                let message =
+                    format!("`{option}` has no effect here: set `tls.min_version` instead");
+                self.error(format!("{path}.raw"), message);
+            }
             self.check_bind_tls(&format!("{path}.tls"), tls);
         }
         for (index, text) in bind.raw.iter().enumerate() {
