@@ -111,6 +111,9 @@ pub(super) fn write_auth_rules(
         if access.client_ca.is_some() {
             let line = start_deny_rule(lines, &format!("{path}.client_ca"), Mode::Http, condition);
             line.literal("!{ ssl_c_used }").end();
+            // The raw bind options `crt-ignore-err` and `ca-ignore-err` let a handshake with any certificate succeed.
+            let line = start_deny_rule(lines, &format!("{path}.client_ca"), Mode::Http, condition);
+            line.literal("!{ ssl_c_verify 0 }").end();
         }
         if access.users.is_empty() {
             continue;

@@ -172,7 +172,7 @@ pub(super) fn write_client_cert_headers(lines: &mut Lines, path: &str, frontend:
         lines
             .line(origin, "http-request set-header")
             .word(name)
-            .literal("%[ssl_c_s_dn(,0,rfc2253)] if { ssl_c_used }")
+            .literal("%[ssl_c_s_dn(,0,rfc2253)] if { ssl_c_used } { ssl_c_verify 0 }")
             .end();
     }
 }
