@@ -14,6 +14,7 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::quote;
 
@@ -103,9 +104,16 @@ async fn output(mut command: Command) -> io::Result<Output> {
         .process_group(0);
     let mut group = ProcessGroup(command.spawn()?);
     let child = &mut group.0;
-    let (stdout, stderr) = tokio::try_join!(read(child.stdout.take()), read(child.stderr.take()))?;
+    let stderr = AbortOnDropHandle::new(tokio::spawn(read(child.stderr.take())));
+    let stdout = read(child.stdout.take()).await?;
+    let status = child.wait().await?;
+    // A daemon that the plugin has started may keep standard error open, so wait for it only to explain a failure.
+    let stderr = match status.success() {
+        true => Vec::new(),
+        false => stderr.await??,
+    };
     Ok(Output {
-        status: child.wait().await?,
+        status,
         stdout,
         stderr,
     })
@@ -128,5 +136,23 @@ impl Drop for ProcessGroup {
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
             let _ = kill_process_group(group, Signal::KILL);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn output_does_not_wait_for_a_background_process() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "sleep 60 >/dev/null & echo $!"]);
+        let stdout = timeout(TIMEOUT, output(command))
+            .await
+            .unwrap()
+            .unwrap()
+            .stdout;
+        let pid = String::from_utf8(stdout).unwrap().trim().parse().unwrap();
+        rustix::process::kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
     }
 }
