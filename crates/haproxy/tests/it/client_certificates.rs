@@ -85,5 +85,14 @@ files: {{ca.pem: {ca:?}}}"
                 );
             }
         }
+
+        // A raw bind option lets the handshake with an unverified certificate succeed. The rule still denies it.
+        let lenient = text.replace(
+            "[site.pem]}",
+            "[site.pem]}, raw: [crt-ignore-err all, ca-ignore-err all]",
+        );
+        apply(&mut proxy, &lenient, 2).await;
+        assert_eq!(send("a", "a", &ada).0, Some(200));
+        assert_eq!(send("a", "a", &bob).0, Some(403));
     });
 }
