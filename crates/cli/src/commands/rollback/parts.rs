@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use hafleet_api::v1;
 use hafleet_model::spec::{self, PartId, PartSelection};
 use hafleet_model::{Revision, diff};
+use tonic::Code;
 
 use super::{
     MAX_DIFF_LINES, RollbackArgs, describe_with_diff, fetch_current_revision, fetch_history,
@@ -42,23 +43,19 @@ pub(super) async fn roll_back(
             before_last_change(&mut client, id, current.first(), &history).await?
         }
         (None, PartSelection::Team(team)) => {
-            undone.extend(changes.next(&mut client, None).await);
+            undone.extend(changes.next(&mut client, None).await?);
             let parent = undone.first().and_then(|change| change.parent.parse().ok());
             parent.ok_or_else(|| Failure::invalid(format_args!(
                 "cannot roll back: the history has no earlier state of the parts of team {team}; see `hafleet part list`"
             )))?
         }
     };
-    while let Some(change) = changes.next(&mut client, Some(revision)).await {
+    while let Some(change) = changes.next(&mut client, Some(revision)).await? {
         undone.push(change);
     }
     let mut restored = fetch_with_text(&mut client, &revision.to_string(), selected.team()).await?;
     let (team, parent) = (selected.team(), revision.to_string());
-    if restored
-        .iter()
-        .any(|part| !is_selected(part) && !others.iter().any(|other| other.digest == part.digest))
-        && undone.iter().any(|info| info.part.ends_with('*'))
-    {
+    if args.team.is_none() && undone.iter().any(|info| info.part.ends_with('*')) {
         print::note(&format!(
             "several parts were changed together since {parent}; pass --team {team} to restore them together (warning)"
         ));
@@ -164,7 +161,7 @@ impl<'a> ChangeSearch<'a> {
         &mut self,
         client: &mut Client,
         floor: Option<Revision>,
-    ) -> Option<v1::RevisionInfo> {
+    ) -> Result<Option<v1::RevisionInfo>, Failure> {
         self.candidates
             .retain(|info| info.revision.parse().ok() > floor);
         // An admin's revisions can be many, and rarely change parts. Try to skip all consecutive ones with one lookup.
@@ -174,47 +171,46 @@ impl<'a> ChangeSearch<'a> {
             .rev()
             .take_while(|info| info.part.is_empty());
         if let Some((index, oldest)) = run.enumerate().last()
-            && self.digests_before(client, oldest).await == self.digests
+            && self.digests_before(client, oldest).await? == self.digests
         {
             self.candidates.truncate(self.candidates.len() - index - 1);
         }
         while let Some(info) = self.candidates.pop() {
-            let before = self.digests_before(client, info).await;
+            let before = self.digests_before(client, info).await?;
             if before != self.digests || (before.is_none() && !info.part.is_empty()) {
                 self.digests = before;
-                return Some(info.clone());
+                return Ok(Some(info.clone()));
             }
         }
-        None
+        Ok(None)
     }
 
-    /// Returns `None` if the history no longer has the parent of `info`.
+    /// Returns `None` if the parent of `info` has left the history, or is unreadable.
     async fn digests_before(
         &self,
         client: &mut Client,
         info: &v1::RevisionInfo,
-    ) -> Option<BTreeSet<String>> {
+    ) -> Result<Option<BTreeSet<String>>, Failure> {
         if info.parent.is_empty() {
-            return Some(BTreeSet::new());
+            return Ok(Some(BTreeSet::new()));
         }
         let request = client.request(v1::ListPartsRequest {
             revision: info.parent.clone(),
             team: self.selected.team().to_owned(),
             ..v1::ListPartsRequest::default()
         });
-        let mut parts = client
-            .admin
-            .list_parts(request)
-            .await
-            .ok()?
-            .into_inner()
-            .parts;
+        let mut parts = match client.admin.list_parts(request).await {
+            Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => {
+                return Ok(None);
+            }
+            response => into_message(response)?.parts,
+        };
         parts.retain(|part| {
             part.name
                 .parse()
                 .is_ok_and(|id| self.selected.contains(&id))
         });
-        Some(parts.into_iter().map(|part| part.digest).collect())
+        Ok(Some(parts.into_iter().map(|part| part.digest).collect()))
     }
 }
 
