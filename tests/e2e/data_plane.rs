@@ -403,3 +403,28 @@ fn drop_syn_handover_is_hitless_and_leaves_no_rule() {
         "{outcome}"
     );
 }
+
+/// HAProxy 3.4 renames a backend at runtime. With many servers, that takes long enough for the health monitor to poll.
+#[test]
+#[ignore = "needs root"]
+fn renaming_a_backend_reports_no_outage() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let server = |port| format!("{{name: s{port}, address: 192.0.2.1, port: {port}}}");
+    let servers = Vec::from_iter((1..=500).map(server)).join(", ");
+    for generation in 0..6 {
+        let spec = format!(
+            "version: 1
+frontends: [{{name: web, binds: [{{port: 8080}}], routes: [{{host: a.test, backend: app{generation}}}], default_response: {{}}}}]
+backends: [{{name: app{generation}, servers: [{servers}]}}]"
+        );
+        fleet.apply(1, &spec);
+        hafleet_tests::deadline::repeat_for(Instant::now(), Duration::from_secs(2), || {
+            let problems = fleet.status_of(1).expect("the agent responds").problems;
+            let mut ids = problems.iter().map(|problem| &problem.id);
+            assert!(
+                !ids.any(|id| id.starts_with("backend-down")),
+                "{problems:?}"
+            );
+        });
+    }
+}

@@ -12,7 +12,7 @@ use hafleet_cluster::{Cluster, View};
 use hafleet_dataplane::{RunningState, running_state};
 use hafleet_haproxy::Inspector;
 use hafleet_kit::block_in_place;
-use hafleet_model::report::{DegradedBackend, DegradedBackends};
+use hafleet_model::report::{ApplyState, DegradedBackend, DegradedBackends};
 use hafleet_query::tally::required_up;
 use hafleet_query::{LastCheck, Row, RowKind, ServerState, Statistics};
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
@@ -42,6 +42,8 @@ const TOO_FEW_SERVERS_CAUSE: &str = "The backend has fewer servers than its `exp
 const UNRESOLVED_STATUS: &str = "MAINT (resolution)";
 const UNRESOLVED_CAUSE: &str =
     "Host name does not resolve; check its DNS record and the node's name servers";
+/// The end of the status of a backend that routes cannot select.
+const UNPUBLISHED_SUFFIX: &str = "(UNPUB)";
 const MAX_CAUSE_CHARS: usize = 160;
 const PROXY_ID_COLUMN: &str = "iid";
 
@@ -55,6 +57,8 @@ pub(crate) struct BackendMonitor {
     poll_count: u32,
     /// The revisions and HAProxy process at the last poll. A change starts a period of fast polling.
     running: RunningState,
+    /// Whether the node was applying a spec when the last poll started.
+    was_applying: bool,
     fast_poll_until: Instant,
     last_poll: Instant,
     activity: ActivityHistory,
@@ -111,6 +115,7 @@ impl BackendMonitor {
             masked: MaskedFailureTracker::default(),
             poll_count: 0,
             running: RunningState::default(),
+            was_applying: false,
             fast_poll_until: Instant::now(),
             last_poll: Instant::now(),
             activity,
@@ -245,6 +250,7 @@ impl BackendMonitor {
         let now_ms = jiff::Timestamp::now().as_millisecond();
         let expected_up = self.inspector.expected_up(backend.proxy());
         let mut failure = backend_failure(backend, &statuses, needs_servers, expected_up, now_ms);
+        failure.take_if(|failure| self.is_caused_by_update(backend, failure));
         if let Some(failure) = &mut failure {
             failure.is_failing_open =
                 fails_open && failure.is_down && self.serves_while_down(backend.proxy(), &statuses);
@@ -256,6 +262,17 @@ impl BackendMonitor {
             full_capacity: count_if_all_serving(backend, servers),
         };
         self.backends.insert(backend.proxy().to_owned(), snapshot);
+    }
+
+    /// Returns whether `failure` may only show a backend that the agent is adding or removing at runtime, and that no
+    /// route selects. The poll after the apply reports any outage that remains.
+    fn is_caused_by_update(&self, backend: Row<'_>, failure: &DegradedBackend) -> bool {
+        // The servers leave before their backend is unpublished. The apply may have ended since the poll started.
+        let is_applying = self.was_applying || is_applying(&self.view.borrow());
+        let previous = self.failure_starts.0.get(backend.proxy());
+        let is_new = previous.is_none_or(|previous| !previous.is_down);
+        backend.status().ends_with(UNPUBLISHED_SUFFIX)
+            || (is_applying && is_new && failure.down.is_empty())
     }
 
     /// Returns whether a backend that fails open serves most requests. Without recent requests, the previous result
@@ -315,6 +332,11 @@ impl BackendMonitor {
         self.cluster
             .update_report(|report| report.degraded_backends = backends);
     }
+}
+
+fn is_applying(view: &View) -> bool {
+    let state = view.local_member().map(|member| &member.report.apply);
+    matches!(state, Some(ApplyState::Applying { .. }))
 }
 
 /// Returns the backend's columns that change when a server's state changes: the status, the numbers of active and
@@ -559,7 +581,9 @@ impl Reconcile for BackendMonitor {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let running = running_state(&self.view.borrow_and_update());
+        let view = Arc::clone(&self.view.borrow_and_update());
+        let running = running_state(&view);
+        self.was_applying = is_applying(&view);
         if running != self.running {
             self.running = running;
             // The snapshots describe the previous configuration or process.
