@@ -329,7 +329,7 @@ fn import_reads_a_directory_with_utf16_and_crlf_files() {
     // Despite its name, `expect_failure` only checks the exit status and stderr. Here it expects success and a note.
     let imported = client
         .run(&["spec", "import", &path])
-        .expect_failure(0, &["20.cfg:6: listen stats: kept as raw text, because"]);
+        .expect_failure(0, &["20.cfg:6: frontend stats: kept as raw text, because"]);
     let file = write_file(&scratch, ".yaml", &imported.stdout);
     client.run(&["spec", "check", &file]).expect_code(0);
     let json = client
@@ -379,7 +379,7 @@ fn import_includes_referenced_files() {
     let imported = imported.expect_stderr(&[
         "haproxy.cfg:2: gone.lua was not imported and must exist on each node: it does not exist",
         "haproxy.cfg:3: lists was not imported and must exist on each node: it is a directory",
-        "haproxy.cfg:6: frontend web: `bind :443` is kept as a raw line: /etc/ssl/shop.pem is not in",
+        "haproxy.cfg:6: frontend web: certificates are kept in the bind's `raw`: /etc/ssl/shop.pem is not a file in",
         "haproxy.cfg:10: key.pem was not imported and must exist on each node: the file contains a private key",
         "haproxy.cfg:10: tokens.lst was not imported and must exist on each node: it is not world-readable",
     ]);
