@@ -459,8 +459,13 @@ fn leader_that_was_suspended_does_not_revert_newer_endpoints() {
     fleet.resume_agent(leader);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.wait_formed();
-    // The new leader's revision wins over any revision that the old leader wrote when it resumed.
-    wait_for_endpoints_revision(&fleet, || newest.clone());
+    // The new leader's revision wins over any revision that the old leader wrote when it resumed. The new leader may
+    // write once more, to merge the old leader's source records.
+    wait_for_endpoints_revision(&fleet, || fleet.endpoints_revision(others[0]));
+    let [newest, stored] = [newest, fleet.endpoints_revision(leader)]
+        .map(|text| text.parse::<hafleet_model::Revision>().unwrap());
+    assert!(stored >= newest, "{stored} replaced {newest}");
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 }
 
 fn start_in_zones(zones: &[Option<&str>]) -> Fleet {
