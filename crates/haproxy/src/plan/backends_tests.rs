@@ -29,8 +29,10 @@ fn backend_is_added_before_and_removed_after_its_route() {
         rendered(&[BACKEND_A], ""),
         rendered(&[BACKEND_NEW, BACKEND_A], "{host: n.com, backend: new}, "),
     );
-    let map_ids = with_new.maps().iter().zip(1..);
-    let map_ids = map_ids.map(|(map, id)| (map.name.clone(), id)).collect();
+    let map_ids = with_new.maps().iter().zip(1_u32..);
+    let map_ids = map_ids
+        .map(|(map, id)| (map.name.clone(), id.into()))
+        .collect();
     let steps = |previous: &RenderedConfig, desired: &RenderedConfig| -> Vec<String> {
         let plan =
             plan_incrementally(previous, desired, &AppliedConfig::new(previous), &map_ids).unwrap();

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::{AppliedConfig, Plan, PlanBuilder, RunningMap, ServerRef, Step, backends, files, maps};
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
+use crate::runtime::MapId;
 
 /// Plans the change from `previous` to `desired`, or returns `None` if a full plan is needed.
 /// `applied` is the agent's stored summary of `previous`. It is used to detect differences that require a reload.
@@ -20,7 +21,7 @@ pub(crate) fn plan_incrementally(
     previous: &RenderedConfig,
     desired: &RenderedConfig,
     applied: &AppliedConfig,
-    map_ids: &BTreeMap<String, u32>,
+    map_ids: &BTreeMap<String, MapId>,
 ) -> Option<Plan> {
     // Servers in user-written text (templates, `haproxy_cfg` and `raw` fields) are left to the full plan.
     let is_compatible = backends::static_difference(applied, desired).is_none()
@@ -62,7 +63,7 @@ pub(crate) fn plan_incrementally(
     }
     if previous.maps() != desired.maps() {
         let running_maps = previous.maps().iter().filter_map(|map| {
-            let (id, entries) = (*map_ids.get(&map.name)?, map.entries.clone());
+            let (id, entries) = (map_ids.get(&map.name)?.clone(), map.entries.clone());
             Some((map.name.clone(), RunningMap { id, entries }))
         });
         maps::compare(&mut builder, &running_maps.collect(), desired, is_unchanged).ok()?;

@@ -63,7 +63,7 @@ pub(super) fn compare(
 fn map_ref(map: &RenderedMap, loaded: &RunningMap) -> MapRef {
     MapRef {
         name: map.name.clone(),
-        id: loaded.id,
+        id: loaded.id.clone(),
     }
 }
 

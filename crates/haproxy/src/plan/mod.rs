@@ -23,7 +23,7 @@ use hafleet_model::report::ApplyMethod;
 
 use crate::binary::Version;
 use crate::render::{RenderedConfig, RenderedSpecFile};
-use crate::runtime::{AdminState, MapEntry, ServersState};
+use crate::runtime::{AdminState, MapEntry, MapId, ServersState};
 use crate::slow_start::SlowStarts;
 
 pub use applied_config::{AppliedConfig, ServerForms};
@@ -118,8 +118,7 @@ pub struct RunningFrontend {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RunningMap {
-    /// The ID by which Runtime API commands refer to the map. It is stable for the lifetime of the process.
-    pub id: u32,
+    pub id: MapId,
     /// The entries, in HAProxy's order.
     pub entries: Vec<MapEntry>,
 }

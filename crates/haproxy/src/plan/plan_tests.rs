@@ -29,12 +29,12 @@ const DRAIN: u32 = 8;
 
 /// Returns the maps that an HAProxy running `rendered` would report.
 pub(super) fn running_maps(rendered: &RenderedConfig) -> BTreeMap<String, RunningMap> {
-    let maps = (0..).zip(rendered.maps());
+    let maps = (0_u32..).zip(rendered.maps());
     maps.map(|(id, map)| {
         (
             map.name.clone(),
             RunningMap {
-                id,
+                id: id.into(),
                 entries: map.entries.clone(),
             },
         )

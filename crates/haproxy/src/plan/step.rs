@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::certificates::InstalledCertificate;
 use crate::patterns::PatternEdit;
 use crate::render::RenderedServer;
-use crate::runtime::{AdminState, Command, CommandError, MapEntry};
+use crate::runtime::{AdminState, Command, CommandError, MapEntry, MapId};
 
 /// A reference to a server in the syntax of the Runtime API: `BACKEND/SERVER`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,13 +41,12 @@ impl fmt::Display for ServerRef {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MapRef {
     pub name: String,
-    /// The ID used in commands.
-    pub id: u32,
+    pub id: MapId,
 }
 
 impl MapRef {
     fn command_arg(&self) -> String {
-        format!("#{}", self.id)
+        self.id.0.clone()
     }
 
     /// Returns the category under which the map appears in a plan's summary. A map's name is `FRONTEND.PURPOSE`, such

@@ -28,7 +28,7 @@ use crate::files::UnsyncedFiles;
 use crate::plan::{self, AppliedConfig, Plan};
 use crate::process::{AppliedState, ProcessId, find_managed, reap_daemons, write_applied};
 use crate::render::RenderedConfig;
-use crate::runtime::RuntimeSocket;
+use crate::runtime::{MapId, RuntimeSocket};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApplyOutcome {
@@ -88,7 +88,7 @@ impl Proxy {
     }
 
     /// Queries the IDs of the maps in the running process, by name. The query is skipped if no map has to be updated.
-    async fn map_ids(&self, rendered: &RenderedConfig) -> BTreeMap<String, u32> {
+    async fn map_ids(&self, rendered: &RenderedConfig) -> BTreeMap<String, MapId> {
         let have_maps_changed = match &*self.inspector.shared.last_applied.lock() {
             Some((_, previous)) => previous.maps() != rendered.maps(),
             // Only `incremental_plan` needs the IDs, and it cannot run without a previous configuration.
@@ -110,7 +110,7 @@ impl Proxy {
     fn incremental_plan(
         &self,
         rendered: &RenderedConfig,
-        map_ids: &BTreeMap<String, u32>,
+        map_ids: &BTreeMap<String, MapId>,
     ) -> Option<(Plan, Arc<AppliedConfig>)> {
         let current = self.inspector.live_process()?;
         let last_applied = self.inspector.shared.last_applied.lock();

@@ -169,9 +169,8 @@ impl Blocker {
         };
         let socket = RuntimeSocket::new(&current.socket);
         let maps_root = self.inspector.files().maps_root();
-        let mut maps = socket.maps().await?.into_iter();
-        let map = maps.find(|map| map.path.starts_with(&maps_root) && map.path.ends_with(name));
-        let Some(map) = map else {
+        let listed = socket.maps().await?;
+        let Some(map) = socket.find_map(&listed, &maps_root, name).await? else {
             // The configuration does not use the blocklist. That is an error only if there is something to block.
             return match desired.is_empty() {
                 true => Ok(()),
@@ -179,7 +178,7 @@ impl Blocker {
                 false => Err(BlockError::NoUserAgentRule),
             };
         };
-        let entries = socket.map(map.id).await?.into_iter();
+        let entries = socket.map(map.clone()).await?.into_iter();
         let actual: String = entries
             .map(|(key, value)| format!("{key} {value}\n"))
             .collect();
@@ -194,7 +193,7 @@ impl Blocker {
         };
         if let Some(edit) = PatternEdit::between(&actual, &desired.into(), usage) {
             socket
-                .edit_patterns(&PatternRef::for_map(map.id), &edit)
+                .edit_patterns(&PatternRef::for_map(&map), &edit)
                 .await?;
         }
         Ok(())

@@ -637,7 +637,7 @@ mod tests {
         let add_entry = |map: &str, key: &str, value: &str| Step::AddEntry {
             map: MapRef {
                 name: map.to_owned(),
-                id: 1,
+                id: 1.into(),
             },
             key: key.to_owned(),
             value: value.to_owned(),

@@ -397,7 +397,7 @@ async fn run_step(
             let entries = entries.iter();
             let entries = entries.map(|(key, value)| (key.as_str(), value.as_str()));
             socket
-                .replace_patterns(&PatternRef::for_map(map.id), entries.collect())
+                .replace_patterns(&PatternRef::for_map(&map.id), entries.collect())
                 .await
         }
         _ => {

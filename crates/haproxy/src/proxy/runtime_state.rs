@@ -15,7 +15,7 @@ use crate::plan::{
     ServerRef,
 };
 use crate::render::RenderedConfig;
-use crate::runtime::{RuntimeError, RuntimeSocket, ServersState};
+use crate::runtime::{MapId, RuntimeError, RuntimeSocket, ServersState};
 
 /// The number of unchanged certificates verified per query. Successive queries rotate through all of them.
 const CERTIFICATES_PER_QUERY: usize = 32;
@@ -164,7 +164,7 @@ async fn maps(
 ) -> Result<BTreeMap<String, RunningMap>, RuntimeError> {
     let mut maps = BTreeMap::new();
     for (name, id) in map_ids(socket, rendered, files).await? {
-        let entries = socket.map(id).await?;
+        let entries = socket.map(id.clone()).await?;
         maps.insert(name, RunningMap { id, entries });
     }
     Ok(maps)
@@ -175,17 +175,19 @@ pub(super) async fn map_ids(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,
     files: &Files,
-) -> Result<BTreeMap<String, u32>, RuntimeError> {
+) -> Result<BTreeMap<String, MapId>, RuntimeError> {
     if rendered.maps().is_empty() {
         return Ok(BTreeMap::new());
     }
     let root = files.maps_root();
     let loaded = socket.maps().await?;
-    let ids = rendered.maps().iter().filter_map(|map| {
-        let name = map.file_name();
-        let is_match = |path: &Path| path.starts_with(&root) && path.ends_with(&name);
-        let matching = loaded.iter().find(|loaded| is_match(&loaded.path))?;
-        Some((map.name.clone(), matching.id))
-    });
-    Ok(ids.collect())
+    let mut ids = BTreeMap::new();
+    for map in rendered.maps() {
+        match socket.find_map(&loaded, &root, &map.file_name()).await? {
+            Some(id) => ids.insert(map.name.clone(), id),
+            // A reload is needed, so the remaining lookups would be wasted.
+            None => break,
+        };
+    }
+    Ok(ids)
 }

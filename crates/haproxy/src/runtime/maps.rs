@@ -1,8 +1,9 @@
 //! Lists the loaded maps and their entries (`show map`; Management Guide, section 9.3).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{Command, RuntimeError, RuntimeSocket, malformed};
+use crate::render::MAPS_DIR_VAR;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadedMap {
@@ -12,6 +13,16 @@ pub struct LoadedMap {
     /// The map's version numbers and `entry_cnt` as unparsed text, used only to detect changes. `entry_cnt` can exceed
     /// the number of entries, because HAProxy counts each entry once per lookup method.
     pub counters: String,
+}
+
+/// The argument by which commands refer to a map: `#3`, or its path. It is stable for the lifetime of the process.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MapId(pub(crate) String);
+
+impl From<u32> for MapId {
+    fn from(id: u32) -> Self {
+        Self(format!("#{id}"))
+    }
 }
 
 /// A map entry's key and value.
@@ -28,12 +39,39 @@ impl RuntimeSocket {
         parse_list(&reply).map_err(malformed(&command))
     }
 
+    /// Finds the map `file_name` in hafleet's maps directory. `listed` is the result of [`Self::maps`].
+    ///
+    /// HAProxy lists a map with every line that uses it, and omits the map if that text exceeds a buffer. About 200 uses
+    /// suffice, so a map that is not listed is also looked up by its path.
+    pub(crate) async fn find_map(
+        &self,
+        listed: &[LoadedMap],
+        maps_root: &Path,
+        file_name: &str,
+    ) -> Result<Option<MapId>, RuntimeError> {
+        let is_match = |path: &Path| path.starts_with(maps_root) && path.ends_with(file_name);
+        if let Some(map) = listed.iter().find(|map| is_match(&map.path)) {
+            return Ok(Some(map.id.into()));
+        }
+        let variable = self
+            .query(&build_command(&["show", "env", MAPS_DIR_VAR])?)
+            .await?;
+        let directory = variable
+            .lines()
+            .find_map(|line| line.strip_prefix(MAPS_DIR_VAR)?.strip_prefix('='));
+        let Some(path) = directory.map(|directory| format!("{directory}/{file_name}")) else {
+            return Ok(None);
+        };
+        let entries = self.query(&build_command(&["show", "map", &path])?).await?;
+        Ok(parse_entries(&entries).is_ok().then_some(MapId(path)))
+    }
+
     /// Returns the entries of map `id` in HAProxy's order (`show map #ID`).
     ///
     /// # Errors
     /// Fails if the query fails or the reply is malformed.
-    pub async fn map(&self, id: u32) -> Result<Vec<MapEntry>, RuntimeError> {
-        let command = build_command(&["show", "map", &format!("#{id}")])?;
+    pub async fn map(&self, id: impl Into<MapId>) -> Result<Vec<MapEntry>, RuntimeError> {
+        let command = build_command(&["show", "map", &id.into().0])?;
         let reply = self.query(&command).await?;
         parse_entries(&reply).map_err(malformed(&command))
     }

@@ -32,7 +32,7 @@ pub use certificate::ServedCertificate;
 pub use command::{Command, CommandError};
 pub use info::Info;
 pub(crate) use locator::{SocketLocator, first_responsive, is_local_address};
-pub use maps::{LoadedMap, MapEntry};
+pub use maps::{LoadedMap, MapEntry, MapId};
 pub(crate) use patterns::{LoadedPatterns, PatternRef};
 pub use rate_tables::{ClientRates, keep_busiest};
 pub(crate) use servers::ServerIds;

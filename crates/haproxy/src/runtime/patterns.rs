@@ -28,10 +28,10 @@ pub(crate) struct PatternRef {
 }
 
 impl PatternRef {
-    pub(crate) fn for_map(id: u32) -> Self {
+    pub(crate) fn for_map(id: &super::MapId) -> Self {
         Self {
             kind: "map",
-            id: format!("#{id}"),
+            id: id.0.clone(),
         }
     }
 }

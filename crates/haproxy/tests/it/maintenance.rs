@@ -92,3 +92,37 @@ fn maintenance_serves_the_error_page_without_a_reload() {
         }
     });
 }
+
+/// `show map` omits a map that so many backends use.
+#[test]
+fn many_backends_need_no_reload() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let unused = Vec::from_iter((0..400).map(|number| format!("- {{name: unused{number}}}\n")));
+        let text = format!(
+            "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
+             - {{name: app, raw: [http-request return]}}\n{}",
+            unused.concat()
+        );
+        let mut spec = load(&text).unwrap().spec;
+        let rules = MaintenanceRules {
+            retry_after_seconds: 90,
+            except_networks: [].into(),
+        };
+        let planned = [("backend:app".parse().unwrap(), rules)];
+        for (maintenance, method, status) in [
+            (&[][..], ApplyMethod::Start, 200),
+            (&[], ApplyMethod::Nothing, 200),
+            (&planned, ApplyMethod::Runtime, 503),
+            (&[], ApplyMethod::Runtime, 200),
+        ] {
+            spec.maintenance = maintenance.iter().cloned().collect();
+            let applied = proxy
+                .apply(&proxy.render(&spec).unwrap(), revision(1))
+                .await
+                .unwrap();
+            assert_eq!(applied.change, method, "{applied:?}");
+            assert_eq!(get("a/", &[]).await.status, status);
+        }
+    });
+}

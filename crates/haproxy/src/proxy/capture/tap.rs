@@ -193,9 +193,9 @@ struct Lease {
 
 impl Lease {
     async fn open(socket: &RuntimeSocket) -> Result<Self, TapError> {
-        let mut maps = socket.maps().await?.into_iter();
-        let map = maps.find(|map| map.path.ends_with(CAPTURE_MAP));
-        let map = format!("#{}", map.ok_or(TapError::NoRules)?.id);
+        let (listed, any_directory) = (socket.maps().await?, std::path::Path::new(""));
+        let map = socket.find_map(&listed, any_directory, CAPTURE_MAP).await?;
+        let map = map.ok_or(TapError::NoRules)?.0;
         let mut session = socket.session().await?;
         // An agent that was killed may have left its lease in the map.
         session
