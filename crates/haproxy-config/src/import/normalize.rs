@@ -3,7 +3,7 @@
 //!
 //! Inherited settings are expanded, durations use one unit, and the implicit options of servers and binds are made
 //! explicit. Lines that hafleet adds to every configuration and that do not affect clients are ignored
-//! (`docs/src/spec.md`, "Import").
+//! (`docs/src/spec-import.md`).
 //!
 //! Variables and conditions are never evaluated. A word with a variable equals only the same word, and from a section's
 //! first `.if` onwards, its lines must be equal and in the same order.

@@ -195,7 +195,7 @@ fn status_lists_frontends_without_capture_rules() {
         // text.
         let ring = CaptureLevel::Basic.ring_text();
         let rules = CaptureLevel::Basic.rules_text();
-        let manual = include_str!("../../../../docs/src/spec.md");
+        let manual = include_str!("../../../../docs/src/spec-raw.md");
         assert!(
             ring.lines()
                 .chain(rules.lines())
