@@ -3,7 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use hafleet_tests::certificate::TestCertificate;
 use hafleet_tests::client::{CliClient, CommandOutput};
+use hafleet_tests::host::repository_root;
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::spec;
 
@@ -266,6 +268,25 @@ fn spec_schema_and_examples_are_printed() {
     client
         .run(&["spec", "examples", "shops"])
         .expect_code(EXIT_INVALID);
+}
+
+#[test]
+fn common_patterns_pass_their_routing_tests() {
+    let scratch = ScratchDir::new();
+    // One recipe reads `staff.pem` from the spec's directory.
+    let staff = TestCertificate::generate(scratch.directory("staff"), "staff", "ec:prime256v1");
+    fs::copy(staff.path("cert.pem"), scratch.path().join("staff.pem")).expect("the certificate");
+    let page = repository_root().join("docs/src/patterns.md");
+    let page = fs::read_to_string(page).expect("the page");
+    let blocks: Vec<_> = page.split("```yaml\n").skip(1).collect();
+    assert_eq!(blocks.len(), page.matches("\n## ").count());
+    let client = local_client(&scratch);
+    for block in blocks {
+        let (recipe, _) = block.split_once("```").expect("a closing fence");
+        let file = write_file(&scratch, "shop.yaml", recipe);
+        let validated = client.run(&["spec", "validate", &file]).expect_code(0);
+        assert!(validated.stdout.contains(" passed"), "{validated}");
+    }
 }
 
 #[test]
