@@ -2,7 +2,16 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// Returns the time of tokio's monotonic clock, which a test can pause to run a whole fleet in virtual time.
+pub(crate) fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+pub(crate) fn elapsed(since: Instant) -> Duration {
+    now().saturating_duration_since(since)
+}
 
 /// Returns the Unix time in milliseconds.
 pub(crate) fn now_ms() -> i64 {
@@ -21,7 +30,7 @@ pub struct Clock {
 
 impl Clock {
     pub fn system() -> Self {
-        Self::new(Instant::now, now_ms)
+        Self::new(now, now_ms)
     }
 
     /// Creates a clock from a monotonic source and a source of Unix time in milliseconds, which may jump.

@@ -17,6 +17,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock;
 use crate::cluster::ClusterError;
 use crate::facts::{self, Facts};
 use crate::gossip::FrameRules;
@@ -175,7 +176,7 @@ impl Driver {
         view.members.len() <= MAX_FULL_MESH_NODES
             || view.leadership.leader.is_none()
             // There are four ticks per interval, so 5/8 of an interval falls between the second and the third tick.
-            || self.refreshed_at.elapsed() > self.gossip_interval * 5 / 8
+            || clock::elapsed(self.refreshed_at) > self.gossip_interval * 5 / 8
     }
 
     /// Delays the refresh so that it covers related changes too. The delay grows with the number of members.
@@ -184,15 +185,15 @@ impl Driver {
         let debounce = debounce_per_member
             .saturating_mul(member_count)
             .min(self.gossip_interval / 2);
-        let remaining_debounce = debounce.saturating_sub(self.refreshed_at.elapsed());
+        let remaining_debounce = debounce.saturating_sub(clock::elapsed(self.refreshed_at));
         let window = COALESCE_WINDOW + COALESCE_WINDOW_PER_NODE.saturating_mul(member_count);
         tokio::time::sleep(window.max(remaining_debounce)).await;
     }
 
     async fn refresh(&mut self) {
-        self.refreshed_at = Instant::now();
+        self.refreshed_at = clock::now();
         let local_id = self.local_id.clone();
-        let unreachable = self.links.unreachable_addresses(Instant::now());
+        let unreachable = self.links.unreachable_addresses(clock::now());
         let rules = &self.frame_rules;
         let reader = &mut self.gossip_reader;
         let gossip_state = self
@@ -366,7 +367,7 @@ impl Driver {
         }
         let recently_failed = view.others().filter(|member| match &member.link {
             Some(LinkState::Refused { since } | LinkState::Unreachable { since, .. }) => {
-                since.elapsed() < GONE_ADVERTISEMENT_TTL
+                clock::elapsed(*since) < GONE_ADVERTISEMENT_TTL
             }
             _ => false,
         });

@@ -4,11 +4,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatId, NodeState};
 use hafleet_model::NodeId;
 
+use crate::clock;
 use crate::facts::{self, Facts};
 use crate::heartbeats::HeartbeatMonitor;
 use crate::roster::{GossipNode, GossipState};
@@ -45,7 +46,7 @@ impl GossipReader {
     /// Records that this node is running. If neither this method nor [`GossipReader::read`] is called for a gossip
     /// interval, the reader assumes that this node was paused, and restarts the peers' heartbeat timers.
     pub(crate) fn record_activity(&mut self) {
-        self.heartbeats.record_activity(Instant::now());
+        self.heartbeats.record_activity(clock::now());
     }
 
     /// Returns whether anything other than heartbeats has changed since the last [`GossipReader::read`].
@@ -65,7 +66,7 @@ impl GossipReader {
         local_id: &NodeId,
         unreachable: &HashSet<SocketAddr>,
     ) -> GossipState {
-        let now = Instant::now();
+        let now = clock::now();
         self.heartbeats.update(chitchat, now);
         let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
         let expiring: HashSet<&ChitchatId> = chitchat.scheduled_for_deletion_nodes().collect();

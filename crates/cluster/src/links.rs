@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::clock;
 use crate::duplicate_node::DuplicateTracker;
 use crate::gossip::{FrameSender, Inbox};
 use crate::limits::MAX_LINKS;
@@ -185,7 +186,7 @@ impl Links {
     pub(crate) fn ensure(self: &Arc<Self>, address: SocketAddr) {
         let mut table = self.table.lock();
         if let Some(link) = table.links.get_mut(&address) {
-            link.last_needed_at = Instant::now();
+            link.last_needed_at = clock::now();
             return;
         }
         if table.local_addresses.contains(&address) || self.stop.is_cancelled() {
@@ -212,8 +213,8 @@ impl Links {
             Link {
                 queue,
                 status,
-                last_needed_at: Instant::now(),
-                created_at: Instant::now(),
+                last_needed_at: clock::now(),
+                created_at: clock::now(),
                 introduction: None,
                 retry_now,
                 stop,
@@ -236,7 +237,7 @@ impl Links {
     pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
         let is_full_mesh = table.peers.is_all();
-        let now = Instant::now();
+        let now = clock::now();
         table.links.retain(|address, link| {
             let is_open = matches!(
                 link.status.state,
@@ -269,7 +270,7 @@ impl Links {
     /// A peer that stays unknown is retried with backoff, because it may be overloaded.
     pub(crate) fn begin_introductions(&self, known: &HashSet<SocketAddr>) -> Vec<SocketAddr> {
         let mut table = self.table.lock();
-        let now = Instant::now();
+        let now = clock::now();
         let mut started = Vec::new();
         for (address, link) in &mut table.links {
             let is_connected = link.status.state == LinkState::Connected;
@@ -440,7 +441,7 @@ impl FrameSender for Links {
         if let Some(link) = table.links.get_mut(&to) {
             if !is_syn {
                 // The peer started this exchange and needs the link for the replies.
-                link.last_needed_at = Instant::now();
+                link.last_needed_at = clock::now();
             }
             // Gossip tolerates loss, so the frame is dropped if the queue is full or closed.
             let _ = link.queue.try_send(frame);

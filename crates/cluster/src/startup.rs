@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, FailureDetectorConfig,
@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::PeerServer;
-use crate::clock::{Clock, now_ms};
+use crate::clock::{self, Clock, now_ms};
 use crate::cluster::{ClusterError, Shared};
 use crate::config::ClusterConfig;
 use crate::documents::Documents;
@@ -196,7 +196,7 @@ impl Components {
             wake: self.wake_driver,
             gossip_processed: self.gossip_processed,
             gossip_reader: GossipReader::new(config.timing.gossip_interval),
-            refreshed_at: Instant::now(),
+            refreshed_at: clock::now(),
             stop: self.stop.clone(),
             published_values: BTreeMap::new(),
             published_facts: None,

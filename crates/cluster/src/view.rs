@@ -19,6 +19,7 @@ use hafleet_model::report::{NodeReport, ServerReach};
 use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::absent_node::AbsentNode;
+use crate::clock;
 use crate::documents::{Documents, fleet_ids_differ};
 use crate::leadership::{ElectionPeer, Presence, Role};
 
@@ -96,7 +97,7 @@ impl Member {
             (
                 Liveness::Suspect { .. },
                 LinkState::Refused { since } | LinkState::Unreachable { since, .. },
-            ) => Some(since.elapsed()),
+            ) => Some(clock::elapsed(*since)),
             _ => None,
         }
     }

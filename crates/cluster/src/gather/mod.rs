@@ -7,11 +7,12 @@
 pub mod rules;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock;
 use crate::documents::Documents;
 use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::links::Links;
@@ -54,14 +55,14 @@ impl ConflictGatherer {
         let mut state = GatherState::new(self.retry_delay);
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
-            let wait = match state.next(&view, &self.documents, Instant::now()) {
+            let wait = match state.next(&view, &self.documents, clock::now()) {
                 GatherAction::Sync(mut sync) => {
                     let stop = self.stop.clone();
                     let result = tokio::select! {
                         () = stop.cancelled() => return,
                         result = self.sync_with_peer(&mut sync) => result,
                     };
-                    state.on_sync_finished(sync, result, Instant::now());
+                    state.on_sync_finished(sync, result, clock::now());
                     continue;
                 }
                 GatherAction::Wait(wait) => wait,

@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{LinkStatus, Links, QUEUE_LEN, gossip_frame};
+use crate::clock;
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::gossip::GossipStreamError;
@@ -59,9 +60,9 @@ impl LinkRunner {
                         self.links.mark_local(self.address);
                         return;
                     }
-                    let connected_at = Instant::now();
+                    let connected_at = clock::now();
                     self.run_connection(connection).await;
-                    let is_short = connected_at.elapsed() < MIN_STABLE_DURATION;
+                    let is_short = clock::elapsed(connected_at) < MIN_STABLE_DURATION;
                     let is_flapping = previous_was_short && is_short;
                     previous_was_short = is_short;
                     if !is_flapping {
@@ -120,7 +121,7 @@ impl LinkRunner {
             Ok(()) => CLOSED_BY_PEER.to_owned(),
         };
         tracing::debug!(address = %self.address, reason, "disconnected");
-        let since = Instant::now();
+        let since = clock::now();
         self.links.update_status(self.address, |status| {
             status.state = LinkState::Unreachable {
                 since,
@@ -202,7 +203,7 @@ impl LinkRunner {
 
     fn record_failure(&mut self, error: &ConnectError) {
         self.log_failure(error);
-        let now = Instant::now();
+        let now = clock::now();
         self.links.update_status(self.address, |status| {
             status.channel = None;
             status.state = state_after_failure(&status.state, error, now);

@@ -7,12 +7,13 @@
 pub mod rules;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hafleet_model::{Document, DocumentKind, RevisionId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock;
 use crate::documents::{AdoptError, Documents};
 use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::links::Links;
@@ -126,11 +127,11 @@ impl Repairer {
     /// Performs the due fetches for one document. Returns the delay until the next attempt, if one is scheduled.
     async fn repair_document(&self, state: &mut RepairState, view: &View) -> Option<Duration> {
         for _ in 0..BATCH_SIZE {
-            match state.next(view, &self.documents, Instant::now()) {
+            match state.next(view, &self.documents, clock::now()) {
                 RepairAction::Wait(delay) => return delay,
                 RepairAction::Fetch(mut fetch) => {
                     let is_fetched = self.fetch_from_holders(&mut fetch).await;
-                    state.on_fetch_finished(fetch, is_fetched, Instant::now());
+                    state.on_fetch_finished(fetch, is_fetched, clock::now());
                 }
             }
             if self.stop.is_cancelled() {

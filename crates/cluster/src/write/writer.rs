@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -20,7 +20,7 @@ use super::rules::{
     HeadsResponse, PendingWrite, Push, PushStatus, WriteStep, live_peers, replication_status,
 };
 use super::{ReplicationStatus, WriteError, WriteReceipt, WriteRequest};
-use crate::clock::now_ms;
+use crate::clock::{self, now_ms};
 use crate::documents::Documents;
 use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::exchange::handlers::HandlerError;
@@ -263,7 +263,7 @@ impl Writer {
     /// A peer may be temporarily unavailable, for example because it is starting. In that case, the request is repeated
     /// until a quorum responds or `push_timeout` has elapsed.
     async fn collect_heads(&self, write: &PendingWrite, peers: &[NodeId]) -> WriteStep {
-        let deadline = Instant::now() + self.push_timeout;
+        let deadline = clock::now() + self.push_timeout;
         loop {
             let responses: Vec<_> = self.request_heads(peers, write.term()).collect().await;
             let step = write.on_heads(&self.documents, &responses);
@@ -278,7 +278,7 @@ impl Writer {
                 .iter()
                 .filter_map(|(_, response)| response.as_ref().err());
             let is_transient = errors.any(|error| matches!(error, PeerCallError::Unavailable(_)));
-            if !lacks_quorum || !is_transient || Instant::now() >= deadline {
+            if !lacks_quorum || !is_transient || clock::now() >= deadline {
                 return step;
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -325,7 +325,7 @@ impl Writer {
     /// Pushes `document` to all live peers, and records which nodes have stored it. Retries a temporarily unavailable
     /// peer, such as a starting node, if a quorum needs that peer.
     async fn push(&self, write: &PendingWrite, document: &Document) -> WriteReceipt {
-        let deadline = Instant::now() + self.push_timeout;
+        let deadline = clock::now() + self.push_timeout;
         let view = self.view();
         let mut peers = live_peers(&view);
         let mut stored = Vec::new();
@@ -336,7 +336,7 @@ impl Writer {
             let should_retry = !receipt.committed
                 && write.needs_quorum()
                 && view.forms_quorum(receipt.stored_by.iter().chain(&round.unavailable));
-            if !should_retry || Instant::now() >= deadline {
+            if !should_retry || clock::now() >= deadline {
                 break receipt;
             }
             peers = round.unavailable;
