@@ -13,6 +13,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use socket2::SockRef;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -23,6 +24,7 @@ use tower::{Service, service_fn};
 
 use crate::certificate;
 use crate::credentials::{Credentials, CredentialsError};
+use crate::keep_alive::{KeepAlive, Watchdog};
 use crate::live::LiveCredentials;
 use crate::principal::Identity;
 use crate::stream::PeerStream;
@@ -32,12 +34,9 @@ use crate::verify::{ExpectedPeer, TlsRejection};
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The part of [`CONNECT_TIMEOUT`] that the TLS handshake may use.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between HTTP/2 pings on an idle connection.
-pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
-/// The time to wait for a ping response before closing the connection. An unresponsive host is detected within the ping
-/// interval plus this timeout. Closing a connection by mistake is harmless: the node is not marked as dead, and the
-/// client reconnects immediately.
-pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
+/// The number of unsent bytes above which a write blocks. Without this limit, the kernel would accept megabytes at
+/// once, and [`Watchdog`] could not see them drain.
+const MAX_UNSENT_BYTES: u32 = 16 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
@@ -114,11 +113,25 @@ pub async fn connect(
     target: &str,
     expected: ExpectedPeer,
 ) -> Result<Connection, ConnectError> {
-    Dialer::new(credentials, target, expected)?.connect().await
+    connect_with_keep_alive(credentials, target, expected, KeepAlive::Frequent).await
 }
 
-/// Creates a channel to `target` (`host:port`) that connects on first use and reconnects as needed. Use
-/// [`ConnectError::find_in`] to extract connection failures from the errors of its calls.
+/// Like [`connect`], which uses [`KeepAlive::Frequent`].
+///
+/// # Errors
+/// See [`connect`].
+pub async fn connect_with_keep_alive(
+    credentials: &Credentials,
+    target: &str,
+    expected: ExpectedPeer,
+    keep_alive: KeepAlive,
+) -> Result<Connection, ConnectError> {
+    let dialer = Dialer::new(credentials, target, expected, keep_alive)?;
+    dialer.connect().await
+}
+
+/// Creates a channel to `target` (`host:port`) that connects on first use and reconnects as needed, with
+/// [`KeepAlive::Rare`]. Use [`ConnectError::find_in`] to extract connection failures from the errors of its calls.
 ///
 /// # Errors
 /// Fails if `target` is not an address or the credentials are unusable.
@@ -127,14 +140,14 @@ pub fn connect_lazy(
     target: &str,
     expected: ExpectedPeer,
 ) -> Result<Channel, ConnectError> {
-    let dialer = Dialer::new(credentials, target, expected)?;
+    let dialer = Dialer::new(credentials, target, expected, KeepAlive::Rare)?;
     let endpoint = dialer.endpoint()?;
     let initial_stream = None;
     Ok(endpoint.connect_with_connector_lazy(dialer.connector(initial_stream)))
 }
 
 /// A connection on which the server's first bytes have arrived.
-type DialledStream = PeerStream<TlsStream<TcpStream>, Identity>;
+type DialledStream = PeerStream<TlsStream<Watchdog<TcpStream>>, Identity>;
 
 /// A reusable connector for one target.
 #[derive(Clone)]
@@ -142,6 +155,7 @@ pub(crate) struct Dialer {
     config: Arc<ClientConfig>,
     live_credentials: Option<Arc<LiveCredentials>>,
     target: Arc<str>,
+    keep_alive: KeepAlive,
 }
 
 impl Dialer {
@@ -149,9 +163,14 @@ impl Dialer {
         credentials: &Credentials,
         target: &str,
         expected: ExpectedPeer,
+        keep_alive: KeepAlive,
     ) -> Result<Self, ConnectError> {
         let config = credentials.client_config(expected)?;
-        Self::with_config(config, Some(credentials.live()), target)
+        let dialer = Self::with_config(config, Some(credentials.live()), target)?;
+        Ok(Self {
+            keep_alive,
+            ..dialer
+        })
     }
 
     /// Creates a dialer with a custom TLS configuration. With `live_credentials`, a connection closes as soon as the
@@ -173,6 +192,7 @@ impl Dialer {
             config,
             live_credentials,
             target: target.into(),
+            keep_alive: KeepAlive::Frequent,
         })
     }
 
@@ -223,10 +243,7 @@ impl Dialer {
                 target: self.target.to_string(),
             }
         })?;
-        Ok(endpoint
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .keep_alive_while_idle(true))
+        Ok(self.keep_alive.configure(endpoint))
     }
 
     async fn dial_with_timeout(&self) -> Result<DialledStream, ConnectError> {
@@ -243,7 +260,11 @@ impl Dialer {
         // rustls requires a server name. hafleet's verifier ignores it, and checks the identity in the certificate.
         let name = ServerName::IpAddress(address.ip().into());
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let handshake = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;
+        let handshake = timeout(
+            HANDSHAKE_TIMEOUT,
+            connector.connect(name, Watchdog::new(stream)),
+        )
+        .await;
         let handshake = handshake.map_err(|_| ConnectError::HandshakeTimedOut {
             target: self.target.to_string(),
         })?;
@@ -258,6 +279,7 @@ impl Dialer {
             rejection: TlsRejection::Missing,
         })?;
         let first_bytes = self.read_first_bytes(&mut stream).await?;
+        stream.get_mut().0.start(self.keep_alive);
         Ok(PeerStream::new(stream, peer)
             .with_guard(revocation_guard)
             .with_buffered(first_bytes))
@@ -276,8 +298,9 @@ impl Dialer {
         for address in addresses {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
-                    // Ignore errors: without `TCP_NODELAY`, the connection only has higher latency.
+                    // Ignore errors: without these options, the connection only has higher latency.
                     let _ = stream.set_nodelay(true);
+                    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
                     return Ok((stream, address));
                 }
                 Err(error) => last_error = error,
@@ -300,7 +323,7 @@ impl Dialer {
     /// Waits for the first bytes from the server, which prove that it has accepted the client certificate.
     async fn read_first_bytes(
         &self,
-        stream: &mut TlsStream<TcpStream>,
+        stream: &mut TlsStream<Watchdog<TcpStream>>,
     ) -> Result<Vec<u8>, ConnectError> {
         let mut buffer = vec![0; 1024];
         let count = stream

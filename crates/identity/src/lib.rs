@@ -20,7 +20,7 @@
 //! - [`Incoming`] accepts mTLS connections for a tonic server, within [`ConnectionLimits`]. Each request carries its
 //!   [`Caller`].
 //! - [`mod@connect`] creates tonic client channels. Its [`ConnectError`] distinguishes a stopped process from an
-//!   unreachable host.
+//!   unreachable host. [`Watchdog`] closes a connection whose peer has stopped responding.
 //! - [`verify`] implements the handshake checks.
 //! - [`HttpIncoming`] accepts HTTP/1.1 connections, on which a client certificate is optional.
 //! - [`ExternalTrust`] makes TLS connections to servers outside the fleet, and [`https`] sends requests to them.
@@ -56,6 +56,7 @@ pub mod https;
 mod identity_files;
 pub mod intermediate_ca;
 pub mod join;
+mod keep_alive;
 mod live;
 pub mod oidc;
 pub mod principal;
@@ -73,7 +74,7 @@ pub use accept::{Caller, HandshakeCounts, Incoming};
 pub use admission::{ConnectionLimits, SourceKey};
 pub use bundle::{Bundle, BundleCertificate, BundleError};
 pub use certificate::CertificateDetails;
-pub use connect::{ConnectError, Connection, connect, connect_lazy};
+pub use connect::{ConnectError, Connection, connect, connect_lazy, connect_with_keep_alive};
 pub use credentials::{
     Credentials, CredentialsError, IdentityFiles, REVOCATIONS_FILE, install_default_provider,
 };
@@ -81,6 +82,7 @@ pub use external_tls::{ExternalTlsError, ExternalTrust};
 pub use http_listener::{HttpIncoming, HttpPeer, HttpStream, UidLookup};
 pub use intermediate_ca::{IntermediateCa, SigningRequest};
 pub use join::{JoinIncoming, JoinPeer, SignInTrust, join_channel, sign_in_channel};
+pub use keep_alive::{KeepAlive, Watchdog};
 pub use principal::{Identity, IdentityError, Principal, Role, UserName};
 pub use revocation::merged::Revocations;
 pub use revocation::signing::{RevokeRequest, wait_for_next_cutoff};
