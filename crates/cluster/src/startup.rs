@@ -25,7 +25,7 @@ use crate::driver::Driver;
 use crate::exchange::server::PeerService;
 use crate::facts;
 use crate::gather::ConflictGatherer;
-use crate::gossip::{FrameRules, GossipTransport, Inbox};
+use crate::gossip::{FrameRules, GossipTransport, Inbox, UpdateEncoder};
 use crate::gossip_reader::GossipReader;
 use crate::limits::MAX_MESSAGE_LEN;
 use crate::links::Links;
@@ -37,7 +37,7 @@ use crate::storage::offload;
 use crate::store::{Store, StoreError};
 use crate::succession::SuccessionRunner;
 use crate::view::View;
-use crate::write::Writer;
+use crate::write::{PushQueue, Writer};
 
 /// The threshold of gossip's phi accrual failure detector.
 const PHI_THRESHOLD: f64 = 8.0;
@@ -87,6 +87,7 @@ struct Components {
     store: Arc<Store>,
     documents: Arc<Documents>,
     links: Arc<Links>,
+    pushes: Arc<PushQueue>,
     network: Arc<dyn Network>,
     generation: u64,
     wake_driver: Arc<Notify>,
@@ -138,6 +139,7 @@ impl Components {
             store,
             documents,
             links,
+            pushes: PushQueue::new(),
             network,
             generation,
             wake_driver,
@@ -197,6 +199,8 @@ impl Components {
             gossip_processed: self.gossip_processed,
             gossip_reader: GossipReader::new(config.timing.gossip_interval),
             refreshed_at: clock::now(),
+            startup_ends_at: clock::now() + config.timing.election_delay,
+            updates: UpdateEncoder::default(),
             stop: self.stop.clone(),
             published_values: BTreeMap::new(),
             published_facts: None,
@@ -300,6 +304,8 @@ impl Components {
             prepared_terms: Default::default(),
             catch_up: Default::default(),
             acknowledged: Default::default(),
+            pushes: Arc::clone(&self.pushes),
+            stop: self.stop.clone(),
         }
     }
 
@@ -313,6 +319,7 @@ impl Components {
             documents: Arc::clone(&self.documents),
             inbox: inbox.clone(),
             links: Arc::clone(&self.links),
+            pushes: Arc::clone(&self.pushes),
             key_provider: config.key_provider.clone(),
             membership: Arc::clone(membership),
         };

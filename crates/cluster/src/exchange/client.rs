@@ -34,6 +34,8 @@ pub enum PeerCallError {
     LaterTerm(Term),
     #[error("not found on the peer")]
     NotFound,
+    #[error("the leader is still sending the revision")]
+    PushPending,
     /// The peer is temporarily unable to respond, for example during startup or shutdown.
     #[error("{0}")]
     Unavailable(String),
@@ -55,14 +57,15 @@ impl From<tonic::Status> for PeerCallError {
         match (status.code(), wire::later_term_of(&status)) {
             (Code::FailedPrecondition, Some(term)) => Self::LaterTerm(term),
             (Code::NotFound, _) => Self::NotFound,
+            (Code::Aborted, _) => Self::PushPending,
             (Code::Unavailable, _) => Self::Unavailable(status.message().to_owned()),
             _ => Self::Failed(status.to_string()),
         }
     }
 }
 
-/// The lowest transfer rate expected on a slow network or between busy machines.
-const MIN_TRANSFER_BYTES_PER_SECOND: u32 = 1024 * 1024;
+/// The rate below which a transfer is abandoned. A lost peer is noticed much sooner, because its connection closes.
+const MIN_TRANSFER_BYTES_PER_SECOND: u32 = 32 * 1024;
 
 fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / MIN_TRANSFER_BYTES_PER_SECOND
@@ -141,38 +144,51 @@ impl PeerHandle {
         Ok(Some(leader))
     }
 
-    /// Pushes a revision as the leader of `term` in the fleet `fleet_id`. The first push carries no attachments. If the
-    /// peer lacks some, a second push includes them. The timeout grows with the amount of data.
+    /// Pushes a revision as the leader of `term` in the fleet `fleet_id`. The first push carries no attachments, and
+    /// `patch`, if any, instead of the body. Further pushes add what the peer lacks. The timeout grows with the data.
     pub(crate) async fn store(
         &mut self,
         (term, fleet_id): (Term, Option<FleetId>),
         document: &Document,
+        mut patch: Option<&[u8]>,
         ancestry: &[RevisionId],
     ) -> Result<PushOutcome, PeerCallError> {
-        let request = || proto::StoreDocumentRequest {
+        let request = |patch: Option<&[u8]>| proto::StoreDocumentRequest {
             term: term.0,
-            document: Some(wire::document_message(document)),
+            document: Some(match patch {
+                Some(_) => wire::bodiless_document_message(document.header()),
+                None => wire::document_message(document),
+            }),
+            patch: patch.unwrap_or_default().to_vec(),
             ancestry: wire::revision_ids_message(ancestry),
             origin: wire::fleet_id_message(fleet_id),
         };
-        let timeout = self.timeout + transfer_time(document.body().len());
-        let mut reply = call_with_timeout(timeout, self.client.store_document(request())).await?;
+        let (mut reply, timeout) = loop {
+            let len = patch.map_or(document.body().len(), <[u8]>::len);
+            let timeout = self.timeout + transfer_time(len);
+            let reply =
+                call_with_timeout(timeout, self.client.store_document(request(patch))).await?;
+            if reply.outcome() != proto::Outcome::NeedsBody || patch.take().is_none() {
+                break (reply, timeout);
+            }
+        };
         if reply.outcome() == proto::Outcome::NeedsTexts {
             let missing = wire::digests(&reply.lacking)?.into_iter();
             let attachments =
                 missing.filter_map(|digest| document.attachments().get(digest).cloned());
             let attachments: Vec<Arc<str>> = attachments.collect();
             reply = self
-                .store_with_attachments(request(), attachments, timeout)
+                .store_with_attachments(request(patch), attachments, timeout)
                 .await?;
         }
         Ok(match reply.outcome() {
             proto::Outcome::Stored => PushOutcome::Stored,
             proto::Outcome::NeedsAncestry => PushOutcome::NeedsAncestry,
-            // `NeedsTexts` here means that the peer still lacks attachments after the second push.
+            // `NeedsTexts` and `NeedsBody` here mean that the peer still lacks what was sent.
             proto::Outcome::Superseded
             | proto::Outcome::Divergent
             | proto::Outcome::NeedsTexts
+            | proto::Outcome::NeedsBody
             | proto::Outcome::Unspecified => PushOutcome::Rejected,
         })
     }

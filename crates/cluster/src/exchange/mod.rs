@@ -2,6 +2,7 @@
 
 pub(crate) mod client;
 pub mod handlers;
+pub(crate) mod patch;
 pub(crate) mod server;
 pub(crate) mod wire;
 

@@ -15,13 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_identity::Caller;
-use hafleet_model::{Attachments, Digest, DocumentKind, NodeId, RevisionId};
+use hafleet_model::{Attachments, Digest, DocumentKind, Header, NodeId, RevisionId};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::{self, HandlerError, Leader};
-use super::wire;
+use super::{patch, wire};
 use crate::config::KeyProvider;
 use crate::documents::{AdoptOutcome, Documents};
 use crate::gossip::{FrameReceiver, GossipStreamError, Inbox};
@@ -31,6 +31,7 @@ use crate::proto;
 use crate::proto::peer_server::Peer;
 use crate::proto::store_part::Content;
 use crate::storage::offload;
+use crate::write::PushQueue;
 
 /// The maximum length of the key ID and of the public key in a `share_key` request, in bytes.
 const MAX_KEY_FIELD_LEN: usize = 256;
@@ -50,6 +51,7 @@ pub struct PeerService {
     /// The queue of received gossip.
     pub(crate) inbox: Inbox,
     pub(crate) links: Arc<Links>,
+    pub(crate) pushes: Arc<PushQueue>,
     pub(crate) key_provider: Option<Arc<dyn KeyProvider>>,
     pub(crate) membership: Arc<Mutex<Membership>>,
 }
@@ -182,7 +184,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::FetchDocumentRequest>,
     ) -> Result<Response<proto::FetchDocumentReply>, Status> {
-        require_node_caller(&request)?;
+        let (caller, _) = require_node_caller(&request)?;
         let kind = wire::kind(&request.get_ref().kind).map_err(invalid_message)?;
         let revision_id = request
             .get_ref()
@@ -191,6 +193,9 @@ impl Peer for PeerService {
             .map(wire::revision_id)
             .transpose()
             .map_err(invalid_message)?;
+        if revision_id.is_some_and(|id| self.pushes.is_pending(&caller, kind, id)) {
+            return Err(Status::aborted("this node is still pushing the revision"));
+        }
         let (document, ancestry) = self
             .run_handler(move |documents| handlers::fetch(documents, kind, revision_id))
             .await?;
@@ -244,6 +249,18 @@ impl Peer for PeerService {
     }
 }
 
+/// Returns the body of the revision with `header`, if this node's newest revision is that one or its parent.
+fn patched_body(documents: &Documents, header: &Header, patch: &[u8]) -> Option<String> {
+    let newest = documents.newest(header.kind)?;
+    if header.id == newest.revision_id() {
+        return Some(newest.body().to_owned());
+    }
+    if header.parent != Some(newest.revision_id()) {
+        return None;
+    }
+    patch::apply(newest.body(), patch).ok()
+}
+
 /// Converts an outcome to its wire form. `OtherFleet` becomes `Superseded`, because the protocol has no value for it.
 fn outcome_message(outcome: AdoptOutcome) -> proto::Outcome {
     match outcome {
@@ -266,10 +283,25 @@ impl PeerService {
     async fn store(
         &self,
         leader_id: NodeId,
-        request: proto::StoreDocumentRequest,
+        mut request: proto::StoreDocumentRequest,
         attachments: Vec<String>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
         let term = wire::term(request.term).map_err(invalid_message)?;
+        if let Some(document) = &mut request.document
+            && let Some(header) = &document.header
+            && !request.patch.is_empty()
+        {
+            let header = wire::header(header).map_err(invalid_message)?;
+            let patched = self
+                .run_handler(move |documents| Ok(patched_body(documents, &header, &request.patch)));
+            let Some(body) = patched.await? else {
+                return Ok(Response::new(proto::StoreDocumentReply {
+                    outcome: proto::Outcome::NeedsBody.into(),
+                    lacking: Vec::new(),
+                }));
+            };
+            document.body = body;
+        }
         let document = wire::document(request.document).map_err(invalid_message)?;
         let ancestry = wire::revision_ids(&request.ancestry).map_err(invalid_message)?;
         let fleet_id = wire::fleet_id(&request.origin).map_err(invalid_message)?;

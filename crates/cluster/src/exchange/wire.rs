@@ -176,7 +176,13 @@ pub(crate) fn document(message: Option<proto::Document>) -> Result<Document, Wir
 }
 
 pub(crate) fn document_message(document: &Document) -> proto::Document {
-    let header = document.header();
+    proto::Document {
+        body: document.body().to_owned(),
+        ..bodiless_document_message(document.header())
+    }
+}
+
+pub(crate) fn bodiless_document_message(header: &Header) -> proto::Document {
     proto::Document {
         header: Some(proto::Header {
             kind: header.kind.as_str().to_owned(),
@@ -188,11 +194,11 @@ pub(crate) fn document_message(document: &Document) -> proto::Document {
             origin: fleet_id_message(header.fleet_id),
             kept: digests_message(&header.attachments),
         }),
-        body: document.body().to_owned(),
+        body: String::new(),
     }
 }
 
-fn header(message: &proto::Header) -> Result<Header, WireError> {
+pub(crate) fn header(message: &proto::Header) -> Result<Header, WireError> {
     let bounded_text = |field: &'static str, text: &String| {
         if text.len() > MAX_COMMENT_LEN {
             Err(invalid_field(field, "too long"))

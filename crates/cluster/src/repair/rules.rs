@@ -13,7 +13,7 @@ use hafleet_model::{Document, DocumentKind, NodeId, RevisionId};
 use super::RepairError;
 use crate::documents::{AdoptError, AdoptOutcome, Documents};
 use crate::exchange::client::PeerCallError;
-use crate::view::{View, held_by_peers};
+use crate::view::{LinkState, Member, View, held_by_peers};
 use crate::write::rules::live_peers;
 
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -68,6 +68,9 @@ impl RevisionFetch {
     }
 
     pub fn record_failure(&mut self, error: RepairError) {
+        if matches!(error, RepairError::Call(PeerCallError::PushPending)) {
+            self.holders.clear();
+        }
         let is_at_least_as_informative =
             |previous: &RepairError| error_rank(&error) >= error_rank(previous);
         if self.failure.as_ref().is_none_or(is_at_least_as_informative) {
@@ -156,6 +159,20 @@ impl RepairState {
         if now < due {
             return RepairAction::Wait(Some(due - now));
         }
+        // Ask the leader first, even if its report is late. Only the leader knows whether its push is on the way.
+        let leader = view
+            .leadership
+            .leader
+            .as_ref()
+            .and_then(|id| view.member(id));
+        let leader = leader.filter(|leader| {
+            is_connected(leader) && !view.is_foreign(documents.effective_fleet_id(), leader)
+        });
+        let mut holders = spread(holders, view);
+        if let Some(leader) = leader {
+            holders.retain(|holder| *holder != leader.report.id);
+            holders.insert(0, leader.report.id.clone());
+        }
         RepairAction::Fetch(self.new_fetch(revision_id, holders, FetchPurpose::CatchUp))
     }
 
@@ -199,9 +216,11 @@ impl RepairState {
         let mut missing = documents.missing(self.kind).unwrap_or_default();
         missing.retain(|revision_id| !self.unobtainable.contains(revision_id));
         match missing.pop() {
-            Some(newest) if !holders.is_empty() => {
-                RepairAction::Fetch(self.new_fetch(newest, holders, FetchPurpose::Backfill))
-            }
+            Some(newest) if !holders.is_empty() => RepairAction::Fetch(self.new_fetch(
+                newest,
+                spread(holders, view),
+                FetchPurpose::Backfill,
+            )),
             _ => {
                 self.retry_at = None;
                 self.backoff.reset();
@@ -235,6 +254,11 @@ impl RepairState {
         let (kind, revision_id) = (self.kind, fetch.revision_id);
         let is_backfill = fetch.purpose == FetchPurpose::Backfill;
         let error = fetch.into_error();
+        if matches!(error, RepairError::Call(PeerCallError::PushPending)) {
+            self.unstored = None;
+            self.retry_at = Some(now + self.push_grace_period * 2);
+            return;
+        }
         if is_backfill && matches!(error, RepairError::Call(PeerCallError::NotFound)) {
             tracing::info!(%kind, stamp = %revision_id, "no peer has this revision any more");
             self.unobtainable.insert(revision_id);
@@ -245,6 +269,22 @@ impl RepairState {
         self.retry_at = Some(now + delay);
         tracing::warn!(%kind, %error, pause = ?delay, "failed to catch up; will retry");
     }
+}
+
+/// Orders `holders`, which are sorted by ID, so that different nodes prefer different ones. Connected peers come first.
+fn spread(mut holders: Vec<NodeId>, view: &View) -> Vec<NodeId> {
+    let local_id = view.local_member().map(|member| &member.report.id);
+    holders.sort_by_cached_key(|id| {
+        (
+            !view.member(id).is_some_and(is_connected),
+            Some(id) < local_id,
+        )
+    });
+    holders
+}
+
+fn is_connected(member: &Member) -> bool {
+    member.link == Some(LinkState::Connected)
 }
 
 /// Stores a revision that was fetched from a peer. `ancestry` must list all ancestors that the peer knows of.

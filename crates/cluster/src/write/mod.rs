@@ -3,6 +3,7 @@
 //! [`rules`] contains the logic, and [`Writer`] performs the I/O.
 
 mod catch_up;
+mod push;
 pub mod rules;
 mod writer;
 
@@ -15,6 +16,7 @@ use crate::absent_node::{self, AbsentNode};
 use crate::limits::MAX_ATTACHMENTS;
 use crate::store::StoreError;
 
+pub(crate) use push::PushQueue;
 pub(crate) use writer::Writer;
 
 /// The precondition of a write, which applies to the document's newest revision.

@@ -3,7 +3,6 @@
 //! - A *head* is the ID of the newest revision of a document on one node.
 //! - The `heads` RPC asks a peer to promise a term to this leader, and returns the peer's head of each document.
 //! - A leader has *prepared* a term for a document once it has collected the promises and heads that a write needs.
-//! - A revision's *ancestry* lists the IDs of its predecessors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,12 +11,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hafleet_model::report::NodeCondition;
-use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
+use hafleet_model::{DocumentKind, NodeId, RevisionId, Term};
 use tokio::sync::{Mutex, MutexGuard, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::catch_up::CatchUp;
+use super::push::{OutgoingRevision, PushQueue};
 use super::rules::{
-    HeadsResponse, PendingWrite, Push, PushStatus, WriteStep, live_peers, replication_status,
+    HeadsResponse, PendingWrite, PushStatus, WriteStep, live_peers, replication_status,
 };
 use super::{ReplicationStatus, WriteError, WriteReceipt, WriteRequest};
 use crate::clock::{self, now_ms};
@@ -51,6 +52,8 @@ pub(crate) struct Writer {
     /// A new leader's attempt to fetch the revisions that it missed. Concurrent requests wait for the same attempt.
     pub(crate) catch_up: Mutex<Option<CatchUp>>,
     pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, LastWrite>>,
+    pub(crate) pushes: Arc<PushQueue>,
+    pub(crate) stop: CancellationToken,
 }
 
 /// The last revision of a document that this node wrote, and the nodes that acknowledged it.
@@ -169,8 +172,8 @@ impl Writer {
         }
 
         let write = Arc::new(write);
-        let document = self.append(&write).await?;
-        let receipt = self.push(&write, &document).await;
+        let revision = self.append(&write).await?;
+        let receipt = self.push(&write, revision).await;
 
         // If this write has established the fleet's ID, persist the ID. A failure to do so does not fail the write.
         let documents = Arc::clone(&self.documents);
@@ -312,36 +315,72 @@ impl Writer {
         }
     }
 
-    async fn append(&self, write: &Arc<PendingWrite>) -> Result<Arc<Document>, WriteError> {
+    async fn append(&self, write: &Arc<PendingWrite>) -> Result<OutgoingRevision, WriteError> {
         let (documents, write) = (Arc::clone(&self.documents), Arc::clone(write));
         let view = self.view.clone();
         let fleet_id_entropy = rand::random();
+        // Without peers, there is no need for a patch.
+        let has_peers = self.view().live_peers().next().is_some();
+        let previous = documents.newest(write.kind()).filter(|_| has_peers);
         let still_leads_term = move |term| view.borrow().leadership.role == Role::Leader(term);
-        let appended =
-            offload(move || write.append(&documents, fleet_id_entropy, still_leads_term));
+        let appended = offload(move || {
+            let document = write.append(&documents, fleet_id_entropy, still_leads_term)?;
+            Ok(OutgoingRevision::new(
+                document,
+                previous.as_deref(),
+                write.term(),
+                &documents,
+            ))
+        });
         appended.await.ok_or(WriteError::Stopping)?
     }
 
-    /// Pushes `document` to all live peers, and records which nodes have stored it. Retries a temporarily unavailable
-    /// peer, such as a starting node, if a quorum needs that peer.
-    async fn push(&self, write: &PendingWrite, document: &Document) -> WriteReceipt {
-        let deadline = clock::now() + self.push_timeout;
-        let view = self.view();
-        let mut peers = live_peers(&view);
-        let mut stored = Vec::new();
-        let receipt = loop {
-            let round = self.push_round(peers, write.term(), document).await;
-            stored.extend(round.stored);
-            let receipt = write.finish(document, &view, stored.clone());
-            let should_retry = !receipt.committed
-                && write.needs_quorum()
-                && view.forms_quorum(receipt.stored_by.iter().chain(&round.unavailable));
-            if !should_retry || clock::now() >= deadline {
-                break receipt;
-            }
-            peers = round.unavailable;
-            tokio::time::sleep(RETRY_DELAY).await;
+    /// Pushes `revision` to all live peers, and records which nodes have stored it.
+    ///
+    /// Waits for every peer that responds in time, and for slower peers as long as the quorum needs them. Retries a
+    /// temporarily unavailable peer, such as a starting node, if the quorum needs that peer.
+    async fn push(&self, write: &PendingWrite, revision: OutgoingRevision) -> WriteReceipt {
+        let deadline =
+            tokio::time::Instant::now() + self.push_timeout + revision.expected_transfer_time();
+        let (view, revision) = (self.view(), Arc::new(revision));
+        let spawn = |peer| self.spawn_push(peer, Arc::clone(&revision));
+        let mut pushes: FuturesUnordered<_> = live_peers(&view).into_iter().map(spawn).collect();
+        let (mut stored, mut unavailable) = (Vec::new(), Vec::new());
+        let has_quorum = |stored: &[NodeId], others: &[NodeId]| {
+            view.forms_quorum(stored.iter().chain(others).chain([&self.local_id]))
         };
+        loop {
+            let needs_more = || write.needs_quorum() && !has_quorum(&stored, &[]);
+            let next = match tokio::time::timeout_at(deadline, pushes.next()).await {
+                Ok(next) => next,
+                Err(_) if needs_more() => pushes.next().await,
+                Err(_) => break,
+            };
+            let Some(result) = next else {
+                let is_late = tokio::time::Instant::now() >= deadline;
+                if is_late || !needs_more() || !has_quorum(&stored, &unavailable) {
+                    break;
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+                pushes.extend(unavailable.drain(..).map(spawn));
+                continue;
+            };
+            match result.ok().flatten() {
+                Some((peer, PushStatus::Stored)) => stored.push(peer),
+                Some((peer, PushStatus::Unavailable)) => unavailable.push(peer),
+                Some((
+                    _,
+                    PushStatus::NotStored {
+                        later_term: Some(later),
+                    },
+                )) => self.learn_term(later).await,
+                _ => {}
+            }
+        }
+        self.pushes.forget_finished();
+
+        let document = &revision.document;
+        let receipt = write.finish(document, &view, stored);
         self.acknowledged.lock().insert(
             document.kind(),
             LastWrite {
@@ -350,71 +389,5 @@ impl Writer {
             },
         );
         receipt
-    }
-
-    /// Pushes `document` to `peers` concurrently, and waits for all responses.
-    async fn push_round(&self, peers: Vec<NodeId>, term: Term, document: &Document) -> PushRound {
-        let ancestry: Arc<[RevisionId]> = self
-            .documents
-            .ancestry(document.kind(), document.revision_id())
-            .into();
-        let mut pushes: FuturesUnordered<_> = peers
-            .into_iter()
-            .filter_map(|id| {
-                let peer = self.peer(&id)?;
-                let fleet_id = self.documents.fleet_id();
-                let push = Push::new(Arc::clone(&ancestry));
-                Some(async move {
-                    let status = push_to(peer, &id, term, fleet_id, document, push).await;
-                    (status, id)
-                })
-            })
-            .collect();
-
-        let mut round = PushRound::default();
-        while let Some((status, id)) = pushes.next().await {
-            match status {
-                PushStatus::Stored => round.stored.push(id),
-                PushStatus::Unavailable => round.unavailable.push(id),
-                PushStatus::NotStored {
-                    later_term: Some(later),
-                } => self.learn_term(later).await,
-                // `push_to` handles retries itself, and never returns `Retry`.
-                PushStatus::NotStored { later_term: None } | PushStatus::Retry => {}
-            }
-        }
-        round
-    }
-}
-
-/// The peers that stored a pushed revision, and the peers for which another push may succeed.
-#[derive(Default)]
-struct PushRound {
-    stored: Vec<NodeId>,
-    unavailable: Vec<NodeId>,
-}
-
-/// Pushes `document` to one peer. Repeats the push with the full ancestry if the peer needs it.
-async fn push_to(
-    mut peer: PeerHandle,
-    id: &NodeId,
-    term: Term,
-    fleet_id: Option<FleetId>,
-    document: &Document,
-    mut push: Push,
-) -> PushStatus {
-    loop {
-        let response = peer
-            .store((term, fleet_id), document, push.ancestry())
-            .await;
-        match push.on_response(&response) {
-            PushStatus::Retry => {}
-            status => {
-                if status != PushStatus::Stored {
-                    tracing::warn!(node = %id, stamp = %document.revision_id(), answer = ?response, "peer did not store the pushed revision");
-                }
-                return status;
-            }
-        }
     }
 }

@@ -31,6 +31,8 @@ pub enum Capability {
     Watches,
     /// The agent enforces maintenance and blocks of user agents.
     RequestOverrides,
+    /// The agent accepts a revision as a patch, and gossip digests of over 48,000 bytes.
+    LargeFleets,
     /// A capability of a later version.
     #[serde(other)]
     Unknown,
@@ -39,7 +41,7 @@ pub enum Capability {
 impl Capability {
     /// The capabilities that this version lists in `NodeReport::capabilities`. It also has the older capabilities, but
     /// reports those through separate `supports_*` flags.
-    pub const SUPPORTED: [Self; 7] = [
+    pub const SUPPORTED: [Self; 8] = [
         Self::UnlimitedAliases,
         Self::TrafficAnalysis,
         Self::Spec04,
@@ -47,6 +49,7 @@ impl Capability {
         Self::Spec05,
         Self::Watches,
         Self::RequestOverrides,
+        Self::LargeFleets,
     ];
 
     /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`:

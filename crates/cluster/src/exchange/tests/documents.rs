@@ -49,6 +49,7 @@ fn push_request(leader_term: u64, document: proto::Document) -> proto::StoreDocu
         term: leader_term,
         document: Some(document),
         ancestry: Vec::new(),
+        patch: Vec::new(),
     }
 }
 
