@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use chitchat::ChitchatHandle;
 use hafleet_model::NodeId;
 use parking_lot::Mutex;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clock;
 use crate::cluster::ClusterError;
 use crate::facts::{self, Facts};
-use crate::gossip::FrameRules;
+use crate::gossip::{FrameRules, FrameSender as _, UpdateEncoder};
 use crate::gossip_reader::GossipReader;
 use crate::hung_disk;
 use crate::links::Links;
@@ -74,6 +75,9 @@ pub(crate) struct Driver {
     pub(crate) gossip_processed: Arc<Notify>,
     pub(crate) gossip_reader: GossipReader,
     pub(crate) refreshed_at: Instant,
+    /// Until this time, a member that appears dead may merely be undiscovered.
+    pub(crate) startup_ends_at: Instant,
+    pub(crate) updates: UpdateEncoder,
     pub(crate) stop: CancellationToken,
     /// The key-value pairs last published to gossip.
     pub(crate) published_values: BTreeMap<String, String>,
@@ -101,7 +105,7 @@ impl Driver {
                 Event::Tick => {
                     self.introduce_new_peers().await;
                     if !self.is_refresh_due() {
-                        self.record_activity();
+                        self.record_activity().await;
                         continue;
                     }
                 }
@@ -113,8 +117,7 @@ impl Driver {
                     self.coalesce(GOSSIP_DEBOUNCE_PER_NODE).await;
                 }
                 Event::StreamOpened(address) => {
-                    self.links.ensure(address);
-                    self.links.retry_now(address);
+                    self.links.on_stream_opened(address);
                     // The link wakes the driver once it has connected.
                     continue;
                 }
@@ -162,19 +165,29 @@ impl Driver {
 
     /// Records that the driver is running, so that an idle period is not mistaken for a *stall*, such as a paused VM.
     /// Skips `membership` if it is locked, because the refresh that holds the lock detects stalls itself.
-    fn record_activity(&mut self) {
-        self.gossip_reader.record_activity();
+    async fn record_activity(&mut self) {
+        let reader = &mut self.gossip_reader;
+        self.chitchat
+            .with_chitchat(|chitchat| reader.record_heartbeats(chitchat))
+            .await;
         if let Some(mut membership) = self.membership.try_lock() {
             membership.record_activity();
         }
     }
 
-    /// Returns whether this tick should refresh. Normally every tick does. Refreshes are expensive in a large fleet, so
-    /// such a fleet refreshes only on every third tick while it has a leader.
+    /// Returns whether this tick should refresh. Every tick does while a failover may be due, because a link that it
+    /// depends on is broken or there is no leader. Otherwise only every third tick does.
     fn is_refresh_due(&self) -> bool {
         let view = self.view.borrow();
-        view.members.len() <= MAX_FULL_MESH_NODES
-            || view.leadership.leader.is_none()
+        let leader = view.leadership.leader.as_ref();
+        let is_watched = |member: &&Member| {
+            view.members.len() <= MAX_FULL_MESH_NODES
+                || view.leadership.is_leader()
+                || leader == Some(&member.report.id)
+        };
+        let mut watched = view.live_peers().filter(is_watched);
+        leader.is_none()
+            || watched.any(|member| member.link != Some(LinkState::Connected))
             // There are four ticks per interval, so 5/8 of an interval falls between the second and the third tick.
             || clock::elapsed(self.refreshed_at) > self.gossip_interval * 5 / 8
     }
@@ -226,8 +239,7 @@ impl Driver {
         if update.should_start_succession {
             self.start_succession();
         }
-        self.publish(&update.facts).await;
-        self.published_facts = Some(update.facts);
+        self.publish(update.facts).await;
     }
 
     /// Runs [`Membership::refresh`] on the blocking thread pool. Returns `None` if it panicked or the runtime is
@@ -275,8 +287,7 @@ impl Driver {
             tracing::warn!("{reason}: giving up leadership until the disk recovers");
         }
         let facts = hung_disk::degraded_facts(last_facts);
-        self.publish(&facts).await;
-        self.published_facts = Some(facts);
+        self.publish(facts).await;
 
         let local_id = self.local_id.clone();
         let reader = &mut self.gossip_reader;
@@ -301,10 +312,18 @@ impl Driver {
     /// Opens and closes links to match the desired peer set, and returns that set.
     fn reconcile_links(&self, update: &MembershipUpdate) -> PeerSet {
         let view = &update.view;
+        // A starting node assumes the best of the members that it has not heard from. It would otherwise take itself
+        // for a hub, and connect to all of them.
+        let is_starting = clock::now() < self.startup_ends_at;
         let to_node = |member: &Member| TopologyNode {
             id: member.report.id.clone(),
             address: member.report.address,
-            can_lead: member.liveness.is_live() && member.report.unfit_reason.is_none(),
+            zone: member.report.zone.clone(),
+            is_live: member.liveness.is_live() || is_starting,
+            can_lead: match member.liveness.is_live() {
+                true => member.report.unfit_reason.is_none(),
+                false => is_starting,
+            },
         };
         let others: Vec<_> = view.others().map(to_node).collect();
         let peers = match view.local_member() {
@@ -322,7 +341,8 @@ impl Driver {
             peer_addresses.extend(others.iter().map(|node| (node.id.clone(), node.address)));
             gone_addresses = self.addresses_reported_gone(view);
         }
-        self.links.set_peers(peers.clone(), peer_addresses);
+        self.links
+            .set_peers(peers.clone(), gone_addresses.clone(), peer_addresses);
 
         // Link to the selected peers and to seeds that are not yet members. Also link to nodes that a hub reports as
         // gone, so that this node can confirm the failure itself.
@@ -337,9 +357,7 @@ impl Driver {
             .copied()
             .collect();
 
-        // Also link to any other peer that has gossiped with this node. Such a peer is not in `desired`, but
-        // `Links::retain` keeps a link open while it is in use.
-        for address in desired.iter().chain(&self.links.take_unlinked_peers()) {
+        for address in &desired {
             self.links.ensure(*address);
         }
         self.links.retain(&desired);
@@ -378,13 +396,18 @@ impl Driver {
     }
 
     /// Writes the changed facts to chitchat and pushes them to peers.
-    async fn publish(&mut self, facts: &Facts) {
-        let values = facts::to_gossip(facts);
+    async fn publish(&mut self, facts: Facts) {
+        if self.published_facts.as_ref() == Some(&facts) {
+            return;
+        }
+        let values = facts::to_gossip(&facts);
+        self.published_facts = Some(facts);
         if values == self.published_values {
             return;
         }
-        let rules = &self.frame_rules;
-        self.chitchat
+        let (rules, updates) = (&self.frame_rules, &mut self.updates);
+        let update = self
+            .chitchat
             .with_chitchat(|chitchat| {
                 let local_state = chitchat.self_node_state();
                 for (key, value) in &values {
@@ -394,27 +417,28 @@ impl Driver {
                 // Report the new version to `frame_rules` while chitchat is still locked. Otherwise `frame_rules` could
                 // see the echo first, and would treat it as forged.
                 rules.set_local_version(local_state.max_version());
+                updates.encode(local_state, clock::now())
             })
             .await;
         let is_urgent = facts::is_urgent(&self.published_values, &values);
         self.published_values = values;
-        self.push(is_urgent);
+        if let Some(update) = update {
+            self.push(&update, is_urgent);
+        }
     }
 
-    /// Gossips immediately with all connected peers. In a large fleet, a change that is not urgent goes only to the
-    /// leader. This prevents a flood of messages when all nodes make a change at the same time.
-    fn push(&self, is_urgent: bool) {
+    /// Sends `update` to all connected peers. In a large fleet, a change that is not urgent goes only to the leader.
+    /// This prevents a flood of messages when all nodes make a change at the same time.
+    fn push(&self, update: &Bytes, is_urgent: bool) {
         let view = Arc::clone(&self.view.borrow());
-        let live = view.live_peers().map(|peer| peer.report.address);
-        let is_large = view.members.len() > MAX_FULL_MESH_NODES;
-        let targets: Vec<_> = if is_large && !is_urgent {
-            let leader = view.leader().map(|(_, address)| address);
-            leader.into_iter().collect()
-        } else {
-            live.collect()
-        };
-        for address in self.links.begin_pushes(targets.into_iter()) {
-            self.gossip_to(address);
+        let is_for_all = is_urgent || view.members.len() <= MAX_FULL_MESH_NODES;
+        let leader = view.leadership.leader.as_ref();
+        for peer in view.live_peers() {
+            if is_for_all || leader == Some(&peer.report.id) {
+                let is_syn = false;
+                self.links
+                    .send_frame(peer.report.address, update.clone(), is_syn);
+            }
         }
     }
 
@@ -427,13 +451,9 @@ impl Driver {
         });
         let live = live.await;
         for address in self.links.begin_introductions(&live) {
-            self.gossip_to(address);
-        }
-    }
-
-    fn gossip_to(&self, address: SocketAddr) {
-        if self.chitchat.gossip(address).is_err() {
-            tracing::debug!(%address, "cannot send gossip: chitchat has stopped");
+            if self.chitchat.gossip(address).is_err() {
+                tracing::debug!(%address, "cannot send gossip: chitchat has stopped");
+            }
         }
     }
 }

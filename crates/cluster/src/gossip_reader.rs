@@ -43,10 +43,10 @@ impl GossipReader {
         }
     }
 
-    /// Records that this node is running. If neither this method nor [`GossipReader::read`] is called for a gossip
-    /// interval, the reader assumes that this node was paused, and restarts the peers' heartbeat timers.
-    pub(crate) fn record_activity(&mut self) {
-        self.heartbeats.record_activity(clock::now());
+    /// Records the heartbeats that have arrived. If neither this method nor [`GossipReader::read`] is called for a
+    /// gossip interval, the reader assumes that this node was paused, and restarts the peers' heartbeat timers.
+    pub(crate) fn record_heartbeats(&mut self, chitchat: &Chitchat) {
+        self.heartbeats.update(chitchat, clock::now());
     }
 
     /// Returns whether anything other than heartbeats has changed since the last [`GossipReader::read`].

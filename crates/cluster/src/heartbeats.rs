@@ -39,7 +39,7 @@ impl HeartbeatMonitor {
 
     /// Records that this node is running. A gap of more than one interval between calls means that this node was paused
     /// (a *local stall*). All silence timers then restart, so that the peers do not appear silent.
-    pub(crate) fn record_activity(&mut self, now: Instant) {
+    fn record_activity(&mut self, now: Instant) {
         let gap = self.active_at.map_or(Duration::ZERO, |active_at| {
             now.saturating_duration_since(active_at)
         });

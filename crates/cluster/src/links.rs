@@ -3,9 +3,9 @@
 //! Each link carries a gossip stream, and shares its gRPC channel with all other RPCs to the peer. A link also detects
 //! immediately that the peer's process has exited: the stream closes, and the reconnection is refused.
 //!
-//! A small fleet is a full mesh. In a large fleet, most nodes link to only a few peers, mainly those with nearby IDs,
-//! called *neighbours* (see `peer_set`). There, `route_frame` may redirect or drop a gossip message. A *push* is a
-//! gossip message that must reach one specific peer, so `route_frame` neither redirects nor drops it.
+//! A small fleet is a full mesh. In a large fleet, most nodes link only to their *neighbours* and to the *hubs* (see
+//! `peer_set`). There, `route_frame` may redirect or drop a message that starts a gossip exchange. A node responds to
+//! any other peer over the connection that the peer opened.
 
 mod runner;
 
@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hafleet_identity::KeepAlive;
 use hafleet_kit::Backoff;
 use hafleet_model::NodeId;
 use parking_lot::Mutex;
@@ -43,14 +44,15 @@ const QUEUE_LEN: usize = 16;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// The time after which a peer counts as unreachable if the first connection attempt is still pending.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// The delay before an *introduction* is first retried. An introduction is a push to a connected peer that the gossip
-/// library does not know yet.
+/// The delay before an *introduction* is first retried. An introduction is a gossip exchange with a connected peer that
+/// the gossip library does not know yet.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
 const MAX_INTRODUCTIONS_PER_CALL: usize = 8;
-/// How long a link stays open after it was last needed. If two nodes disagree on the membership, the peer may still
-/// need a link that this node no longer needs.
+/// How long a link stays open after it was last needed, so that a brief change of the membership closes no link.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the channel to a peer without a link is kept after its last use.
+const LAZY_CHANNEL_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone)]
 pub struct LinkStatus {
@@ -96,10 +98,12 @@ struct LinkTable {
     peers: PeerSet,
     /// The addresses of all peers, for RPCs to peers without a link. Empty in a full mesh.
     peer_addresses: HashMap<NodeId, SocketAddr>,
-    /// The peers that are marked for a push. The next frame to such a peer is the push.
-    pending_pushes: HashSet<SocketAddr>,
-    /// The peers that gossip with this node, but to which this node has no link.
-    unlinked_peers: HashSet<SocketAddr>,
+    /// The peers that a hub cannot reach. This node tests its own connection to them.
+    suspects: HashSet<SocketAddr>,
+    /// The channels to peers without a link, and when each was last used.
+    lazy_channels: HashMap<(NodeId, SocketAddr), (Channel, Instant)>,
+    /// The peers for which the next frame is an introduction, which must reach that very peer.
+    pending_introductions: HashSet<SocketAddr>,
     /// The *reverse streams*: response streams on which this node gossips over connections that its peers opened.
     reverse_streams: HashMap<SocketAddr, ReverseSender>,
 }
@@ -108,12 +112,16 @@ struct LinkTable {
 struct Link {
     queue: mpsc::Sender<Bytes>,
     status: LinkStatus,
-    /// The last time at which either end needed the link.
     last_needed_at: Instant,
-    created_at: Instant,
+    /// When the link last entered [`LinkState::Connecting`].
+    connecting_since: Instant,
+    /// The setting of the latest connection attempt.
+    keep_alive: KeepAlive,
     introduction: Option<Introduction>,
     /// Interrupts the reconnection backoff.
     retry_now: Arc<Notify>,
+    /// Replaces the current connection, which is the only way to change its `keep_alive`.
+    reconnect: Arc<Notify>,
     stop: CancellationToken,
 }
 
@@ -198,7 +206,9 @@ impl Links {
         }
         let (queue, frames) = mpsc::channel(QUEUE_LEN);
         let (retry_now, stop) = (Arc::new(Notify::new()), self.stop.child_token());
+        let reconnect = Arc::new(Notify::new());
         let runner = LinkRunner {
+            reconnect: Arc::clone(&reconnect),
             links: Arc::clone(self),
             address,
             frames,
@@ -208,13 +218,16 @@ impl Links {
             last_logged_error: None,
         };
         let status = LinkStatus::new(LinkState::Connecting, None);
+        let keep_alive = table.keep_alive_for(address);
         table.links.insert(
             address,
             Link {
                 queue,
                 status,
                 last_needed_at: clock::now(),
-                created_at: clock::now(),
+                connecting_since: clock::now(),
+                keep_alive,
+                reconnect,
                 introduction: None,
                 retry_now,
                 stop,
@@ -223,8 +236,13 @@ impl Links {
         tokio::spawn(runner.run());
     }
 
-    /// Skips the reconnection backoff for `address`, because the peer is known to be up.
-    pub(crate) fn retry_now(&self, address: SocketAddr) {
+    /// Connects to a peer that has opened a gossip stream, without waiting for the backoff. In a large fleet, only a
+    /// hub adds a link for that reason.
+    pub(crate) fn on_stream_opened(self: &Arc<Self>, address: SocketAddr) {
+        let is_peer = self.table.lock().peers.contains(address);
+        if is_peer {
+            self.ensure(address);
+        }
         if let Some(link) = self.table.lock().links.get(&address) {
             link.retry_now.notify_one();
         }
@@ -252,6 +270,10 @@ impl Links {
             }
             is_kept
         });
+        let is_recent = |used_at| now.saturating_duration_since(used_at) < LAZY_CHANNEL_TTL;
+        table
+            .lazy_channels
+            .retain(|_, (_, used_at)| is_recent(*used_at));
     }
 
     /// Returns the status of every link, without channels. Use [`Links::channel`] to get a channel.
@@ -264,8 +286,8 @@ impl Links {
         statuses.collect()
     }
 
-    /// Returns the peers that are due for an introduction, and marks them for a push. `known` holds the addresses that
-    /// the gossip library knows.
+    /// Returns the peers that are due for an introduction, and marks them. `known` holds the addresses that the
+    /// gossip library knows.
     ///
     /// A peer that stays unknown is retried with backoff, because it may be overloaded.
     pub(crate) fn begin_introductions(&self, known: &HashSet<SocketAddr>) -> Vec<SocketAddr> {
@@ -296,7 +318,7 @@ impl Links {
                 started.push(*address);
             }
         }
-        table.pending_pushes.extend(&started);
+        table.pending_introductions.extend(&started);
         started
     }
 
@@ -306,7 +328,7 @@ impl Links {
         let is_unreachable = |link: &Link| match &link.status.state {
             LinkState::Unreachable { .. } => true,
             LinkState::Connecting => {
-                now.saturating_duration_since(link.created_at) > UNREACHABLE_AFTER
+                now.saturating_duration_since(link.connecting_since) > UNREACHABLE_AFTER
             }
             LinkState::Connected | LinkState::Refused { .. } => false,
         };
@@ -322,42 +344,57 @@ impl Links {
     /// Returns the channel of the link to `node`, for RPCs. Without such a channel, the result depends on the fleet
     /// size. In a large fleet, returns a lazy channel, which connects on first use. In a full mesh, returns `None`.
     pub(crate) fn channel(&self, node: &NodeId) -> Option<Channel> {
-        let table = self.table.lock();
-        let mut links = table
-            .links
-            .values()
-            .filter(|link| link.status.peer.as_ref() == Some(node));
-        if let Some(channel) = links.find_map(|link| link.status.channel.clone()) {
+        let mut table = self.table.lock();
+        let channel_of = |link: &Link| {
+            let is_peer = link.status.peer.as_ref() == Some(node);
+            link.status.channel.as_ref().filter(|_| is_peer).cloned()
+        };
+        let Some(address) = table.peer_addresses.get(node).copied() else {
+            return table.links.values().find_map(channel_of);
+        };
+        if let Some(channel) = table.links.get(&address).and_then(channel_of) {
             return Some(channel);
         }
-        let address = *table.peer_addresses.get(node)?;
-        drop(table);
-        self.network.connect_lazy(address, node).ok()
+        let key = (node.clone(), address);
+        let channel = match table.lazy_channels.get(&key) {
+            Some((channel, _)) => channel.clone(),
+            None => self.network.connect_lazy(address, node).ok()?,
+        };
+        table
+            .lazy_channels
+            .insert(key, (channel.clone(), clock::now()));
+        Some(channel)
     }
 
-    /// Sets the peers to which this node should be connected, and the addresses for lazy connections to the others.
-    pub(crate) fn set_peers(&self, peers: PeerSet, peer_addresses: HashMap<NodeId, SocketAddr>) {
+    /// Sets the peers to which this node should be connected, the peers that a hub cannot reach, and the addresses for
+    /// lazy connections. Reconnects the links that now need another [`KeepAlive`].
+    pub(crate) fn set_peers(
+        &self,
+        peers: PeerSet,
+        suspects: HashSet<SocketAddr>,
+        peer_addresses: HashMap<NodeId, SocketAddr>,
+    ) {
         let mut table = self.table.lock();
         table.peers = peers;
+        table.suspects = suspects;
         table.peer_addresses = peer_addresses;
+        for (address, link) in &table.links {
+            let is_outdated = link.keep_alive != table.keep_alive_for(*address);
+            let is_needed = table.peers.contains(*address) || table.suspects.contains(address);
+            if is_outdated && is_needed {
+                link.reconnect.notify_waiters();
+            }
+        }
     }
 
-    /// Returns the peers that have gossiped with this node since the last call, but to which this node had no link.
-    pub(crate) fn take_unlinked_peers(&self) -> HashSet<SocketAddr> {
-        std::mem::take(&mut self.table.lock().unlinked_peers)
-    }
-
-    /// Returns those `addresses` that are connected, and marks them for a push.
-    pub(crate) fn begin_pushes(
-        &self,
-        addresses: impl Iterator<Item = SocketAddr>,
-    ) -> Vec<SocketAddr> {
+    /// Returns the setting for a new connection to `address`, and records it.
+    fn begin_attempt(&self, address: SocketAddr) -> KeepAlive {
         let mut table = self.table.lock();
-        let connected: Vec<_> = addresses
-            .filter(|address| table.is_connected(*address))
-            .collect();
-        table.pending_pushes.extend(&connected);
-        connected
+        let keep_alive = table.keep_alive_for(address);
+        if let Some(link) = table.links.get_mut(&address) {
+            link.keep_alive = keep_alive;
+        }
+        keep_alive
     }
 
     fn update_status(&self, address: SocketAddr, change: impl FnOnce(&mut LinkStatus)) {
@@ -369,6 +406,9 @@ impl Links {
         change(&mut link.status);
         // Notify only on a real change, so that a repeated identical failure wakes no task.
         let has_changed = old_state != link.status.state || old_peer != link.status.peer;
+        if has_changed && link.status.state == LinkState::Connecting {
+            link.connecting_since = clock::now();
+        }
         drop(table);
         if has_changed {
             self.changed.notify_one();
@@ -390,31 +430,30 @@ impl LinkTable {
         link.is_some_and(|link| link.status.state == LinkState::Connected)
     }
 
-    /// Returns the actual recipient of a frame that the gossip library addressed to `to`, or `None` to drop the frame.
+    fn keep_alive_for(&self, address: SocketAddr) -> KeepAlive {
+        match self.peers.is_watched(address) || self.suspects.contains(&address) {
+            true => KeepAlive::Frequent,
+            false => KeepAlive::Rare,
+        }
+    }
+
+    /// Returns the actual recipient of a frame that is addressed to `to`, or `None` to drop the frame.
     ///
-    /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Replies and pushes always go to `to`. For
-    /// any other `Syn`, one peer is as good as another, so it is redirected to a neighbour if there is no link to `to`.
-    /// The size of a `Syn` grows with the fleet, so a very large fleet drops a random fraction of them.
+    /// Only a `Syn`, which starts a gossip exchange, is affected. Unless it is an introduction, one peer is as good as
+    /// another, so it is redirected to a neighbour if `to` is not connected. The size of a `Syn` grows with the
+    /// fleet, so a very large fleet drops a random fraction of them.
     fn route_frame(&mut self, to: SocketAddr, is_syn: bool) -> Option<SocketAddr> {
+        if !is_syn || self.pending_introductions.remove(&to) {
+            return Some(to);
+        }
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             // This node links to every peer, so it neither samples nor redirects frames.
             return Some(to);
         };
-        let is_push = self.pending_pushes.remove(&to);
-        if is_push {
-            return Some(to);
-        }
-        let is_linked = self.links.contains_key(&to);
-        if !is_syn {
-            if !is_linked {
-                self.unlinked_peers.insert(to);
-            }
-            return Some(to);
-        }
         if !rand::rng().random_bool(gossip_sample_rate(self.peer_addresses.len())) {
             return None;
         }
-        if is_linked {
+        if self.is_connected(to) {
             return Some(to);
         }
         let connected = neighbours
@@ -438,11 +477,7 @@ impl FrameSender for Links {
             let _ = sender.try_send(Ok(gossip_frame(frame)));
             return;
         }
-        if let Some(link) = table.links.get_mut(&to) {
-            if !is_syn {
-                // The peer started this exchange and needs the link for the replies.
-                link.last_needed_at = clock::now();
-            }
+        if let Some(link) = table.links.get(&to) {
             // Gossip tolerates loss, so the frame is dropped if the queue is full or closed.
             let _ = link.queue.try_send(frame);
         }

@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hafleet_identity::{
-    ConnectError, Connection, Credentials, ExpectedPeer, Identity, connect, connect_lazy,
+    ConnectError, Connection, Credentials, ExpectedPeer, Identity, KeepAlive, connect_lazy,
+    connect_with_keep_alive,
 };
 use hafleet_model::NodeId;
 use tonic::transport::Channel;
@@ -26,7 +27,11 @@ pub trait Network: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// An implementation must return [`ConnectError::Refused`] only if nothing listens on the port, because the cluster
     /// treats that error as proof that the peer's process has exited.
-    async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError>;
+    async fn connect(
+        &self,
+        address: SocketAddr,
+        keep_alive: KeepAlive,
+    ) -> Result<Connection, ConnectError>;
 
     /// Returns a channel that connects to `address` on first use, and accepts only `node`.
     ///
@@ -57,13 +62,13 @@ impl Network for TlsNetwork {
         self.credentials.certificate_details().addresses.clone()
     }
 
-    async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError> {
-        connect(
-            &self.credentials,
-            &address.to_string(),
-            ExpectedPeer::AnyNode,
-        )
-        .await
+    async fn connect(
+        &self,
+        address: SocketAddr,
+        keep_alive: KeepAlive,
+    ) -> Result<Connection, ConnectError> {
+        let (target, expected) = (address.to_string(), ExpectedPeer::AnyNode);
+        connect_with_keep_alive(&self.credentials, &target, expected, keep_alive).await
     }
 
     fn connect_lazy(&self, address: SocketAddr, node: &NodeId) -> Result<Channel, ConnectError> {

@@ -4,20 +4,23 @@
 //! every node busy, so a node connects only to:
 //!
 //! - Its *neighbours*. A hash of two nodes' addresses decides whether they are neighbours, so both nodes agree and a
-//!   membership change affects few links. Gossip between neighbours reaches every node in a few rounds.
+//!   membership change affects few links. Gossip between neighbours reaches every node in a few rounds. The hash may
+//!   leave a node without any, so the live nodes also form a ring.
 //! - The *hubs*: the leader and its likely successors, which are the eligible nodes with the lowest IDs. Hubs connect
 //!   to every node, so that all nodes immediately learn of a write, of the leader's exit and of a new leader.
 //! - Temporarily, any node that a hub advertises as unreachable, in order to confirm the failure.
 //!
+//! Failover depends only on the links of hubs, so only those are tested frequently.
+//!
 //! This module performs no I/O.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 
 use hafleet_model::NodeId;
 
 pub(crate) const MAX_FULL_MESH_NODES: usize = 32;
-/// In a large fleet, a node has on average 8 to 16 neighbours, depending on the fleet size.
+/// In a large fleet, the hash gives a node on average 8 to 16 neighbours, depending on the fleet size.
 const MAX_AVERAGE_NEIGHBOURS: u64 = 16;
 /// The largest fleet in which nodes start every scheduled gossip exchange. See [`gossip_sample_rate`].
 const MAX_FULL_GOSSIP_NODES: usize = 200;
@@ -28,6 +31,8 @@ const HUB_COUNT: usize = 3;
 pub(crate) struct TopologyNode {
     pub(crate) id: NodeId,
     pub(crate) address: SocketAddr,
+    pub(crate) zone: Option<String>,
+    pub(crate) is_live: bool,
     /// Whether the node is live and eligible to lead.
     pub(crate) can_lead: bool,
 }
@@ -56,9 +61,7 @@ impl PeerSet {
             return Self::All;
         }
         let eligible = others.iter().chain([local]).filter(|node| node.can_lead);
-        let sorted_ids: BTreeSet<&NodeId> = eligible.map(|node| &node.id).collect();
-        let lowest_ids = sorted_ids.into_iter().take(HUB_COUNT);
-        let hub_ids: HashSet<&NodeId> = lowest_ids.chain(leader).collect();
+        let hub_ids: HashSet<&NodeId> = likely_successors(eligible).chain(leader).collect();
         if hub_ids.contains(&local.id) {
             return Self::All;
         }
@@ -69,6 +72,7 @@ impl PeerSet {
                 .iter()
                 .map(|node| node.address)
                 .filter(is_neighbour)
+                .chain(ring_neighbours(local, others))
                 .collect(),
             hubs: others
                 .iter()
@@ -90,6 +94,42 @@ impl PeerSet {
     pub(crate) fn is_all(&self) -> bool {
         *self == Self::All
     }
+
+    /// Returns whether failover depends on the link to `address`.
+    pub(crate) fn is_watched(&self, address: SocketAddr) -> bool {
+        match self {
+            Self::All => true,
+            Self::Partial { hubs, .. } => hubs.contains(&address),
+        }
+    }
+}
+
+/// Returns the nodes with the lowest IDs. These often share a subnet, so the result also has the node that would lead
+/// if the first node's whole zone were lost.
+fn likely_successors<'n>(
+    eligible: impl Iterator<Item = &'n TopologyNode>,
+) -> impl Iterator<Item = &'n NodeId> {
+    let mut nodes: Vec<_> = eligible.collect();
+    nodes.sort_by_key(|node| &node.id);
+    let first_zone = nodes.first().map(|node| &node.zone);
+    let in_other_zone = nodes.iter().find(|node| Some(&node.zone) != first_zone);
+    let in_other_zone = in_other_zone.copied();
+    let lowest = nodes.into_iter().take(HUB_COUNT);
+    lowest.chain(in_other_zone).map(|node| &node.id)
+}
+
+/// Returns the live nodes before and after `local`, on a ring that is ordered by the hashes of the addresses.
+fn ring_neighbours(
+    local: &TopologyNode,
+    others: &[TopologyNode],
+) -> impl Iterator<Item = SocketAddr> {
+    let position = |address: SocketAddr| mix(address_hash(address));
+    let origin = position(local.address);
+    let distance = |address: &SocketAddr| position(*address).wrapping_sub(origin);
+    let live = others.iter().filter(|node| node.is_live);
+    let addresses = live.map(|node| node.address);
+    let next = addresses.clone().min_by_key(distance);
+    next.into_iter().chain(addresses.max_by_key(distance))
 }
 
 /// Returns the probability that a node starts a scheduled gossip exchange, in a fleet of `nodes` nodes.
@@ -153,6 +193,8 @@ mod tests {
                 address: format!("10.0.{}.{}:7440", number / 250, number % 250)
                     .parse()
                     .unwrap(),
+                zone: None,
+                is_live: true,
                 can_lead: true,
             })
             .collect()
@@ -229,7 +271,37 @@ mod tests {
     }
 
     #[test]
-    fn adding_a_node_keeps_existing_links() {
+    fn hub_in_another_zone_can_replace_the_first_zone() {
+        let mut fleet = fleet(200);
+        for (index, node) in fleet.iter_mut().enumerate() {
+            node.zone = Some(format!("zone-{}", index / 70));
+        }
+        let hubs = (0..200).filter(|index| peers_of(&fleet, *index, 0).is_all());
+        assert_eq!(hubs.collect::<Vec<_>>(), [0, 1, 2, 70]);
+    }
+
+    #[test]
+    fn every_node_has_two_live_neighbours() {
+        // The hash gives 10.0.15.14 no neighbour in this fleet.
+        let mut fleet = fleet(33);
+        for (node, host) in fleet.iter_mut().zip(1..) {
+            node.address = ([10, 0, 15, host], 7440).into();
+            node.is_live = host % 2 == 0;
+        }
+        for index in HUB_COUNT..fleet.len() {
+            let PeerSet::Partial { neighbours, .. } = peers_of(&fleet, index, 0) else {
+                panic!("{index} is a hub");
+            };
+            let live = fleet.iter().filter(|node| node.is_live);
+            let count = live
+                .filter(|node| neighbours.contains(&node.address))
+                .count();
+            assert!(count >= 2, "{index}: {neighbours:?}");
+        }
+    }
+
+    #[test]
+    fn adding_a_node_changes_only_the_links_beside_it_on_the_ring() {
         let (before, after) = (fleet(200), fleet(201));
         let addresses: Vec<_> = before.iter().map(|node| node.address).collect();
         // Skip the first nodes, which include the hubs that connect to every node.
@@ -239,6 +311,6 @@ mod tests {
                 .iter()
                 .any(|address| before.contains(*address) != after.contains(*address))
         });
-        assert_eq!(changed.count(), 0);
+        assert!(changed.count() <= 2);
     }
 }

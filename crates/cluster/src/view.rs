@@ -25,7 +25,7 @@ use crate::leadership::{ElectionPeer, Presence, Role};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkState {
-    /// The first connection attempt is in progress.
+    /// A connection attempt is in progress, and none has failed.
     Connecting,
     Connected,
     /// The peer's port refuses connections, so no process listens on it.
@@ -158,7 +158,10 @@ pub struct SeedShortfall {
 
 impl View {
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
-        self.members.iter().find(|member| member.report.id == *id)
+        let found = self
+            .members
+            .binary_search_by_key(&id, |member| &member.report.id);
+        self.members.get(found.ok()?)
     }
 
     pub fn local_member(&self) -> Option<&Member> {

@@ -40,8 +40,11 @@ const MAX_COUNTER: u64 = 1 << 62;
 /// The upper bound for generations, which are normally close to the Unix time in milliseconds. A higher generation must
 /// be forged. Accepting it could cause an overflow when that node increments its generation.
 const MAX_GENERATION: u64 = 1 << 52;
-/// The maximum total size of a digest's entries. A message has at most 65,507 bytes, and the rest is left for a delta.
-const MAX_DIGEST_LEN: usize = 48_000;
+/// The maximum total size of a digest's entries. A message has at most 65,507 bytes. The rest is left for a delta, and
+/// holds at least three values.
+pub(crate) const MAX_DIGEST_LEN: usize = 62_000;
+/// The limit of agents before 0.5.0.
+pub(crate) const LEGACY_MAX_DIGEST_LEN: usize = 48_000;
 /// The maximum decompressed size of a message's values.
 const MAX_DECOMPRESSED_LEN: usize = 1024 * 1024;
 /// The largest block that chitchat decompresses.
@@ -59,13 +62,13 @@ const MAX_VALUE_STATUS: u8 = 2;
 // The tags of message types, delta operations, block types and address families in chitchat's wire format.
 const MESSAGE_SYN: u8 = 0;
 const MESSAGE_SYN_ACK: u8 = 1;
-const MESSAGE_ACK: u8 = 2;
-const OP_NODE: u8 = 0;
-const OP_KEY_VALUE: u8 = 1;
+pub(super) const MESSAGE_ACK: u8 = 2;
+pub(super) const OP_NODE: u8 = 0;
+pub(super) const OP_KEY_VALUE: u8 = 1;
 const OP_SET_MAX_VERSION: u8 = 2;
-const BLOCK_END: u8 = 0;
+pub(super) const BLOCK_END: u8 = 0;
 const BLOCK_COMPRESSED: u8 = 1;
-const BLOCK_UNCOMPRESSED: u8 = 2;
+pub(super) const BLOCK_UNCOMPRESSED: u8 = 2;
 const FAMILY_IPV4: u8 = 4;
 const FAMILY_IPV6: u8 = 6;
 
@@ -157,6 +160,11 @@ impl FrameRules {
         }
     }
 
+    /// Returns the size that counts towards [`MAX_DIGEST_LEN`].
+    pub(crate) fn known_digest_len(&self) -> usize {
+        digest_len(self.known_nodes.lock().iter().map(AsRef::as_ref))
+    }
+
     pub(crate) fn check(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
         let result = self.decode(bytes);
         if result == Err(FrameError::ForgedLocalState) {
@@ -222,10 +230,11 @@ impl FrameRules {
         if new_ids.is_empty() {
             return Ok(());
         }
-        let known_id_lens = known.iter().map(|id| id.len());
-        let id_lens = known_id_lens.chain(new_ids.iter().map(|id| id.len()));
-        let digest_len: usize = id_lens.map(|id_len| id_len + COUNTERS_LEN).sum();
-        if digest_len > MAX_DIGEST_LEN {
+        let ids = known
+            .iter()
+            .map(AsRef::as_ref)
+            .chain(new_ids.iter().copied());
+        if digest_len(ids) > MAX_DIGEST_LEN {
             return Err(FrameError::TooManyNodes);
         }
         known.extend(new_ids.into_iter().map(Box::from));
@@ -296,6 +305,10 @@ impl FrameRules {
             .fetch_max(generation, Ordering::SeqCst);
         Err(FrameError::NewerGeneration { generation })
     }
+}
+
+fn digest_len<'a>(serialized_ids: impl Iterator<Item = &'a [u8]>) -> usize {
+    serialized_ids.map(|id| id.len() + COUNTERS_LEN).sum()
 }
 
 /// Fails with `ForgedLocalState` if `version` exceeds `limit`, which comes from [`FrameRules::check_delta_node`].

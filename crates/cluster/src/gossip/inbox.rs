@@ -72,6 +72,10 @@ impl Inbox {
         )
     }
 
+    pub(crate) fn rules(&self) -> &FrameRules {
+        &self.rules
+    }
+
     pub(crate) fn rejected_frames(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }

@@ -6,11 +6,14 @@
 //! - [`frame`] validates messages, because some would make chitchat panic.
 //! - [`socket`] implements chitchat's `Transport` and `Socket`.
 //! - [`inbox`] merges the validated frames of all peers into one queue for chitchat.
+//! - [`update`] encodes the changes that this node sends without waiting for an exchange.
 
 mod frame;
 mod inbox;
 mod socket;
+mod update;
 
-pub(crate) use frame::{FrameError, FrameRules};
+pub(crate) use frame::{FrameError, FrameRules, LEGACY_MAX_DIGEST_LEN, MAX_DIGEST_LEN};
 pub(crate) use inbox::{FrameReceiver, GossipStreamError, Inbox};
 pub(crate) use socket::{FrameSender, GossipTransport};
+pub(crate) use update::UpdateEncoder;

@@ -35,6 +35,8 @@ pub(super) struct LinkRunner {
     pub(super) frames: mpsc::Receiver<Bytes>,
     /// A signal that ends the current backoff early.
     pub(super) retry_now: Arc<Notify>,
+    /// A signal that replaces the current connection.
+    pub(super) reconnect: Arc<Notify>,
     pub(super) stop: CancellationToken,
     pub(super) backoff: Backoff,
     /// The last logged certificate error, so that it is logged only once.
@@ -54,7 +56,8 @@ impl LinkRunner {
     async fn reconnect_loop(&mut self) {
         let mut previous_was_short = false;
         loop {
-            match self.links.network.connect(self.address).await {
+            let keep_alive = self.links.begin_attempt(self.address);
+            match self.links.network.connect(self.address, keep_alive).await {
                 Ok(connection) => {
                     if connection.peer == self.links.network.identity() {
                         self.links.mark_local(self.address);
@@ -111,7 +114,15 @@ impl LinkRunner {
         });
         // Frames queued while disconnected are stale.
         while self.frames.try_recv().is_ok() {}
-        let result = self.gossip_both_ways(channel.clone(), peer).await;
+        let reconnect = Arc::clone(&self.reconnect);
+        let result = tokio::select! {
+            result = self.gossip_both_ways(channel.clone(), peer) => result,
+            () = reconnect.notified() => {
+                // RPCs keep using the old connection until the new one is established.
+                let mark_connecting = |status: &mut LinkStatus| status.state = LinkState::Connecting;
+                return self.links.update_status(self.address, mark_connecting);
+            }
+        };
         let reason = match result {
             Err(status) if status.code() == Code::Unimplemented => {
                 // The peer is an older agent that supports only one-way gossip.
