@@ -161,3 +161,33 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
         assert!(!log.contains("panicked"), "{log}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn status_warns_before_restarts_fill_the_gossip_digest() {
+    let (fleet, _) = Fleet::start_serving();
+    // Each generation takes 104 bytes, so these fill 92% of the digest.
+    let (id, forger) = ("x".repeat(63), fleet.node(FORGER));
+    let restart = |generation| {
+        let gossip = ForgedGossip::about(&id, generation, "10.77.0.99:7440");
+        gossip.frames(&forger.endpoint())
+    };
+    // A call has one opening frame, and one heartbeat per generation is enough.
+    let heartbeats = (1..=550).map(|generation| restart(generation).swap_remove(1));
+    let frames = restart(1).into_iter().take(1).chain(heartbeats).collect();
+    let client = RawPeer::new(forger, &forger.settings().identity_dir);
+    let response = client.call(fleet.node(1), "/hafleet.v1.Peer/Gossip", frames);
+    assert!(response.is_ok(), "{response:?}");
+
+    wait_for("status warns", FLEET_TIMEOUT, || {
+        let problems = fleet.status_of(2)?.problems;
+        let is_warned = problems
+            .iter()
+            .any(|problem| problem.id == "gossip-digest-full");
+        is_warned.then_some(()).ok_or(format!("{problems:#?}"))
+    });
+    // There is still room for a real restart.
+    fleet.restart_agent(2);
+    fleet.wait_formed();
+    fleet.apply_and_wait(2, &fleet.spec("after"));
+}

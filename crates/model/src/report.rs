@@ -263,6 +263,9 @@ pub enum NodeCondition {
     /// The agent cannot parse its newest stored spec, usually after a downgrade.
     #[serde(rename = "spec")]
     SpecUnreadable,
+    /// The gossip digest has little room for further nodes or restarts.
+    #[serde(rename = "digest")]
+    GossipDigestFull,
     /// A condition that only a newer agent version knows.
     #[serde(other)]
     Other,

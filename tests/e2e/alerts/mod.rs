@@ -53,7 +53,7 @@ const SCENARIOS: &[&[Scenario]] = &[
 /// - It clears too quickly to observe.
 /// - It cannot occur while the problem with the ID `rollout` is active.
 /// - It needs a spec from a later release.
-const TESTED_ELSEWHERE: [&str; 27] = [
+const TESTED_ELSEWHERE: [&str; 28] = [
     "address-not-served",
     "address-nowhere",
     "address-twice",
@@ -64,6 +64,7 @@ const TESTED_ELSEWHERE: [&str; 27] = [
     "change-not-reverted",
     "elastic-ip-immovable",
     "elastic-ip-stranded",
+    "gossip-digest-full",
     "haproxy-ends",
     "haproxy-outdated",
     "haproxy-without-pcre",

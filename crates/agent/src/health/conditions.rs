@@ -183,6 +183,17 @@ pub(super) fn unreadable_spec_problem(view: &View) -> Option<Problem> {
     })
 }
 
+fn full_digest_problem(nodes: Vec<String>) -> Option<Problem> {
+    let symptom = "Gossip has little room for further nodes and restarts".to_owned();
+    (!nodes.is_empty()).then(|| Problem {
+        nodes,
+        cause: "Its digest lists every node, and every restart of the last five minutes".to_owned(),
+        remedy: "pause restarts for five minutes; if the problem remains, split the fleet"
+            .to_owned(),
+        ..problem("gossip-digest-full", Level::Warning, symptom)
+    })
+}
+
 /// Reports that the nodes in `reporters` cannot reach `peer`. `peer` has the form `NODE at ADDRESS`.
 fn unreachable_peer_problem(peer: &str, reporters: Vec<String>) -> Problem {
     let verb = if reporters.len() == 1 { "is" } else { "are" };
@@ -202,8 +213,8 @@ fn unreachable_peer_problem(peer: &str, reporters: Vec<String>) -> Problem {
 
 /// Returns the problems for the conditions that the `live` nodes report.
 ///
-/// Most conditions become one problem per node. For four kinds of fault, a single problem lists all affected nodes:
-/// unreachable peers, inaccessible Kubernetes clusters, unenforced blocks and address list errors.
+/// Most conditions become one problem per node. For these faults, a single problem lists all affected nodes:
+/// unreachable peers, inaccessible Kubernetes clusters, unenforced blocks, address list errors and full digests.
 pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Problem> {
     let mut problems = Vec::new();
     // Maps each unreachable peer, as `NODE at ADDRESS`, to the nodes that cannot reach it.
@@ -211,6 +222,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     // Holds the prefix `NODE at ` for each node that has lost its address. It matches that node's key in the map above.
     let mut lost_address_prefixes = Vec::new();
     let mut nodes_without_block_rule = Vec::new();
+    let mut nodes_with_full_digest = Vec::new();
     let mut has_reported_routing_test = false;
     let mut reporters_by_list_error: BTreeMap<_, Vec<String>> = BTreeMap::new();
     // The key names the inaccessible Kubernetes clusters. The value is the first node's error and all affected nodes.
@@ -277,6 +289,10 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     truncate_text(detail),
                     "`ss -ltnp` on the node shows which process uses the port; it is bound automatically once free",
                 ),
+                NodeCondition::GossipDigestFull => {
+                    nodes_with_full_digest.push(id.to_string());
+                    continue;
+                }
                 NodeCondition::PcreMissing => (
                     "haproxy-without-pcre",
                     format!("{id} rejects ambiguous request paths with status 400"),
@@ -354,6 +370,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
         }
     }
     problems.extend(unenforced_blocks_problem(nodes_without_block_rule));
+    problems.extend(full_digest_problem(nodes_with_full_digest));
     for (clusters, (cause, nodes)) in reporters_by_cluster {
         problems.push(kubernetes_problem(clusters, cause, nodes));
     }

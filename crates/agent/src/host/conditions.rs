@@ -31,6 +31,8 @@ pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(2_000);
 /// How long a peer must be unreachable to be reported. A shorter outage usually means that the peer is restarting.
 const MIN_UNREACHABLE_DURATION: Duration = Duration::from_secs(4);
 const MAX_REPORTED_PEERS: usize = 3;
+/// How full the gossip digest may be without a warning. At least 50 further agents can then start.
+const MAX_GOSSIP_DIGEST_PERCENT: usize = 90;
 
 pub(crate) struct HostMonitor {
     cluster: Cluster,
@@ -129,6 +131,11 @@ impl HostMonitor {
                 self.token_files
                     .iter()
                     .find_map(|file| read_token(file).err()),
+            ),
+            (
+                NodeCondition::GossipDigestFull,
+                (self.cluster.gossip_digest_percent() > MAX_GOSSIP_DIGEST_PERCENT)
+                    .then(|| format!("over {MAX_GOSSIP_DIGEST_PERCENT}% full")),
             ),
             (
                 NodeCondition::DuplicateNodeId,
@@ -275,6 +282,9 @@ fn log_new_condition(kind: NodeCondition, detail: &str) {
         }
         NodeCondition::DuplicateNodeId => {
             tracing::warn!("another machine is using this node's ID: {detail}");
+        }
+        NodeCondition::GossipDigestFull => {
+            tracing::warn!("the gossip digest is {detail}: pause restarts and add no nodes");
         }
         NodeCondition::UnknownUsers => {
             tracing::warn!("lb_agent.users lists an invalid user: {detail}");
