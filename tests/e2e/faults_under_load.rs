@@ -8,7 +8,7 @@ use std::time::Duration;
 use hafleet_api::v1;
 use hafleet_tests::fault::{
     ClockSkew, CorruptStore, Corruption, Direction, Fault, FdExhaustion, KilledAgents,
-    KilledHaproxy, NetworkDelay, OneWayPartition, PacketLoss, Partition, ReadOnlyDisk,
+    KilledHaproxy, NetworkDelay, OneWayPartition, PacketLoss, Partition, ReadOnlyDisk, SlowUplink,
     SuspendedAgent, SuspendedHaproxy,
 };
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
@@ -146,6 +146,27 @@ fn consecutive_applies_lose_no_requests() {
     eprintln!("{verdict}");
     verdict.assert_no_violations();
     assert!(verdict.writes.acknowledged >= count);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn large_write_over_a_slow_uplink_succeeds_without_an_election() {
+    let (fleet, _) = Fleet::start_serving();
+    let leader = fleet.wait_leader();
+    let term = || fleet.status_of(leader).unwrap().leadership.unwrap().term;
+    let term_before = term();
+    SlowUplink::new(leader).apply_to(&fleet);
+
+    // Random text, so that compression does not shorten the transfer.
+    let comment = |_| format!("# {:032x}\n", rand::random::<u128>());
+    let spec = fleet.spec("slow") + &(0..68_000).map(comment).collect::<String>();
+    let revision = fleet.apply(fleet.wait_follower(), &spec);
+    fleet.wait_converged(&revision);
+    fleet.wait_served("slow");
+
+    assert_eq!(term(), term_before);
+    let log = fleet.node(leader).log_tail(1_000);
+    assert!(!log.contains("did not store"), "{log}");
 }
 
 #[test]

@@ -22,7 +22,8 @@ pub use corruption::{CorruptStore, Corruption};
 pub use disk::{BrokenDisk, FullDisk, ReadOnlyDisk, UnwritableDisk};
 pub use machine::{LostRoute, MissingFile, PowerLoss};
 pub use network::{
-    Direction, FlappingLink, NetworkDelay, OneWayPartition, PacketLoss, Partition, delay_all_links,
+    Direction, FlappingLink, NetworkDelay, OneWayPartition, PacketLoss, Partition, SlowUplink,
+    delay_all_links,
 };
 pub use process::{
     DuplicateNode, FdExhaustion, HangDuringReload, KilledAgents, KilledHaproxy, RestartedAgents,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::Ipv4Addr;
+use std::process::Command;
 use std::time::Duration;
 
 use super::{Fault, FaultDuration};
@@ -172,6 +173,47 @@ impl Fault for FlappingLink {
 
     fn duration(&self) -> FaultDuration {
         FaultDuration::Fixed(Duration::ZERO)
+    }
+}
+
+/// Limits everything that one node sends to 4 Mbit/s, with a short queue that drops the excess.
+#[derive(Debug)]
+pub struct SlowUplink {
+    node: usize,
+}
+
+impl SlowUplink {
+    pub fn new(node: usize) -> Self {
+        Self { node }
+    }
+
+    pub fn apply_to(&self, fleet: &Fleet) {
+        self.run_tc(
+            fleet,
+            "add dev eth0 root tbf rate 4mbit burst 16k latency 20ms",
+        );
+    }
+
+    fn run_tc(&self, fleet: &Fleet, arguments: &str) {
+        let mut command = Command::new("tc");
+        command.arg("qdisc").args(arguments.split(' '));
+        fleet.node(self.node).namespace().output(&mut command);
+    }
+}
+
+impl fmt::Display for SlowUplink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {} can send only 4 Mbit/s", self.node)
+    }
+}
+
+impl Fault for SlowUplink {
+    fn inject(&mut self, runner: &FaultRunner) {
+        self.apply_to(runner.fleet());
+    }
+
+    fn recover(&mut self, runner: &FaultRunner) {
+        self.run_tc(runner.fleet(), "del dev eth0 root");
     }
 }
 

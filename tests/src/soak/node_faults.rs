@@ -79,6 +79,7 @@ pub enum NodeFault {
         percent: u8,
     },
     NetworkDelay(Duration),
+    SlowUplink,
     KilledAgent,
     SuspendedAgent,
     RestartedAgents {
@@ -180,6 +181,7 @@ impl NodeFault {
                 1,
                 Self::NetworkDelay(Duration::from_millis(rng.random_range(20..=500))),
             ),
+            (1, Self::SlowUplink),
             (2, Self::KilledAgent),
             (1, Self::SuspendedAgent),
             (1, Self::RestartedAgents { keeps_seeds: flag }),
@@ -221,6 +223,7 @@ impl NodeFault {
             | Self::OneWayPartition(_)
             | Self::FlappingLink { .. }
             | Self::PacketLoss { .. }
+            | Self::SlowUplink
             | Self::NetworkDelay(_) => Part::Network,
             Self::KilledAgent
             | Self::SuspendedAgent
@@ -424,6 +427,7 @@ impl NodeFault {
             Self::FlappingLink { times } => Box::new(fault::FlappingLink::new(node, times)),
             Self::PacketLoss { percent } => Box::new(fault::PacketLoss::new(percent)),
             Self::NetworkDelay(delay) => Box::new(fault::NetworkDelay::new(delay)),
+            Self::SlowUplink => Box::new(fault::SlowUplink::new(node)),
             Self::KilledAgent => Box::new(fault::KilledAgents::new(&[node])),
             Self::SuspendedAgent => Box::new(fault::SuspendedAgent::new(node)),
             Self::RestartedAgents { keeps_seeds: true } => {
