@@ -69,6 +69,7 @@ test-long: test-deps build ## run the fault, attack and alert tests with realist
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e
 	HAFLEET_LONG=1 $(CARGO) nextest run --profile long -p hafleet-haproxy --test it
+	$(CARGO) nextest run --profile long --cargo-profile fast --run-ignored all -p hafleet-in-process-cluster
 	$(MAKE) test-rollouts
 
 .PHONY: test-rollouts

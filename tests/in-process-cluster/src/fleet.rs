@@ -11,7 +11,7 @@ use hafleet_cluster::{
     WriteRequest,
 };
 use hafleet_identity::Identity;
-use hafleet_model::{Attachments, DocumentKind, FleetName, NodeId, RevisionId};
+use hafleet_model::{Attachments, Digest, DocumentKind, FleetName, Header, NodeId, RevisionId};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -19,6 +19,8 @@ use tokio::time::Instant;
 use crate::network::MemoryNetwork;
 
 const PORT: u16 = 7440;
+/// The availability zones. Each has a third of the node numbers, so the lowest IDs share a zone.
+const ZONES: [&str; 3] = ["eu-west-1a", "eu-west-1b", "eu-west-1c"];
 /// The number of seeds per node, as in a typical configuration.
 const SEED_COUNT: usize = 3;
 /// How long the tasks of a killed node may take to release its store.
@@ -27,6 +29,7 @@ const STORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// the machine, so the nodes start [`START_INTERVAL`] apart.
 const MAX_UNSTAGGERED_NODES: usize = 50;
 const START_INTERVAL: Duration = Duration::from_millis(25);
+const APPLY_TIME: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct MemoryNode {
@@ -47,10 +50,10 @@ impl MemoryNode {
             .is_some_and(|member| member.liveness.is_live())
     }
 
-    /// Returns the ID of the newest spec that this node has stored.
-    pub fn spec_revision_id(&self) -> Option<RevisionId> {
-        let spec = self.cluster.document(DocumentKind::Spec).borrow().clone();
-        spec.map(|spec| spec.revision_id())
+    /// Returns the ID of the newest revision of a document that this node has stored.
+    pub fn revision_id(&self, kind: DocumentKind) -> Option<RevisionId> {
+        let newest = self.cluster.document(kind).borrow().clone();
+        newest.map(|document| document.revision_id())
     }
 }
 
@@ -65,7 +68,7 @@ pub struct MemoryFleet {
 
 impl MemoryFleet {
     /// Starts `size` nodes. Their stores are in `/dev/shm` if it exists.
-    pub async fn start(size: usize, timing: Timing) -> Self {
+    pub async fn start(size: usize, timing: Timing, network: MemoryNetwork) -> Self {
         let shm = Path::new("/dev/shm");
         let directory = if shm.is_dir() {
             tempfile::tempdir_in(shm)
@@ -73,7 +76,7 @@ impl MemoryFleet {
             tempfile::tempdir()
         };
         let mut fleet = Self {
-            network: MemoryNetwork::default(),
+            network,
             directory: directory.expect("failed to create a temporary directory"),
             size,
             timing,
@@ -100,6 +103,7 @@ impl MemoryFleet {
         let config = ClusterConfig {
             seeds: seeds.collect(),
             timing: self.timing,
+            zone: Some(self.zone_of(number).to_owned()),
             ..ClusterConfig::new(fleet_name, id.clone(), address)
         };
         let path = self.directory.path().join(format!("{id}.redb"));
@@ -116,10 +120,11 @@ impl MemoryFleet {
         let (cluster, peer_service) = Cluster::start_on(config, store, interface)
             .await
             .expect("failed to start the node");
+        let data_plane = report_applied_endpoints(cluster.clone());
         let server_task = tokio::spawn(async move {
             let server = tonic::transport::Server::builder().add_service(peer_service);
             // Ignore the result. The server stops only when the test takes the node down.
-            let _ = server.serve_with_incoming(incoming).await;
+            let _ = tokio::join!(server.serve_with_incoming(incoming), data_plane);
         });
         let node = MemoryNode {
             id,
@@ -128,6 +133,11 @@ impl MemoryFleet {
             server_task,
         };
         self.running.insert(number, node);
+    }
+
+    pub fn zone_of(&self, number: usize) -> &'static str {
+        let zone = ZONES.get((number - 1) * ZONES.len() / self.size);
+        zone.expect("node number is too large")
     }
 
     pub fn network(&self) -> &MemoryNetwork {
@@ -197,27 +207,34 @@ impl MemoryFleet {
         .await
     }
 
-    /// Waits until no running node considers `id` live, and returns the elapsed time.
+    /// Waits until no running node considers any of `ids` live, and returns the elapsed time.
     ///
     /// # Panics
     /// If that takes longer than `timeout`.
-    pub async fn wait_until_failure_detected(&self, id: &NodeId, timeout: Duration) -> Duration {
+    pub async fn wait_until_failure_detected(&self, ids: &[NodeId], timeout: Duration) -> Duration {
         let started_at = Instant::now();
         wait_until("all nodes have detected the failure", timeout, || {
-            let is_detected = !self.nodes().any(|node| node.considers_live(id));
+            let is_detected = !self
+                .nodes()
+                .any(|node| ids.iter().any(|id| node.considers_live(id)));
             is_detected.then_some(())
         })
         .await;
         started_at.elapsed()
     }
 
-    /// Writes a spec through node `leader`.
+    /// Writes a document through node `leader`.
     ///
     /// # Errors
     /// Returns the error message if the write is rejected.
-    pub async fn write(&self, leader: usize, body: &str) -> Result<WriteReceipt, String> {
+    pub async fn write(
+        &self,
+        leader: usize,
+        kind: DocumentKind,
+        body: &str,
+    ) -> Result<WriteReceipt, String> {
         let request = WriteRequest {
-            kind: DocumentKind::Spec,
+            kind,
             body: body.into(),
             expect: Expect::Any,
             author: "ada (admin)".into(),
@@ -229,15 +246,15 @@ impl MemoryFleet {
         result.map_err(|error| error.to_string())
     }
 
-    /// Waits until `revision_id` is the newest spec on all running nodes.
+    /// Waits until the revision with `header` is the newest on all running nodes.
     ///
     /// # Panics
     /// If that takes longer than `timeout`.
-    pub async fn wait_until_stored(&self, revision_id: RevisionId, timeout: Duration) {
+    pub async fn wait_until_stored(&self, header: &Header, timeout: Duration) {
         wait_until("all nodes have stored the revision", timeout, || {
             let is_stored = self
                 .nodes()
-                .all(|node| node.spec_revision_id() == Some(revision_id));
+                .all(|node| node.revision_id(header.kind) == Some(header.id));
             is_stored.then_some(())
         })
         .await;
@@ -266,8 +283,23 @@ pub async fn wait_until<T>(
     }
 }
 
+/// Reports each revision of the endpoints as applied, as a data plane does.
+async fn report_applied_endpoints(cluster: Cluster) {
+    let mut endpoints = cluster.document(DocumentKind::Endpoints);
+    while endpoints.changed().await.is_ok() {
+        tokio::time::sleep(APPLY_TIME).await;
+        let applied = endpoints
+            .borrow_and_update()
+            .as_ref()
+            .map(|document| document.revision());
+        cluster.update_report(|report| report.endpoints.applied = applied);
+    }
+}
+
+/// Returns an ID in the format of an EC2 instance ID. The IDs ascend with the numbers.
 fn node_id(number: usize) -> NodeId {
-    NodeId::new(format!("lb{number:04}")).expect("invalid node ID")
+    let random = Digest::of(&number.to_le_bytes()).to_string();
+    NodeId::new(format!("i-{number:05}{random:.12}")).expect("invalid node ID")
 }
 
 fn node_address(number: usize) -> SocketAddr {

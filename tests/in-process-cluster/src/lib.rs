@@ -6,6 +6,7 @@
 //!
 //! - [`MemoryFleet`] starts and stops nodes and waits for them to converge.
 //! - [`MemoryNetwork`] connects the nodes and injects faults.
+//! - [`scale`] counts what a large fleet costs, in virtual time.
 
 #![allow(
     clippy::expect_used,
@@ -15,6 +16,7 @@
 
 pub mod fleet;
 pub mod network;
+pub mod scale;
 mod stream;
 
 pub use fleet::{MemoryFleet, MemoryNode};

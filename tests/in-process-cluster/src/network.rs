@@ -1,4 +1,4 @@
-//! An in-memory network with process crashes and partitions.
+//! An in-memory network with process crashes, partitions and limited bandwidth.
 
 use std::collections::HashMap;
 use std::io;
@@ -7,20 +7,33 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use hafleet_cluster::Network;
-use hafleet_identity::connect::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT};
-use hafleet_identity::{Caller, ConnectError, Connection, Identity};
+use hafleet_identity::connect::CONNECT_TIMEOUT;
+use hafleet_identity::{Caller, ConnectError, Connection, Identity, KeepAlive, Watchdog};
 use hafleet_model::NodeId;
 use hyper_util::rt::TokioIo;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use crate::stream::MemoryStream;
+
+/// The one-way delay of a network with limited bandwidth, as between availability zones.
+const LATENCY: Duration = Duration::from_millis(1);
+
+/// What one process has done on the network since it started.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Traffic {
+    pub bytes_sent: u64,
+    /// The number of connection attempts.
+    pub dials: u64,
+}
 
 /// The network that connects the simulated agent processes of one test. Clones are cheap and share their state.
 #[derive(Debug, Clone, Default)]
@@ -31,6 +44,8 @@ pub struct MemoryNetwork {
 #[derive(Debug, Default)]
 struct Shared {
     hosts: Mutex<HashMap<SocketAddr, Arc<Host>>>,
+    /// The rate at which each host can send, over all its connections. With `None`, bytes arrive immediately.
+    uplink_bytes_per_second: Option<u32>,
     /// Streams that were dropped during a partition. They are kept open until the partition heals, so that the other
     /// end does not see the connection close.
     deferred_closes: Mutex<Vec<DuplexStream>>,
@@ -47,6 +62,9 @@ struct Host {
     /// The host's side of a partition. Only hosts on the same side can communicate.
     side: AtomicUsize,
     bytes_sent: AtomicU64,
+    dials: AtomicU64,
+    /// When the last byte in the uplink's queue will have left.
+    uplink_free_at: Mutex<Instant>,
 }
 
 /// One direction of a connection between two hosts.
@@ -82,10 +100,15 @@ impl Path {
         }
     }
 
-    pub(crate) fn record_sent(&self, bytes: usize) {
+    /// Queues `bytes` on the sender's uplink. Returns when they arrive, or `None` if they arrive immediately.
+    pub(crate) fn send(&self, bytes: usize) -> Option<Instant> {
         self.from
             .bytes_sent
             .fetch_add(bytes as u64, Ordering::Relaxed);
+        let duration = Duration::from_secs(bytes as u64) / self.shared.uplink_bytes_per_second?;
+        let mut free_at = lock(&self.from.uplink_free_at);
+        *free_at = Instant::now().max(*free_at) + duration;
+        Some(*free_at + LATENCY)
     }
 
     pub(crate) fn defer_close(&self, stream: DuplexStream) {
@@ -94,6 +117,17 @@ impl Path {
 }
 
 impl MemoryNetwork {
+    /// Creates a network in which each host's connections share one first-in, first-out uplink. No packet is lost.
+    pub fn with_uplinks(bits_per_second: u32) -> Self {
+        let shared = Shared {
+            uplink_bytes_per_second: Some(bits_per_second / 8),
+            ..Shared::default()
+        };
+        Self {
+            shared: Arc::new(shared),
+        }
+    }
+
     /// Binds `address` to a process with `identity`, replacing any earlier binding. Returns the process's interface for
     /// outgoing connections, and its stream of incoming connections.
     pub fn listen(
@@ -109,6 +143,8 @@ impl MemoryNetwork {
             killed: CancellationToken::new(),
             side: AtomicUsize::new(0),
             bytes_sent: AtomicU64::new(0),
+            dials: AtomicU64::new(0),
+            uplink_free_at: Mutex::new(Instant::now()),
         });
         lock(&self.shared.hosts).insert(address, Arc::clone(&host));
         let interface = MemoryInterface {
@@ -142,13 +178,15 @@ impl MemoryNetwork {
         drop(deferred);
     }
 
-    /// Returns the total number of bytes sent by the processes that are still on the network.
-    pub fn bytes_sent(&self) -> u64 {
+    /// Returns the total traffic of the processes on the network whose addresses match `is_selected`.
+    pub fn traffic(&self, is_selected: impl Fn(SocketAddr) -> bool) -> Traffic {
+        let mut total = Traffic::default();
         let hosts = lock(&self.shared.hosts);
-        let sent = hosts
-            .values()
-            .map(|host| host.bytes_sent.load(Ordering::Relaxed));
-        sent.sum()
+        for host in hosts.values().filter(|host| is_selected(host.address)) {
+            total.bytes_sent += host.bytes_sent.load(Ordering::Relaxed);
+            total.dials += host.dials.load(Ordering::Relaxed);
+        }
+        total
     }
 }
 
@@ -161,7 +199,12 @@ pub struct MemoryInterface {
 
 impl MemoryInterface {
     /// Connects to the process at `to`, and returns the stream and that process's identity.
-    async fn dial(&self, to: SocketAddr) -> Result<(MemoryStream, Identity), ConnectError> {
+    async fn dial(
+        &self,
+        to: SocketAddr,
+        keep_alive: KeepAlive,
+    ) -> Result<(Watchdog<MemoryStream>, Identity), ConnectError> {
+        self.host.dials.fetch_add(1, Ordering::Relaxed);
         let target = to.to_string();
         let host = lock(&self.shared.hosts).get(&to).cloned();
         let Some(host) = host else {
@@ -185,6 +228,8 @@ impl MemoryInterface {
             via: None,
         };
         let (client, server) = MemoryStream::pair(path, &caller);
+        let mut client = Watchdog::new(client);
+        client.start(keep_alive);
         match host.incoming.send(server) {
             Ok(()) => Ok((client, host.identity.clone())),
             Err(_) => Err(ConnectError::Refused { target }),
@@ -210,8 +255,12 @@ impl Network for MemoryInterface {
         Vec::new()
     }
 
-    async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError> {
-        let (stream, peer) = self.dial(address).await?;
+    async fn connect(
+        &self,
+        address: SocketAddr,
+        keep_alive: KeepAlive,
+    ) -> Result<Connection, ConnectError> {
+        let (stream, peer) = self.dial(address, keep_alive).await?;
         // The connector hands out the stream once. If tonic calls the connector again to reconnect, that call fails.
         let stream = Arc::new(Mutex::new(Some(stream)));
         let connector = service_fn(move |_: http::Uri| {
@@ -221,7 +270,9 @@ impl Network for MemoryInterface {
                 stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))
             }
         });
-        let connected = endpoint(address).connect_with_connector(connector).await;
+        let connected = endpoint(address, keep_alive)
+            .connect_with_connector(connector)
+            .await;
         let channel = connected.map_err(|error| ConnectError::NotHttp2 {
             target: address.to_string(),
             reason: error.to_string(),
@@ -234,7 +285,10 @@ impl Network for MemoryInterface {
         let connector = service_fn(move |_: http::Uri| {
             let (interface, node) = (Arc::clone(&interface), node.clone());
             async move {
-                let (stream, peer) = interface.dial(address).await.map_err(io::Error::other)?;
+                let (stream, peer) = interface
+                    .dial(address, KeepAlive::Rare)
+                    .await
+                    .map_err(io::Error::other)?;
                 if peer.node_id() == Some(&node) {
                     Ok(TokioIo::new(stream))
                 } else {
@@ -242,17 +296,13 @@ impl Network for MemoryInterface {
                 }
             }
         });
-        Ok(endpoint(address).connect_with_connector_lazy(connector))
+        Ok(endpoint(address, KeepAlive::Rare).connect_with_connector_lazy(connector))
     }
 }
 
-/// Returns a gRPC endpoint with the keep-alive settings of production connections.
-fn endpoint(address: SocketAddr) -> Endpoint {
-    Endpoint::from_shared(format!("http://{address}"))
-        .expect("a socket address is a valid URI authority")
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
+fn endpoint(address: SocketAddr, keep_alive: KeepAlive) -> Endpoint {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    keep_alive.configure(endpoint.expect("a socket address is a valid URI authority"))
 }
 
 /// Incoming connections, for `Server::serve_with_incoming`. Dropping this value makes the host refuse new connections.
@@ -269,7 +319,7 @@ impl Stream for Incoming {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -286,7 +336,7 @@ mod tests {
         let address = SocketAddr::from(([192, 0, 2, 1], 7400));
         let identity = Identity::node(FleetName::new("test").unwrap(), NodeId::new("a").unwrap());
         let (interface, _incoming) = network.listen(identity, address);
-        let (mut stream, _) = interface.dial(address).await.unwrap();
+        let (mut stream, _) = interface.dial(address, KeepAlive::Rare).await.unwrap();
         network.kill(address);
         for _ in 0..2 {
             let error = stream.read_u8().await.unwrap_err();

@@ -1,18 +1,23 @@
 //! The byte stream of an in-memory connection.
 
+use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
 
 use hafleet_identity::Caller;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
-use crate::network::Path;
+use crate::network::{Path, lock};
 
 /// The maximum number of bytes in flight in each direction.
 const BUFFER_SIZE: usize = 64 * 1024;
+
+/// The arrival time and length of each write in one direction that has not been read. Empty without a bandwidth limit.
+type InFlight = Arc<Mutex<VecDeque<(Instant, usize)>>>;
 
 /// One end of a connection. The stream discards a write during a partition, and every later write even after the
 /// partition heals. If the process at either end dies, reads fail immediately.
@@ -25,6 +30,9 @@ pub struct MemoryStream {
     is_reset: bool,
     caller: Caller,
     has_lost_bytes: bool,
+    sent: InFlight,
+    arriving: InFlight,
+    next_arrival: Pin<Box<Sleep>>,
 }
 
 impl MemoryStream {
@@ -32,7 +40,11 @@ impl MemoryStream {
     pub(crate) fn pair(path: Path, caller: &Caller) -> (Self, Self) {
         let (client, server) = tokio::io::duplex(BUFFER_SIZE);
         let reverse_path = Arc::new(path.reversed());
-        let new_stream = |inner, path: Arc<Path>| Self {
+        let (to_server, to_client) = (InFlight::default(), InFlight::default());
+        let new_stream = |inner, path: Arc<Path>, sent: &InFlight, arriving: &InFlight| Self {
+            sent: Arc::clone(sent),
+            arriving: Arc::clone(arriving),
+            next_arrival: Box::pin(tokio::time::sleep_until(Instant::now())),
             inner: Some(inner),
             either_killed: Box::pin(path.either_killed()),
             is_reset: false,
@@ -41,8 +53,8 @@ impl MemoryStream {
             has_lost_bytes: false,
         };
         (
-            new_stream(client, Arc::new(path)),
-            new_stream(server, reverse_path),
+            new_stream(client, Arc::new(path), &to_server, &to_client),
+            new_stream(server, reverse_path, &to_client, &to_server),
         )
     }
 
@@ -74,7 +86,25 @@ impl AsyncRead for MemoryStream {
             self.is_reset = true;
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        self.inner()?.poll_read(context, buffer)
+        let arriving = Arc::clone(&self.arriving);
+        let mut arriving = lock(&arriving);
+        let Some((arrives_at, unread)) = arriving.front_mut() else {
+            return self.inner()?.poll_read(context, buffer);
+        };
+        if *arrives_at > Instant::now() {
+            self.next_arrival.as_mut().reset(*arrives_at);
+            ready!(self.next_arrival.as_mut().poll(context));
+        }
+        let len = buffer.remaining().min(*unread);
+        let mut arrived = ReadBuf::new(buffer.initialize_unfilled_to(len));
+        ready!(self.inner()?.poll_read(context, &mut arrived))?;
+        let count = arrived.filled().len();
+        buffer.advance(count);
+        *unread -= count;
+        if *unread == 0 {
+            arriving.pop_front();
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -90,11 +120,12 @@ impl AsyncWrite for MemoryStream {
         if self.has_lost_bytes {
             return Poll::Ready(Ok(bytes.len()));
         }
-        let written = self.inner()?.poll_write(context, bytes);
-        if let Poll::Ready(Ok(count)) = &written {
-            self.path.record_sent(*count);
-        }
-        written
+        // Hold the lock while writing, so that the reader cannot see the bytes before their arrival time.
+        let sent = Arc::clone(&self.sent);
+        let mut sent = lock(&sent);
+        let count = ready!(self.inner()?.poll_write(context, bytes))?;
+        sent.extend(self.path.send(count).map(|arrives_at| (arrives_at, count)));
+        Poll::Ready(Ok(count))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

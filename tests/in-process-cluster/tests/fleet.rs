@@ -1,4 +1,4 @@
-//! Tests replication, failure detection, partition recovery and task cleanup in a 30-node in-process fleet.
+//! Tests replication, failure detection, partition recovery, task cleanup and costs in in-process fleets.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test code")]
 
@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hafleet_cluster::Timing;
-use hafleet_in_process_cluster::MemoryFleet;
+use hafleet_cluster::{Liveness, Member, Timing};
 use hafleet_in_process_cluster::fleet::wait_until;
-use hafleet_model::NodeId;
+use hafleet_in_process_cluster::{MemoryFleet, MemoryNetwork, scale};
+use hafleet_model::{Digest, DocumentKind, NodeId};
 use tokio::runtime::{Builder, Handle};
 
 const SIZE: usize = 30;
@@ -30,8 +30,8 @@ fn leaders(fleet: &MemoryFleet) -> BTreeSet<Option<NodeId>> {
 async fn write(fleet: &MemoryFleet, body: &str) {
     for _ in 0..10 {
         let leader = fleet.wait_until_converged(TIMEOUT).await;
-        if let Ok(receipt) = fleet.write(leader, body).await {
-            fleet.wait_until_stored(receipt.header.id, TIMEOUT).await;
+        if let Ok(receipt) = fleet.write(leader, DocumentKind::Spec, body).await {
+            fleet.wait_until_stored(&receipt.header, TIMEOUT).await;
             return;
         }
     }
@@ -39,11 +39,11 @@ async fn write(fleet: &MemoryFleet, body: &str) {
 }
 
 async fn run() {
-    let mut fleet = MemoryFleet::start(SIZE, Timing::default()).await;
+    let mut fleet = MemoryFleet::start(SIZE, Timing::default(), MemoryNetwork::default()).await;
     write(&fleet, "# before the crash\n").await;
 
     let id = fleet.kill(SIZE);
-    fleet.wait_until_failure_detected(&id, TIMEOUT).await;
+    fleet.wait_until_failure_detected(&[id], TIMEOUT).await;
     fleet.start_node(SIZE).await;
     write(&fleet, "# after the restart\n").await;
 
@@ -91,4 +91,95 @@ fn thirty_nodes_recover_from_crash_and_partition() {
         .build()
         .unwrap();
     runtime.block_on(run());
+}
+
+/// Needs an optimised build, as in `make test-long`.
+#[test]
+#[ignore = "takes minutes"]
+fn two_hundred_nodes_stay_within_their_limits() {
+    let size = std::env::var("NODES").map_or(200, |count| count.parse().unwrap());
+    let mut missed = Vec::new();
+    scale::measure(size, |figure| {
+        println!("{}: {:.2} {}", figure.name, figure.value, figure.unit);
+        if !figure.is_within_limit() {
+            missed.push(figure);
+        }
+    });
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
+fn random_text(len: usize) -> String {
+    let digests = (0..len / 64).map(|number| Digest::of(&number.to_le_bytes()));
+    digests.map(|digest| digest.to_string()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_write_over_a_slow_uplink_reaches_each_follower_once() {
+    let fleet =
+        MemoryFleet::start(3, Timing::default(), MemoryNetwork::with_uplinks(2_000_000)).await;
+    let leader = fleet.wait_until_converged(TIMEOUT).await;
+    let (term, before) = (
+        fleet.node(leader).view().leadership.term,
+        fleet.network().traffic(|_| true),
+    );
+
+    let body = random_text(1_200_000);
+    let receipt = fleet
+        .write(leader, DocumentKind::Spec, &body)
+        .await
+        .unwrap();
+    assert!(receipt.committed);
+    // The endpoints need no quorum, so their writes return before the followers have them. The second is a patch.
+    fleet
+        .write(leader, DocumentKind::Endpoints, &body)
+        .await
+        .unwrap();
+    let receipt = fleet
+        .write(leader, DocumentKind::Endpoints, &format!("{body}!"))
+        .await
+        .unwrap();
+    fleet.wait_until_stored(&receipt.header, TIMEOUT).await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+
+    let after = fleet.network().traffic(|_| true);
+    assert_eq!(
+        (after.bytes_sent - before.bytes_sent) / body.len() as u64,
+        4
+    );
+    assert_eq!(after.dials, before.dials);
+    assert!(
+        fleet
+            .nodes()
+            .all(|node| node.view().leadership.term == term)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_lacks_the_parent_of_a_patch_receives_the_body() {
+    let mut fleet = MemoryFleet::start(3, Timing::default(), MemoryNetwork::default()).await;
+    let leader = fleet.wait_until_converged(TIMEOUT).await;
+    let (follower, body) = (leader % 3 + 1, random_text(10_000));
+    let id = fleet.kill(follower);
+    fleet
+        .write(leader, DocumentKind::Spec, &body)
+        .await
+        .unwrap();
+    fleet.start_node(follower).await;
+    wait_until("the follower is back", TIMEOUT, || {
+        let is_current = |member: &Member| member.liveness == Liveness::Live;
+        fleet
+            .node(leader)
+            .view()
+            .member(&id)
+            .is_some_and(is_current)
+            .then_some(())
+    })
+    .await;
+
+    assert_eq!(fleet.node(follower).revision_id(DocumentKind::Spec), None);
+    let receipt = fleet
+        .write(leader, DocumentKind::Spec, &format!("{body}!"))
+        .await
+        .unwrap();
+    assert!(receipt.stored_by.contains(&id), "{receipt:?}");
 }

@@ -7,8 +7,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 use hafleet_cluster::Timing;
-use hafleet_in_process_cluster::MemoryFleet;
-use hafleet_model::NodeId;
+use hafleet_in_process_cluster::{MemoryFleet, MemoryNetwork, scale};
+use hafleet_model::{DocumentKind, NodeId};
 use hafleet_tests::process::Process;
 use tokio::runtime::Builder;
 
@@ -16,10 +16,6 @@ use crate::measurement::{Measurement, log_results, percentile_ms, progress};
 use crate::reloads::to_f64;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
-/// The largest fleet that this machine's cores can run at the default gossip interval.
-const MAX_NODES_AT_DEFAULT_INTERVAL: usize = 200;
-/// The gossip interval of fleets that exceed [`MAX_NODES_AT_DEFAULT_INTERVAL`].
-const SLOW_GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay between convergence and the measurement of the idle fleet.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
@@ -69,6 +65,18 @@ pub(super) fn measure(
     }
 }
 
+/// Measures a fleet of `size` nodes in virtual time, which works for more nodes than this machine could keep up with.
+pub(super) fn measure_in_virtual_time(size: usize, results: &mut Vec<Measurement>) {
+    scale::measure(size, |figure| {
+        let name = format!("{size} nodes in virtual time: {}", figure.name);
+        results.extend(log_results(vec![Measurement {
+            must: figure.limit.map(|limit| format!("<= {limit}")),
+            ok: figure.is_within_limit(),
+            ..Measurement::without_limit(&name, figure.value, figure.unit)
+        }]));
+    });
+}
+
 async fn measure_all(
     size: usize,
     rounds: Rounds,
@@ -76,19 +84,14 @@ async fn measure_all(
     results: &mut Vec<Measurement>,
 ) {
     let started = Instant::now();
-    let timing = match size > MAX_NODES_AT_DEFAULT_INTERVAL {
-        true => Timing::from_interval(SLOW_GOSSIP_INTERVAL),
-        false => Timing::default(),
-    };
-    let interval = timing.gossip_interval;
-    let mut fleet = MemoryFleet::start(size, timing).await;
+    let mut fleet = MemoryFleet::start(size, Timing::default(), MemoryNetwork::default()).await;
     fleet.wait_until_converged(WAIT_TIMEOUT).await;
     let convergence_s = started.elapsed().as_secs_f64();
     let convergence =
         Measurement::without_limit(&row_name(size, "startup convergence"), convergence_s, "s");
-    results.extend(log_results(vec![convergence.with_note(format!(
-        "all nodes know each other and agree on the leader; gossip every {interval:?}"
-    ))]));
+    results.extend(log_results(vec![
+        convergence.with_note("all nodes know each other and agree on the leader"),
+    ]));
     tokio::time::sleep(SETTLE_TIME).await;
     results.extend(log_results(idle_cost(&fleet, size, rounds.idle_s).await));
     results.extend(log_results(
@@ -101,9 +104,12 @@ async fn measure_all(
 
 async fn idle_cost(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Measurement> {
     let process = Process::find(std::process::id()).expect("the current process exists");
-    let (sent_before, cpu_time_before) = (fleet.network().bytes_sent(), process.cpu_time());
+    let (sent_before, cpu_time_before) = (
+        fleet.network().traffic(|_| true).bytes_sent,
+        process.cpu_time(),
+    );
     tokio::time::sleep(Duration::from_secs(seconds.into())).await;
-    let bytes_sent = fleet.network().bytes_sent() - sent_before;
+    let bytes_sent = fleet.network().traffic(|_| true).bytes_sent - sent_before;
     let cpu_time = process.cpu_time().saturating_sub(cpu_time_before);
     let per_node_second = |total: f64| total / f64::from(seconds) / size_f64(size);
     let megabytes = to_f64(process.resident_bytes()) / 1e6 / size_f64(size);
@@ -137,7 +143,7 @@ async fn write_latency(
         let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
         let started = Instant::now();
         let body = format!("# revision {round} of {size} nodes\n");
-        let receipt = match fleet.write(leader, &body).await {
+        let receipt = match fleet.write(leader, DocumentKind::Spec, &body).await {
             Ok(receipt) => receipt,
             Err(reason) => {
                 return vec![Measurement::missing(
@@ -147,9 +153,7 @@ async fn write_latency(
                 )];
             }
         };
-        fleet
-            .wait_until_stored(receipt.header.id, WAIT_TIMEOUT)
-            .await;
+        fleet.wait_until_stored(&receipt.header, WAIT_TIMEOUT).await;
         times.push(started.elapsed());
         progress(
             "stored by all",
@@ -226,7 +230,7 @@ async fn time_detection(
     fail: impl FnOnce(&mut MemoryFleet, usize) -> NodeId,
 ) -> Duration {
     let id = fail(fleet, node);
-    let detection_time = fleet.wait_until_failure_detected(&id, WAIT_TIMEOUT).await;
+    let detection_time = fleet.wait_until_failure_detected(&[id], WAIT_TIMEOUT).await;
     fleet.network().heal();
     fleet.start_node(node).await;
     detection_time

@@ -1,5 +1,6 @@
 //! Benchmarks of the cluster layer: replication latency, failure detection, and how their costs grow with fleet size.
 
+mod churn;
 mod flood;
 mod in_process;
 mod real_agents;
@@ -69,17 +70,14 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
                 failures: 4,
                 idle_s: 20,
             },
-            Some(limits_with_stored_s(3.0)),
+            Some(limits_with_stored_s(1.0)),
         ),
-        run_in_process(
-            500,
-            Rounds {
-                writes: 2,
-                failures: 1,
-                idle_s: 20,
-            },
-            None,
-        ),
+        run_if_selected("500 nodes in virtual time", &|results| {
+            in_process::measure_in_virtual_time(500, results);
+        }),
+        run_if_selected("100 agents that join and leave", &|results| {
+            results.extend(log_results(churn::measure(scale(10))));
+        }),
         run_if_selected("3 agents", &|results| {
             let (writes, failures) = (scale(15), scale(4));
             real_agents::measure(writes, failures, limits_with_stored_s(0.3), results);
