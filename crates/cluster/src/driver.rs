@@ -207,18 +207,21 @@ impl Driver {
         self.refreshed_at = clock::now();
         let local_id = self.local_id.clone();
         let unreachable = self.links.unreachable_addresses(clock::now());
+        let links = self.links.statuses();
         let rules = &self.frame_rules;
         let reader = &mut self.gossip_reader;
         let gossip_state = self
             .chitchat
             .with_chitchat(|chitchat| {
                 rules.set_known_nodes(chitchat.node_states().keys());
-                reader.read(chitchat, &local_id, &unreachable)
+                reader.read(chitchat, &local_id, &unreachable, |address| {
+                    links.contains_key(&address)
+                })
             })
             .await;
         let inputs = MembershipInputs {
             gossip: gossip_state,
-            links: self.links.statuses(),
+            links,
             local_addresses: self.links.local_addresses(),
             seeds: self.seeds.resolved(),
         };
@@ -296,7 +299,9 @@ impl Driver {
         let no_unreachable_addresses = HashSet::new();
         let gossip_state = self
             .chitchat
-            .with_chitchat(|chitchat| reader.read(chitchat, &local_id, &no_unreachable_addresses))
+            .with_chitchat(|chitchat| {
+                reader.read(chitchat, &local_id, &no_unreachable_addresses, |_| true)
+            })
             .await;
         self.view.send_if_modified(|current| {
             let leadership =

@@ -59,12 +59,14 @@ impl GossipReader {
         &self.gone
     }
 
-    /// Takes a snapshot of chitchat's state. `unreachable` holds the addresses that do not respond to this node.
+    /// Takes a snapshot of chitchat's state. `unreachable` holds the addresses that do not respond to this node, and
+    /// `has_link` tells whether this node tests its own connection to an address.
     pub(crate) fn read(
         &mut self,
         chitchat: &Chitchat,
         local_id: &NodeId,
         unreachable: &HashSet<SocketAddr>,
+        has_link: impl Fn(SocketAddr) -> bool,
     ) -> GossipState {
         let now = clock::now();
         self.heartbeats.update(chitchat, now);
@@ -86,8 +88,14 @@ impl GossipReader {
                     .map(|(id, generation)| (id.clone(), *generation));
                 self.gone.extend(gone);
             }
+            let is_alive = match has_link(id.gossip_advertise_addr) {
+                true => live.contains(id) && !self.heartbeats.is_dead(id, unreachable, now),
+                false => self
+                    .heartbeats
+                    .is_alive_without_link(id, live.contains(id), now),
+            };
             snapshot.add(GossipNode {
-                is_alive: live.contains(id) && !self.heartbeats.is_dead(id, unreachable, now),
+                is_alive,
                 has_recent_heartbeat: self.heartbeats.has_recent_heartbeat(id, now),
                 is_expiring: expiring.contains(id),
                 facts,

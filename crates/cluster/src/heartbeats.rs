@@ -1,10 +1,13 @@
-//! Fast failure detection for peers that are both unreachable and silent.
+//! Refines the verdicts of gossip's failure detector with what this node's links show.
 //!
 //! A peer is *unreachable* if the direct connection to it is broken, and *silent* if its heartbeats have stopped.
 //!
 //! The gossip library, chitchat, uses only heartbeats, and needs five to ten gossip intervals to detect a failure.
 //! This module waits less for a silent peer that is also unreachable. Being unreachable is not enough: the peer may be
 //! alive, in which case other nodes relay its heartbeats.
+//!
+//! In a large fleet, a node has no link to most peers. Their heartbeats take several hops and arrive in bursts, so
+//! chitchat's estimate of a normal silence is sometimes far too short, and sometimes far too long. A fixed limit applies.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -18,12 +21,22 @@ const DEAD_AFTER_INTERVALS: u32 = 4;
 /// have paused for a second. That justifies querying other nodes about the peer, but does not prove a failure.
 const RECENT_HEARTBEAT_INTERVALS: u32 = 2;
 
+/// The number of gossip intervals for which a peer without a link may be silent.
+const MAX_UNLINKED_SILENCE_INTERVALS: u32 = 9;
+
+#[derive(Debug)]
+struct LastHeartbeat {
+    counter: Heartbeat,
+    arrived_at: Instant,
+    /// Whether this node has seen the counter advance. A dead node's last value also circulates for a while.
+    has_advanced: bool,
+}
+
 /// Tracks when each peer's heartbeat last advanced.
 #[derive(Debug)]
 pub(crate) struct HeartbeatMonitor {
     interval: Duration,
-    /// Each node's latest heartbeat counter, and the time at which that value first arrived.
-    last_heartbeats: HashMap<ChitchatId, (Heartbeat, Instant)>,
+    last_heartbeats: HashMap<ChitchatId, LastHeartbeat>,
     /// The last time at which this node was known to be running.
     active_at: Option<Instant>,
 }
@@ -65,11 +78,16 @@ impl HeartbeatMonitor {
     ) {
         self.record_activity(now);
         for (id, heartbeat) in heartbeats {
+            let arrival = |has_advanced| LastHeartbeat {
+                counter: heartbeat,
+                arrived_at: now,
+                has_advanced,
+            };
             match self.last_heartbeats.get_mut(id) {
-                Some((last, _)) if *last == heartbeat => {}
-                Some(entry) => *entry = (heartbeat, now),
+                Some(last) if last.counter == heartbeat => {}
+                Some(last) => *last = arrival(true),
                 None => {
-                    self.last_heartbeats.insert(id.clone(), (heartbeat, now));
+                    self.last_heartbeats.insert(id.clone(), arrival(false));
                 }
             }
         }
@@ -80,11 +98,21 @@ impl HeartbeatMonitor {
     }
 
     fn silence(&self, id: &ChitchatId, now: Instant) -> Duration {
-        self.last_heartbeats
-            .get(id)
-            .map_or(Duration::ZERO, |(_, since)| {
-                now.saturating_duration_since(*since)
-            })
+        self.last_heartbeats.get(id).map_or(Duration::ZERO, |last| {
+            now.saturating_duration_since(last.arrived_at)
+        })
+    }
+
+    /// Judges a peer to which this node has no link. `is_live` is chitchat's verdict.
+    pub(crate) fn is_alive_without_link(
+        &self,
+        id: &ChitchatId,
+        is_live: bool,
+        now: Instant,
+    ) -> bool {
+        let last = self.last_heartbeats.get(id);
+        let was_running = is_live || last.is_some_and(|last| last.has_advanced);
+        was_running && self.silence(id, now) <= self.interval * MAX_UNLINKED_SILENCE_INTERVALS
     }
 
     pub(crate) fn is_dead(
@@ -141,6 +169,18 @@ mod tests {
         assert!(!Fixture::new().record_and_check_dead(0, 4_000, UNREACHABLE));
         assert!(Fixture::new().record_and_check_dead(0, 4_250, UNREACHABLE));
         assert!(!Fixture::new().record_and_check_dead(0, 60_000, REACHABLE));
+    }
+
+    #[test]
+    fn peer_without_a_link_has_a_fixed_limit_once_it_was_seen_running() {
+        let Fixture { mut monitor, start } = Fixture::new();
+        let id = ChitchatId::new("a", 1, "10.0.0.1:1".parse().unwrap());
+        let heartbeat = |counter: &str| serde_json::from_str::<Heartbeat>(counter).unwrap();
+        monitor.record([(&id, heartbeat("1"))].into_iter(), start);
+        assert!(!monitor.is_alive_without_link(&id, false, start));
+        monitor.record([(&id, heartbeat("2"))].into_iter(), start);
+        assert!(monitor.is_alive_without_link(&id, false, start + INTERVAL * 9));
+        assert!(!monitor.is_alive_without_link(&id, true, start + INTERVAL * 10));
     }
 
     #[test]

@@ -104,6 +104,8 @@ struct LinkTable {
     lazy_channels: HashMap<(NodeId, SocketAddr), (Channel, Instant)>,
     /// The peers for which the next frame is an introduction, which must reach that very peer.
     pending_introductions: HashSet<SocketAddr>,
+    /// The fraction of a `Syn` that this node may send. Dropping at random would leave some nodes silent for seconds.
+    syn_credit: f64,
     /// The *reverse streams*: response streams on which this node gossips over connections that its peers opened.
     reverse_streams: HashMap<SocketAddr, ReverseSender>,
 }
@@ -441,7 +443,7 @@ impl LinkTable {
     ///
     /// Only a `Syn`, which starts a gossip exchange, is affected. Unless it is an introduction, one peer is as good as
     /// another, so it is redirected to a neighbour if `to` is not connected. The size of a `Syn` grows with the
-    /// fleet, so a very large fleet drops a random fraction of them.
+    /// fleet, so a very large fleet drops a fraction of them.
     fn route_frame(&mut self, to: SocketAddr, is_syn: bool) -> Option<SocketAddr> {
         if !is_syn || self.pending_introductions.remove(&to) {
             return Some(to);
@@ -450,9 +452,11 @@ impl LinkTable {
             // This node links to every peer, so it neither samples nor redirects frames.
             return Some(to);
         };
-        if !rand::rng().random_bool(gossip_sample_rate(self.peer_addresses.len())) {
+        self.syn_credit += gossip_sample_rate(self.peer_addresses.len());
+        if self.syn_credit < 1.0 {
             return None;
         }
+        self.syn_credit -= 1.0;
         if self.is_connected(to) {
             return Some(to);
         }

@@ -132,7 +132,7 @@ fn ring_neighbours(
     next.into_iter().chain(addresses.max_by_key(distance))
 }
 
-/// Returns the probability that a node starts a scheduled gossip exchange, in a fleet of `nodes` nodes.
+/// Returns the fraction of its scheduled gossip exchanges that a node starts, in a fleet of `nodes` nodes.
 ///
 /// Gossip messages grow with the fleet. Above [`MAX_FULL_GOSSIP_NODES`], a node therefore skips some exchanges, which
 /// keeps its traffic constant.
