@@ -357,6 +357,14 @@ fn newer_local_generation_is_recorded() {
 }
 
 #[test]
+fn five_hundred_instances_can_all_restart() {
+    let runs = (0..1_000_u64).map(|run| node(&format!("i-{:017}", run / 2), run % 2));
+    let runs: Vec<_> = runs.map(|id| (id, HEARTBEAT_ONLY)).collect();
+    let syn = Message::new(SYN).digest(&runs).put(&"shop".to_owned());
+    assert!(chitchat_survives(vec![rules().check(&syn.0).unwrap()]));
+}
+
+#[test]
 fn node_limit_rejects_new_nodes_until_some_are_forgotten() {
     let rules = rules();
     let mut first_error = None;
