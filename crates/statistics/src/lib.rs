@@ -10,7 +10,7 @@ mod totals;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use csv::{ReaderBuilder, StringRecord, Writer};
+use csv::Writer;
 
 use cells::Cells;
 pub use totals::{RESPONSE_COLUMNS, TrafficTotals, count_errors};
@@ -116,7 +116,7 @@ pub fn is_untested(check_status: &str) -> bool {
 const KEY_COLUMNS: [&str; 3] = ["pxname", "svname", "type"];
 
 /// Maps each column name to its index. For a duplicate name, the first occurrence wins.
-fn index_columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
+fn index_columns(header: &Cells) -> BTreeMap<Box<str>, usize> {
     let mut columns = BTreeMap::new();
     for (index, name) in header.iter().enumerate() {
         columns.entry(name.into()).or_insert(index);
@@ -127,7 +127,7 @@ fn index_columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
 /// A parsed statistics page, or a subset of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statistics {
-    header: StringRecord,
+    header: Cells,
     /// Maps column names to indexes. HAProxy has about 200 columns, so a linear search would be slow.
     columns: BTreeMap<Box<str>, usize>,
     /// The index of each of [`KEY_COLUMNS`].
@@ -220,12 +220,8 @@ impl Statistics {
                 "the page exceeds 4 GiB".to_owned(),
             ));
         }
-        let invalid_csv = |error: csv::Error| StatisticsError::InvalidCsv(error.to_string());
-        // `flexible` accepts rows of any length, so that a short row can be reported as truncated below.
-        let mut reader = ReaderBuilder::new()
-            .flexible(true)
-            .from_reader(table.as_bytes());
-        let header = reader.headers().map_err(invalid_csv)?.clone();
+        let mut header = Cells::default();
+        let mut rest = header.push_record(table);
         let find_column = |name: &'static str| {
             let index = header.iter().position(|column| column == name);
             index.ok_or(StatisticsError::MissingColumn(name))
@@ -236,25 +232,28 @@ impl Statistics {
             find_column(KEY_COLUMNS[2])?,
         ];
         let [_, _, type_index] = key_indexes;
-        let (mut kinds, mut cells) = (Vec::new(), Cells::default());
-        let mut record = StringRecord::new();
-        while reader.read_record(&mut record).map_err(invalid_csv)? {
-            let row = kinds.len() + 1;
-            if record.len() < header.len() {
+        let (mut kinds, mut cells) = (Vec::new(), Cells::with_capacity(rest.len()));
+        loop {
+            rest = rest.trim_start_matches(['\r', '\n']);
+            if rest.is_empty() {
+                break;
+            }
+            let (row, offset) = (kinds.len() + 1, cells.len());
+            rest = cells.push_record(rest);
+            if cells.len() - offset < header.len() {
                 return Err(StatisticsError::Truncated {
                     row,
-                    found: record.len(),
+                    found: cells.len() - offset,
                     expected: header.len(),
                 });
             }
-            record.truncate(header.len());
-            let row_type = record.get(type_index).unwrap_or_default();
+            cells.truncate(offset + header.len());
+            let row_type = cells.get(offset + type_index).unwrap_or_default();
             let kind = RowKind::parse(row_type).ok_or_else(|| StatisticsError::UnknownKind {
                 row,
                 found: row_type.chars().take(40).collect(),
             })?;
             kinds.push(kind);
-            cells.extend(&record);
         }
         Ok(Self {
             columns: index_columns(&header),
@@ -315,10 +314,10 @@ impl Statistics {
         let kept_columns: Vec<usize> = (0..self.header.len())
             .filter(|index| self.header.get(*index).is_some_and(is_selected))
             .collect();
-        let header = kept_columns
-            .iter()
-            .filter_map(|index| self.header.get(*index));
-        let header: StringRecord = header.collect();
+        let mut header = Cells::default();
+        for index in &kept_columns {
+            header.push(self.header.get(*index).unwrap_or_default());
+        }
         let find_column = |name: &str| header.iter().position(|column| column == name);
         // The key columns are always kept, so each is found.
         let key_indexes = KEY_COLUMNS.map(|name| find_column(name).unwrap_or_default());
@@ -347,7 +346,7 @@ impl Statistics {
     pub fn to_csv(&self) -> String {
         let mut writer = Writer::from_writer(b"# ".to_vec());
         // Writing to a `Vec` cannot fail.
-        let _ = writer.write_record(&self.header);
+        let _ = writer.write_record(self.header.iter());
         for row in self.rows() {
             let _ = writer.write_record(row.values());
         }

@@ -113,6 +113,19 @@ proptest! {
     }
 
     #[test]
+    fn records_are_split_like_the_csv_crate_does(text in "[aé,\"]([aé,,\"]|\n|\r\n){0,30}") {
+        let mut reader = csv::ReaderBuilder::new();
+        let mut reader = reader.has_headers(false).flexible(true).from_reader(text.as_bytes());
+        let mut rest = text.as_str();
+        for record in reader.records() {
+            let (record, mut cells) = (record.unwrap(), Cells::default());
+            rest = cells.push_record(rest).trim_start_matches(['\r', '\n']);
+            prop_assert_eq!(Vec::from_iter(cells.iter()), Vec::from_iter(&record));
+        }
+        prop_assert_eq!(rest, "");
+    }
+
+    #[test]
     fn server_names_round_trip(names in proptest::collection::vec("[ -~é]{1,12}", 1..8)) {
         let mut writer = csv::Writer::from_writer(b"# ".to_vec());
         writer.write_record(["pxname", "svname", "type"]).unwrap();
