@@ -2,7 +2,7 @@
 //! fleet. The client uses one connection to any agent, and reconnects after a failure.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -11,7 +11,9 @@ use hafleet_api::v1::{self, admin_client::AdminClient, node_status::Liveness};
 use hafleet_api::{failure, v1::query_client::QueryClient};
 use hafleet_model::Revision;
 use hafleet_model::spec::{Diagnostic, Frontend};
-use hafleet_query::{Evaluation, Expression, Overview, PerformanceTracker, Problem};
+use hafleet_query::{
+    Evaluation, Expression, ExpressionError, Overview, PerformanceTracker, Problem,
+};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Response, Status};
@@ -201,10 +203,12 @@ impl FleetClient {
 
     /// Queries the statistics of all load balancers.
     async fn overview(&self) -> Result<Overview, RequestError> {
-        let expression =
-            Overview::query().map_err(|error| RequestError::from(error.to_string()))?;
+        static QUERY: LazyLock<Result<Expression, ExpressionError>> =
+            LazyLock::new(Overview::query);
+        let expression = QUERY.as_ref().map_err(ToString::to_string)?;
         let started = std::time::Instant::now();
-        let mut overview = Overview::from_evaluation(self.evaluate(&expression).await?)?;
+        let parts_only = true;
+        let mut overview = Overview::from_answer(self.query(expression, parts_only).await?)?;
         self.cache
             .performance
             .lock()
@@ -246,6 +250,16 @@ impl FleetClient {
         &self,
         expression: &Expression,
     ) -> Result<Evaluation, RequestError> {
+        let parts_only = false;
+        let evaluation = Evaluation::try_from(self.query(expression, parts_only).await?);
+        evaluation.map_err(|error| RequestError::from(error.to_string()))
+    }
+
+    async fn query(
+        &self,
+        expression: &Expression,
+        parts_only: bool,
+    ) -> Result<v1::EvaluateAnswer, RequestError> {
         let options = QueryOptions {
             // Unreachable nodes are displayed as such, and do not fail the query.
             allow_missing: u32::MAX,
@@ -255,12 +269,12 @@ impl FleetClient {
         let request = v1::EvaluateRequest {
             expression: expression.source().to_owned(),
             terms: Some(options.into()),
+            parts_only,
         };
         let mut client: QueryClient<Connection> = query::client(self.connection().await?);
         let response = timeout(CALL_TIMEOUT, client.evaluate(request)).await;
         let response = response.map_err(|_| RequestError::from(timeout_message()))??;
-        let evaluation = Evaluation::try_from(response.into_inner());
-        evaluation.map_err(|error| RequestError::from(error.to_string()))
+        Ok(response.into_inner())
     }
 
     /// Runs one RPC of the admin API with a timeout, connecting first if necessary.

@@ -133,8 +133,12 @@ impl ProcessInfo {
             .collect()
     }
 
+    pub fn field(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
     pub fn number(&self, name: &str) -> Option<u64> {
-        self.0.get(name)?.parse().ok()
+        self.field(name)?.parse().ok()
     }
 
     pub fn fields(&self) -> impl Iterator<Item = (&str, &str)> {

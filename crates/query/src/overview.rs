@@ -2,7 +2,9 @@
 //! the result.
 //!
 //! The query is a CEL expression. For each node, it returns a list of *rows*: one for the node itself, and one for each
-//! frontend, backend and server. A row is a list of strings, called *cells*, which this module parses.
+//! frontend, backend and server. A row is a list of strings, called *cells*, which this module parses. Evaluating the
+//! expression is expensive in a large fleet, so [`Overview::from_answer`] can also take the cells directly from the
+//! nodes' partial results.
 
 use std::time::Duration;
 
@@ -11,7 +13,9 @@ use serde_json::Value;
 
 use crate::performance::{Counters, Performance};
 use crate::statistics::{self, RowKind, TrafficTotals};
-use crate::{Evaluation, Expression, ExpressionError, LastCheck, Missing, ServerState};
+use crate::{
+    Evaluation, Expression, ExpressionError, LastCheck, Missing, PartialResult, ServerState, v1,
+};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Overview {
@@ -119,7 +123,7 @@ impl Traffic {
     }
 
     /// Parses the [`COLUMNS`] cells of a backend or server.
-    fn from_cells(kind: RowKind, cells: &[String]) -> Option<Self> {
+    fn from_cells(kind: RowKind, cells: &[&str]) -> Option<Self> {
         let number_in_column = column_lookup(cells)?;
         let value = |column| number_in_column(column).unwrap_or_default();
         Some(Self {
@@ -141,7 +145,20 @@ const SERVER_COLUMNS: [&str; 8] = [
     "req_tot", "qtime", "ctime", "rtime", "lastsess", "wretr", "wredis", "cli_abrt",
 ];
 
-fn parse_counters(kind: RowKind, cells: &[String]) -> Option<Counters> {
+/// The columns that follow a server's backend and name in its row.
+const SERVER_STATE_COLUMNS: [&str; 9] = [
+    "bck",
+    "status",
+    "check_status",
+    "check_code",
+    "check_desc",
+    "last_chk",
+    "lastchg",
+    "weight",
+    "addr",
+];
+
+fn parse_counters(kind: RowKind, cells: &[&str]) -> Option<Counters> {
     let number = column_lookup(cells)?;
     let value = |column| number(column).unwrap_or_default();
     // `req_tot` counts the HTTP responses. It is used only if `hrsp_5xx` has a value, which indicates HTTP mode.
@@ -168,7 +185,7 @@ const BACKEND_LEADING_CELLS: usize = 2;
 const SERVER_LEADING_CELLS: usize = 11;
 
 /// Returns a function that looks up a column of [`COLUMNS`] or [`SERVER_COLUMNS`] in `cells`.
-fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
+fn column_lookup(cells: &[&str]) -> Option<impl Fn(&str) -> Option<u64>> {
     (cells.len() >= COLUMNS.len()).then_some(move |column: &str| {
         let mut names = COLUMNS.iter().chain(&SERVER_COLUMNS);
         let index = names.position(|name| *name == column)?;
@@ -238,27 +255,99 @@ impl Overview {
                 missing.map(|missing| format!(" ({}: {})", missing.node_id, missing.reason));
             format!("{message}{}", reason.unwrap_or_default())
         })?;
-        let nodes = parse_nodes(value).ok_or("the agent's response has an unknown format")?;
+        let nodes = parse_nodes(&value).ok_or(UNKNOWN_FORMAT)?;
         Ok(Self {
             nodes,
             missing: evaluation.missing,
         })
     }
+
+    /// Parses the response to [`Overview::query`], whether or not the agent has honoured `parts_only`.
+    ///
+    /// # Errors
+    /// See [`Self::from_evaluation`].
+    pub fn from_answer(answer: v1::EvaluateAnswer) -> Result<Self, String> {
+        if answer.parts.is_empty() {
+            let evaluation = Evaluation::try_from(answer).map_err(|error| error.to_string())?;
+            return Self::from_evaluation(evaluation);
+        }
+        let nodes = answer.parts.into_iter();
+        let nodes = nodes.map(|part| node_from_partial_result(&part.try_into().ok()?));
+        Ok(Self {
+            nodes: sorted_nodes(nodes).ok_or(UNKNOWN_FORMAT)?,
+            missing: answer.missing,
+        })
+    }
 }
 
-fn parse_nodes(value: Value) -> Option<Vec<NodeView>> {
-    let lbs: Vec<Vec<Vec<String>>> = serde_json::from_value(value).ok()?;
-    lbs.iter()
-        .map(|rows| parse_node(rows))
-        .collect::<Option<Vec<_>>>()
-        .map(|mut nodes| {
-            nodes.sort_by(|left, right| left.id.cmp(&right.id));
-            nodes
-        })
+const UNKNOWN_FORMAT: &str = "the agent's response has an unknown format";
+
+fn sorted_nodes(nodes: impl Iterator<Item = Option<NodeView>>) -> Option<Vec<NodeView>> {
+    let mut nodes: Vec<_> = nodes.collect::<Option<_>>()?;
+    nodes.sort_by(|left, right| left.id.cmp(&right.id));
+    Some(nodes)
+}
+
+fn parse_nodes(value: &Value) -> Option<Vec<NodeView>> {
+    sorted_nodes(value.as_array()?.iter().map(|rows| {
+        let rows = rows.as_array()?.iter();
+        let rows = rows.map(|row| row.as_array()?.iter().map(Value::as_str).collect());
+        parse_node(&rows.collect::<Option<Vec<_>>>()?)
+    }))
+}
+
+/// Builds the rows that [`Overview::query`] would return for one node, and parses them.
+fn node_from_partial_result(partial: &PartialResult) -> Option<NodeView> {
+    let (node, table) = (&partial.message, partial.table.as_ref()?);
+    let flag = |is_set| if is_set { "1" } else { "" };
+    let info = |name| partial.info.field(name).unwrap_or_default();
+    let old_connections = node.old_connections.to_string();
+    let mut rows = vec![vec![
+        "node",
+        &node.node_id,
+        &node.zone,
+        flag(node.leader),
+        flag(node.drained),
+        &node.applied_revision,
+        info("Version"),
+        &node.apply_error,
+        &old_connections,
+        "",
+        "",
+        "",
+        info("Pid"),
+        info("Uptime_sec"),
+    ]];
+    let indexes = |groups: &[&[&str]]| -> Vec<_> {
+        let names = groups.concat().into_iter();
+        names.map(|name| table.column(name)).collect()
+    };
+    let frontend = indexes(&[&COLUMNS]);
+    let backend = indexes(&[&["pxname", "status"], &COLUMNS]);
+    let server = indexes(&[
+        &["pxname", "svname"],
+        &SERVER_STATE_COLUMNS,
+        &COLUMNS,
+        &SERVER_COLUMNS,
+    ]);
+    for row in table.rows() {
+        let (kind, indexes) = match row.kind() {
+            RowKind::Frontend => ("frontend", &frontend),
+            RowKind::Backend => ("backend", &backend),
+            RowKind::Server => ("server", &server),
+            RowKind::Listener => continue,
+        };
+        let cells = indexes
+            .iter()
+            .map(|index| index.and_then(|index| row.field_at(index)));
+        let cells = std::iter::once(kind).chain(cells.map(Option::unwrap_or_default));
+        rows.push(cells.collect());
+    }
+    parse_node(&rows)
 }
 
 /// Parses one node's rows: the `node` row first, and then its frontends, backends and servers.
-fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
+fn parse_node(rows: &[Vec<&str>]) -> Option<NodeView> {
     let (node_row, rows) = rows.split_first()?;
     let [
         first_row_kind,
@@ -275,27 +364,32 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
         errors,
         process_id,
         uptime_seconds,
-    ] = node_row.as_slice()
+    ] = *node_row.as_slice()
     else {
         return None;
     };
     let mut node = NodeView {
-        id: id.clone(),
-        zone: zone.clone(),
+        id: id.to_owned(),
+        zone: zone.to_owned(),
         leader: !leader.is_empty(),
         drained: !drained.is_empty(),
-        applied_revision: revision.clone(),
-        version: version.clone(),
-        problem: problem.clone(),
+        applied_revision: revision.to_owned(),
+        version: version.to_owned(),
+        problem: problem.to_owned(),
         process_id: process_id.parse().ok(),
         uptime_seconds: uptime_seconds.parse().ok(),
         ..NodeView::default()
     };
+    node.servers.reserve_exact(
+        rows.iter()
+            .filter(|row| row.first() == Some(&"server"))
+            .count(),
+    );
     // These sums cover only the current HAProxy process.
     let mut row_totals = TrafficTotals::default();
     for row in rows {
         let (kind, cells) = row.split_first()?;
-        match kind.as_str() {
+        match *kind {
             "frontend" => row_totals.add_row(RowKind::Frontend, column_lookup(cells)?),
             "backend" => {
                 let (leading_cells, cells) = cells.split_at_checked(BACKEND_LEADING_CELLS)?;
@@ -319,20 +413,20 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
     (first_row_kind == "node").then_some(node)
 }
 
-fn parse_backend(leading_cells: &[String], cells: &[String]) -> Option<BackendView> {
-    let [name, status] = leading_cells else {
+fn parse_backend(leading_cells: &[&str], cells: &[&str]) -> Option<BackendView> {
+    let [name, status] = *leading_cells else {
         return None;
     };
     Some(BackendView {
-        name: name.clone(),
-        status: status.clone(),
+        name: name.to_owned(),
+        status: status.to_owned(),
         traffic: Traffic::from_cells(RowKind::Backend, cells)?,
         counters: parse_counters(RowKind::Backend, cells)?,
         performance: Performance::default(),
     })
 }
 
-fn parse_server(cells: &[String]) -> Option<ServerView> {
+fn parse_server(cells: &[&str]) -> Option<ServerView> {
     let (leading_cells, cells) = cells.split_at_checked(SERVER_LEADING_CELLS)?;
     let [
         backend,
@@ -346,7 +440,7 @@ fn parse_server(cells: &[String]) -> Option<ServerView> {
         seconds,
         weight,
         address,
-    ] = leading_cells
+    ] = *leading_cells
     else {
         return None;
     };
@@ -363,16 +457,16 @@ fn parse_server(cells: &[String]) -> Option<ServerView> {
         output,
     };
     Some(ServerView {
-        backend: backend.clone(),
-        name: name.clone(),
-        backup: !backup.is_empty(),
+        backend: backend.to_owned(),
+        name: name.to_owned(),
+        backup: !matches!(backup, "" | "0"),
         status: status.to_owned(),
-        check: check.clone(),
+        check: check.to_owned(),
         check_code: last_check.failure_code(),
         detail: last_check.describe(": "),
-        seconds: seconds.parse().ok()?,
-        weight: weight.parse().ok()?,
-        address: address.clone(),
+        seconds: seconds.parse().unwrap_or_default(),
+        weight: weight.parse().unwrap_or_default(),
+        address: address.to_owned(),
         traffic: Traffic::from_cells(RowKind::Server, cells)?,
         counters: parse_counters(RowKind::Server, cells)?,
         performance: Performance::default(),
@@ -468,6 +562,55 @@ mod tests {
         // The 6 requests are 4 responses and 2 failures. `stot` is 9 because it also counts 3 retries.
         let counters = node.servers[0].counters;
         assert_eq!((counters.requests, counters.timers_ms), (6, [0, 1, 20]));
+    }
+
+    #[test]
+    fn parts_give_the_same_overview_as_the_evaluation() {
+        // Every numeric cell differs, so that swapped columns are noticed.
+        let columns = [COLUMNS, SERVER_COLUMNS].concat();
+        let numbers = (1..=columns.len()).map(|number| (number * number).to_string());
+        let numbers = numbers.collect::<Vec<_>>().join(",");
+        let page = format!(
+            "# pxname,svname,type,{},{}\n\
+             web,FRONTEND,0,,OPEN,,,,,,,,{numbers}\n\
+             app,s1,2,0,DOWN,L7STS,503,Wrong status,\"a, b\",9,100,192.0.2.1:80,{numbers}\n\
+             app,s2,2,1,UP,INI,,,,,,,{numbers}\n\
+             app,BACKEND,1,1,UP,,,,,4,100,,{numbers}\n",
+            SERVER_STATE_COLUMNS.join(","),
+            columns.join(",")
+        );
+        let query = Overview::query().unwrap();
+        let partial_results = ["n2", "n1"].map(|id| {
+            query.partial_result_request().extract(&crate::NodeReading {
+                node: v1::NodePart {
+                    node_id: id.into(),
+                    zone: "a".into(),
+                    leader: id == "n1",
+                    drained: id == "n2",
+                    applied_revision: "1.1".into(),
+                    apply_error: "rejected".into(),
+                    old_connections: 2,
+                    ..v1::NodePart::default()
+                },
+                statistics: crate::Statistics::parse(&page).unwrap(),
+                counters: None,
+                info: crate::ProcessInfo::parse("Version: 3.2.1\nPid: 77\nUptime_sec: 60\n"),
+                certificates: Vec::new(),
+                problems: None,
+                age: Duration::ZERO,
+            })
+        });
+        let gathered = crate::GatheredResults {
+            partial_results: partial_results.into(),
+            missing: vec![Missing::default()],
+            ..Default::default()
+        };
+        let evaluated = |allowed| Overview::from_answer(query.answer(&gathered, allowed).into());
+        let direct = |allowed| Overview::from_answer(gathered.clone().into_parts(allowed));
+        assert_eq!(direct(1).unwrap().nodes[0].servers.len(), 2);
+        assert_eq!(direct(1), evaluated(1));
+        assert!(direct(0).is_err());
+        assert_eq!(direct(0), evaluated(0));
     }
 
     #[test]

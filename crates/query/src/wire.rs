@@ -1,6 +1,6 @@
 //! Conversions between query types and their protobuf messages.
 
-use crate::partial_result::{PartialResult, PartialResultRequest};
+use crate::partial_result::{GatheredResults, PartialResult, PartialResultRequest};
 use crate::statistics::{Columns, RowKind, Selection};
 use crate::timestamps::timestamp_at;
 use crate::{Evaluation, ProcessInfo, v1};
@@ -98,6 +98,26 @@ impl From<Evaluation> for v1::EvaluateAnswer {
             unknown,
             asked: evaluation.queried,
             missing: evaluation.missing,
+            parts: Vec::new(),
+        }
+    }
+}
+
+impl GatheredResults {
+    /// Returns the response to a request with `parts_only`. It has no parts if too many nodes are missing.
+    pub fn into_parts(self, allow_missing: u32) -> v1::EvaluateAnswer {
+        let asked = self.partial_results.len() + self.missing.len();
+        let unknown = self.missing_nodes_error(allow_missing);
+        let parts = self
+            .partial_results
+            .into_iter()
+            .filter(|_| unknown.is_none());
+        v1::EvaluateAnswer {
+            parts: parts.map(Into::into).collect(),
+            value_json: String::new(),
+            unknown: unknown.unwrap_or_default(),
+            asked: u32::try_from(asked).unwrap_or(u32::MAX),
+            missing: self.missing,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_api::query::QueryOptions;
+use hafleet_api::query::{QueryHandler as _, QueryOptions};
 use hafleet_api::{Failure, Gate, v1};
 use hafleet_aws::{Ec2Api, Ec2Factory, Ec2Settings};
 use hafleet_changes::EMPTY_SPEC;

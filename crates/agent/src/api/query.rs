@@ -86,6 +86,30 @@ impl QueryHandler for QueryApi {
             .map_err(|error| Failure::Internal(error.to_string()))
     }
 
+    async fn gather(
+        &self,
+        request: &PartialResultRequest,
+        options: QueryOptions,
+    ) -> GatheredResults {
+        let view = self.fleet.view();
+        // A witness is a node without HAProxy, so it has no statistics. Query witnesses only if the request asks for
+        // security problems.
+        let with_witnesses = request.problems;
+        let members = || queried_members(&view, with_witnesses);
+        let partial_results = members()
+            .map(|member| self.fetch_partial_result(member, request, options.node_timeout));
+        let mut gathered = initial_results(&view);
+        for (member, partial) in members().zip(join_all(partial_results).await) {
+            match partial {
+                Ok(partial) => gathered.partial_results.push(partial),
+                Err(error) => gathered
+                    .missing
+                    .push(missing_node(&member.report.id, error.message)),
+            }
+        }
+        gathered.no_older_than(options.max_age)
+    }
+
     async fn partial_result(
         &self,
         request: PartialResultRequest,
@@ -118,31 +142,6 @@ impl NodeStatistics for QueryApi {
 }
 
 impl QueryApi {
-    /// Requests a partial result from every known node concurrently, including this node.
-    pub(crate) async fn gather(
-        &self,
-        request: &PartialResultRequest,
-        options: QueryOptions,
-    ) -> GatheredResults {
-        let view = self.fleet.view();
-        // A witness is a node without HAProxy, so it has no statistics. Query witnesses only if the request asks for
-        // security problems.
-        let with_witnesses = request.problems;
-        let members = || queried_members(&view, with_witnesses);
-        let partial_results = members()
-            .map(|member| self.fetch_partial_result(member, request, options.node_timeout));
-        let mut gathered = initial_results(&view);
-        for (member, partial) in members().zip(join_all(partial_results).await) {
-            match partial {
-                Ok(partial) => gathered.partial_results.push(partial),
-                Err(error) => gathered
-                    .missing
-                    .push(missing_node(&member.report.id, error.message)),
-            }
-        }
-        gathered.no_older_than(options.max_age)
-    }
-
     /// Returns this node's assessment of the fleet's health as a single partial result.
     fn gather_health(&self, caller: &Caller) -> GatheredResults {
         let caller = caller_certificate(caller);

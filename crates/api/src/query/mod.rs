@@ -10,7 +10,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use hafleet_identity::{Caller, Identity};
 use hafleet_query::{
-    Check, CheckResult, Evaluation, Expression, PartialResult, PartialResultRequest,
+    Check, CheckResult, Evaluation, Expression, GatheredResults, PartialResult,
+    PartialResultRequest,
 };
 use tonic::body::Body;
 use tonic::client::GrpcService;
@@ -61,6 +62,13 @@ pub trait QueryHandler: Send + Sync + 'static {
         options: QueryOptions,
         caller: &Identity,
     ) -> Result<Evaluation, Failure>;
+
+    /// Requests a partial result from every known node concurrently, including this node.
+    async fn gather(
+        &self,
+        request: &PartialResultRequest,
+        options: QueryOptions,
+    ) -> GatheredResults;
 
     /// Collects this node's contribution to a query.
     async fn partial_result(
@@ -133,6 +141,12 @@ impl Query for QueryService {
             field: "expression",
             problem: error.to_string(),
         })?;
+        if request.parts_only {
+            let request = expression.partial_result_request();
+            let gathered = self.handler.gather(&request, options).await;
+            let answer = run_blocking(move || gathered.into_parts(options.allow_missing));
+            return Ok(Response::new(answer.await?));
+        }
         let evaluation = self.handler.evaluate(expression, options, &caller).await?;
         Ok(Response::new(
             run_blocking(move || evaluation.into()).await?,

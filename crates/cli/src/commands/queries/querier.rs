@@ -93,6 +93,7 @@ impl Querier {
                 let request = client.request(v1::EvaluateRequest {
                     expression: expression.source().to_owned(),
                     terms: Some((*options).into()),
+                    parts_only: false,
                 });
                 let evaluation = into_message(query.evaluate(request).await)?;
                 let evaluation = Evaluation::try_from(evaluation);
