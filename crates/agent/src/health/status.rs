@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -28,7 +29,8 @@ use hafleet_controllers::virtual_ip::status::floating_ip_statuses;
 use hafleet_dataplane::LocalNode;
 use hafleet_haproxy::{NodeTraffic, OldProcess, OldServers};
 use hafleet_identity::{Caller, CertificateDetails, certificate, intermediate_ca};
-use hafleet_model::overrides::{Provenance, Removal};
+use hafleet_model::overrides::{Overrides, Provenance, Removal};
+use hafleet_model::rollout::Rollout;
 use hafleet_model::spec::NodeAddress;
 use hafleet_model::{DocumentKind, NodeId, RevisionId, with_causes};
 use hafleet_query::{Level, Problem};
@@ -73,8 +75,15 @@ pub(crate) async fn node(
     // `Relay` has already routed the call to the requested node. The handler only needs to reject an invalid ID.
     validate_node_id(&request.get_ref().node_id)?;
     let view = source.fleet.view();
-    let status = source.status(&view);
-    let mut nodes = status.nodes.into_iter();
+    let overrides = source.fleet.overrides.unexpired();
+    let local = view.local_member().into_iter();
+    let node = node_statuses(
+        &view,
+        local,
+        &overrides,
+        source.rollout(&overrides).as_deref(),
+    )
+    .pop();
     let reloads = source.local.reloads.newest_first().into_iter();
     let observed = source.local.observation.borrow().clone();
     let counters = source.local.traffic().await;
@@ -87,7 +96,7 @@ pub(crate) async fn node(
         backend => source.local.renderer.inspector.old_servers(backend).await,
     };
     Ok(Response::new(v1::NodeDetail {
-        node: nodes.find(|node| node.id == source.fleet.node.as_str()),
+        node,
         reloads: reloads.map(Into::into).collect(),
         old_processes: old_processes(&observed.old_processes, counters.as_ref(), &old_servers),
         drift: observed.drift,
@@ -221,6 +230,12 @@ impl StatusSource {
         intermediate_ca::certificate_details(secrets.intermediate_ca()?).ok()
     }
 
+    /// Returns the rollout that belongs to the current spec.
+    fn rollout(&self, overrides: &Overrides) -> Option<Arc<Rollout>> {
+        let digest = self.fleet.specs.document()?.revision_id().digest;
+        overrides.rollout_for(digest).cloned()
+    }
+
     /// Returns the fleet status, without problems that concern a particular caller.
     pub(crate) fn status(&self, view: &View) -> v1::FleetStatus {
         self.status_for(view, None)
@@ -230,35 +245,8 @@ impl StatusSource {
     fn status_for(&self, view: &View, caller: Option<&CertificateDetails>) -> v1::FleetStatus {
         let overrides = self.fleet.overrides.unexpired();
         let problems = self.problems(view, caller);
-        let clock_skews = clocks::skews(view);
-        let leader = view.leadership.leader.as_ref();
-        let document = self.fleet.specs.document();
-        let spec_digest = document.map(|document| document.revision_id().digest);
-        let rollout = spec_digest.and_then(|digest| overrides.rollout_for(digest).cloned());
-        let nodes = view.members.iter().map(|member| {
-            let id = &member.report.id;
-            let drain = overrides.nodes.get(id);
-            let is_designated_canary = rollout
-                .as_ref()
-                .is_some_and(|rollout| rollout.nodes.contains(id));
-            let mut status = node_status(member);
-            if member.report.canary.is_some() && !is_designated_canary {
-                // The node is no longer a canary, but its outdated report still shows the candidate. Hide the
-                // candidate. An API client that waits until all nodes apply a spec skips nodes with
-                // `own_configuration`, and must not skip this node.
-                status.own_configuration = None;
-                status.tries.clear();
-            }
-            v1::NodeStatus {
-                leader: leader == Some(id),
-                drained: drain.map(|drain| Provenance::clone(&drain.provenance).into()),
-                clock_ahead: clock_skews.get(id).map(|seconds| pbjson_types::Duration {
-                    seconds: *seconds,
-                    nanos: 0,
-                }),
-                ..status
-            }
-        });
+        let rollout = self.rollout(&overrides);
+        let nodes = node_statuses(view, view.members.iter(), &overrides, rollout.as_deref());
         let newest_header = |kind| {
             let document = self.fleet.cluster.document(kind).borrow().clone();
             document.map(|document| document.header().clone().into())
@@ -272,7 +260,7 @@ impl StatusSource {
             fleet: self.fleet.name.to_string(),
             node_id: self.fleet.node.to_string(),
             leadership: Some(leadership(view)),
-            nodes: nodes.collect(),
+            nodes,
             spec: newest_header(DocumentKind::Spec),
             conflicts: conflicts.map(Into::into).collect(),
             majority: u32::try_from(quorum).unwrap_or(u32::MAX),
@@ -290,6 +278,39 @@ impl StatusSource {
             teams: teams.unwrap_or_default(),
         }
     }
+}
+
+fn node_statuses<'a>(
+    view: &View,
+    members: impl Iterator<Item = &'a Member>,
+    overrides: &Overrides,
+    rollout: Option<&Rollout>,
+) -> Vec<v1::NodeStatus> {
+    let clock_skews = clocks::skews(view);
+    let leader = view.leadership.leader.as_ref();
+    let nodes = members.map(|member| {
+        let id = &member.report.id;
+        let drain = overrides.nodes.get(id);
+        let is_designated_canary = rollout.is_some_and(|rollout| rollout.nodes.contains(id));
+        let mut status = node_status(member);
+        if member.report.canary.is_some() && !is_designated_canary {
+            // The node is no longer a canary, but its outdated report still shows the candidate. Hide the
+            // candidate. An API client that waits until all nodes apply a spec skips nodes with
+            // `own_configuration`, and must not skip this node.
+            status.own_configuration = None;
+            status.tries.clear();
+        }
+        v1::NodeStatus {
+            leader: leader == Some(id),
+            drained: drain.map(|drain| Provenance::clone(&drain.provenance).into()),
+            clock_ahead: clock_skews.get(id).map(|seconds| pbjson_types::Duration {
+                seconds: *seconds,
+                nanos: 0,
+            }),
+            ..status
+        }
+    });
+    nodes.collect()
 }
 
 pub(crate) fn caller_certificate(caller: &Caller) -> Option<CertificateDetails> {
