@@ -28,7 +28,7 @@ const QUEUED_BATCHES: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sampling {
-    /// Limits the node to about [`MAX_RECORDS_PER_SECOND`].
+    /// Samples the requests if there are more than [`MAX_RECORDS_PER_SECOND`].
     Adaptive,
     /// Captures every request. This also turns sampling off for the node's other subscribers.
     All,
