@@ -164,11 +164,9 @@ fn is_dynamic(backend: &str) -> bool {
 fn rebound_frontends<'a>(old: &Outline<'a>, new: &Outline<'a>) -> BTreeSet<ProxyId> {
     let frontends = old.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
     let rebound = frontends.filter(|(proxy, definition)| {
-        let new_binds = new
-            .proxies
-            .get(*proxy)
-            .map(Definition::binds_and_bind_lines);
-        new_binds != Some(definition.binds_and_bind_lines())
+        let new = new.proxies.get(*proxy);
+        new != Some(*definition)
+            && new.map(Definition::binds_and_bind_lines) != Some(definition.binds_and_bind_lines())
     });
     rebound.map(|(proxy, _)| proxy.clone()).collect()
 }

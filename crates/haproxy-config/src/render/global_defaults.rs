@@ -3,7 +3,7 @@
 use hafleet_model::spec::{Defaults, Frontend, Global, Mode, TimeSpan, Timeouts};
 
 use super::lines::{Lines, Mark};
-use crate::text::plain_words;
+use crate::text::{keyword, plain_words};
 
 /// The default time that an old HAProxy process has to finish its connections after a reload.
 pub(super) const HARD_STOP_AFTER: TimeSpan = TimeSpan::from_secs(600);
@@ -120,7 +120,8 @@ pub(super) fn write_header_timeout(
         section_timeout(name, &frontend.timeouts, &frontend.raw)
             .or_else(|| section_timeout(name, &defaults.timeouts, &defaults.raw))
     };
-    let mut options = last_lines_first(&frontend.raw).chain(last_lines_first(&defaults.raw));
+    let options = last_lines_first(&frontend.raw).chain(last_lines_first(&defaults.raw));
+    let mut options = options.filter(|line| matches!(keyword(line), "option" | "no" | "default"));
     let buffers_body = options.find_map(|line| match plain_words(line)[..] {
         ["option", "http-buffer-request"] => Some(true),
         ["no" | "default", "option", "http-buffer-request"] => Some(false),
@@ -143,7 +144,8 @@ pub(super) fn write_header_timeout(
 
 /// Returns the value that a section gives to `timeout NAME`. Its `raw` lines come last, so they override `fields`.
 fn section_timeout(name: &str, fields: &Timeouts, raw: &[String]) -> Option<String> {
-    let from_raw = last_lines_first(raw).find_map(|line| match plain_words(line)[..] {
+    let mut timeouts = last_lines_first(raw).filter(|line| keyword(line) == "timeout");
+    let from_raw = timeouts.find_map(|line| match plain_words(line)[..] {
         ["timeout", keyword, value] if keyword == name => Some(value.to_owned()),
         _ => None,
     });

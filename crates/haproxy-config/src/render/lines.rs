@@ -467,8 +467,8 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn end(self) {
-        // Each word and its separator take at least two bytes, so a shorter line cannot exceed the word limit.
-        let may_be_long = self.text.len() >= 2 * MAX_WORDS;
+        // Counting the possible separators is much faster than splitting the line.
+        let may_be_long = self.text.bytes().filter(|byte| *byte <= b' ').count() >= MAX_WORDS;
         if may_be_long && raw_words(&self.text).count() > MAX_WORDS {
             let message = format!(
                 "the generated line has more than {MAX_WORDS} words, which is HAProxy's limit: \

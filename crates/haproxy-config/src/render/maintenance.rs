@@ -10,6 +10,7 @@
 //! | `shop/backend/10.0.0.0/8/` | 0, because that network is exempt |
 
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 use hafleet_model::overrides::MaintenancePlan;
 use hafleet_model::spec::Network;
@@ -27,6 +28,19 @@ pub fn is_maintenance_line(line: &str) -> bool {
 }
 
 pub(super) fn write_rules(lines: &mut Lines, path: &str) {
+    // The rules are long and the same for all backends, so build them only once.
+    static RULES: LazyLock<String> = LazyLock::new(|| {
+        let mut lines = Lines::default();
+        let start = lines.mark();
+        build_rules(&mut lines, "");
+        lines.since(start).text().to_owned()
+    });
+    for rule in RULES.lines() {
+        lines.line(path, rule.trim_start()).end();
+    }
+}
+
+fn build_rules(lines: &mut Lines, path: &str) {
     let line = lines.line(path, "http-request set-var(txn.hafleet_maintenance)");
     line.map_lookup("src,map_ip(", &format!("{NETWORKS}.map"), ")")
         .end();

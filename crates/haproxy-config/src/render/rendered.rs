@@ -79,7 +79,7 @@ impl RenderedConfig {
 
     /// Returns the body without the lines of *structured* servers, which the spec lists under `servers`. Those lines
     /// make up most of a large configuration, and only give server addresses and options.
-    pub fn body_without_servers(&self) -> &str {
+    pub fn body_without_servers(&self) -> &Arc<String> {
         &self.body_without_servers
     }
 

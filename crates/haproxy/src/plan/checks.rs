@@ -77,25 +77,24 @@ impl HealthChecks {
         server: &RenderedServer,
         state: &ServerState,
     ) -> Result<(), String> {
-        let target = ServerRef::for_server(server);
+        let target = || ServerRef::for_server(server);
         let check_state = CheckState::of(state);
         if self.can_toggle && check_state == CheckState::NotLoaded {
             return Err(format!(
-                "HAProxy has not loaded the health check of {target}"
+                "HAProxy has not loaded the health check of {}",
+                target()
             ));
         }
         if check_state == CheckState::Disabled {
             // The agent last applied an enabled check, so something else has disabled it.
             if self.were_enabled {
-                let message = format!("the health check of {target} was disabled");
+                let message = format!("the health check of {} was disabled", target());
                 builder.drift.push(message);
             }
-            builder.steps.push(Step::EnableCheck {
-                target: target.clone(),
-            });
+            builder.steps.push(Step::EnableCheck { target: target() });
         }
         if self.can_toggle {
-            compare_check_address(builder, server, state, target);
+            compare_check_address(builder, server, state);
         }
         Ok(())
     }
@@ -106,53 +105,56 @@ impl HealthChecks {
         server: &RenderedServer,
         state: &ServerState,
     ) -> Result<(), String> {
-        let target = ServerRef::for_server(server);
+        let target = || ServerRef::for_server(server);
         let check_state = CheckState::of(state);
         if check_state == CheckState::Unreported && self.were_enabled {
             return Err(format!(
-                "HAProxy does not report the health check state of {target}"
+                "HAProxy does not report the health check state of {}",
+                target()
             ));
         }
         if check_state == CheckState::Enabled {
             if !self.were_enabled {
-                let message = format!("the health check of {target} was enabled");
+                let message = format!("the health check of {} was enabled", target());
                 builder.drift.push(message);
             }
-            builder.steps.push(Step::DisableCheck {
-                target: target.clone(),
-            });
+            builder.steps.push(Step::DisableCheck { target: target() });
         }
         // Mark a down server as up. Without a health check, it would stay down forever.
         if state.is_down() {
             if !self.were_enabled {
-                let message = format!("{target} was marked down and has no health check");
+                let message = format!("{} was marked down and has no health check", target());
                 builder.drift.push(message);
             }
-            builder.steps.push(Step::MarkUp { target });
+            builder.steps.push(Step::MarkUp { target: target() });
         }
         Ok(())
     }
 }
 
 /// Restores the health check's port and address. Only a manual command changes them, so any difference is drift.
-fn compare_check_address(
-    builder: &mut PlanBuilder,
-    server: &RenderedServer,
-    state: &ServerState,
-    target: ServerRef,
-) {
+fn compare_check_address(builder: &mut PlanBuilder, server: &RenderedServer, state: &ServerState) {
+    let target = || ServerRef::for_server(server);
     if state.check_port != server.check_port {
         let actual = state.check_port.unwrap_or(server.port);
-        let message = format!("the health check port of {target} was changed to {actual}");
+        let message = format!(
+            "the health check port of {} was changed to {actual}",
+            target()
+        );
         builder.drift.push(message);
         builder.steps.push(Step::SetCheckPort {
-            target: target.clone(),
+            target: target(),
             port: server.check_port,
         });
     }
     if let Some(actual) = state.check_address {
-        let message = format!("the health check address of {target} was changed to {actual}");
+        let message = format!(
+            "the health check address of {} was changed to {actual}",
+            target()
+        );
         builder.drift.push(message);
-        builder.steps.push(Step::ResetCheckAddress { target });
+        builder
+            .steps
+            .push(Step::ResetCheckAddress { target: target() });
     }
 }

@@ -8,6 +8,7 @@ use std::ffi::OsStr;
 use std::net::{Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use hafleet_model::report::{ApplyMethod, NodeContext};
@@ -82,6 +83,9 @@ pub(super) struct Shared {
     pub(super) blocked: Mutex<BlockTally>,
     last_validation: Mutex<Option<Validation>>,
     last_render: Mutex<Option<Arc<CachedRender>>>,
+    last_prelude: Mutex<Option<CachedPrelude>>,
+    /// The index of the backend that was last looked up in `last_applied`.
+    last_backend_index: AtomicUsize,
     /// The configuration that was last applied, and the process that received it.
     pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
 }
@@ -94,6 +98,14 @@ struct CachedRender {
     platform: HaproxyPlatform,
     certificates: Arc<InstalledCertificates>,
     rendered: RenderedConfig,
+}
+
+/// The last prelude and its inputs. Adapting a prelude scans the whole body, which neither a drift check nor a change of
+/// servers alters.
+#[derive(Debug)]
+struct CachedPrelude {
+    inputs: (Prelude, Arc<String>),
+    adapted: Prelude,
 }
 
 impl Inspector {
@@ -123,6 +135,8 @@ impl Inspector {
             rejected_files: RejectedFiles::default(),
             blocked: Mutex::default(),
             last_validation: Mutex::default(),
+            last_prelude: Mutex::default(),
+            last_backend_index: AtomicUsize::default(),
             last_render: Mutex::default(),
             last_applied: Mutex::default(),
         };
@@ -449,7 +463,16 @@ impl Inspector {
             &files.maps_dir(rendered),
             &files.server_state_path(),
         )?;
-        Ok(self.adapt_prelude(prelude, rendered.body_without_servers()))
+        let inputs = (prelude, Arc::clone(rendered.body_without_servers()));
+        let mut last = self.shared.last_prelude.lock();
+        let adapted = match last.take().filter(|last| last.inputs == inputs) {
+            Some(last) => last.adapted,
+            None => self.adapt_prelude(inputs.0.clone(), &inputs.1),
+        };
+        Ok(last
+            .insert(CachedPrelude { inputs, adapted })
+            .adapted
+            .clone())
     }
 
     /// Adds to `prelude` the settings that depend on the machine, on the HAProxy version or on `body`. `body` is the

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hafleet_statistics::Statistics;
@@ -240,9 +241,12 @@ impl Inspector {
         let active = self.current.borrow().as_ref()?.process;
         let applied = self.shared.last_applied.lock();
         let (_, rendered) = applied.as_ref().filter(|(process, _)| *process == active)?;
-        let mut backends = rendered.backends().iter();
-        backends
-            .find(|rendered_backend| rendered_backend.name == backend)
-            .map(extract)
+        // Callers visit all backends in order, so continuing from the last match avoids quadratic time.
+        let (backends, last_index) = (rendered.backends(), &self.shared.last_backend_index);
+        let start = last_index.load(Ordering::Relaxed).min(backends.len());
+        let mut indexes = (start..backends.len()).chain(0..start);
+        let index = indexes.find(|index| backends[*index].name == backend)?;
+        last_index.store(index, Ordering::Relaxed);
+        Some(extract(&backends[index]))
     }
 }
