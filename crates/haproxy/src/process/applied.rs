@@ -8,7 +8,8 @@ use std::sync::Arc;
 use hafleet_model::{Digest, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::{ListeningSocket, ProcessId, all_processes};
+use super::identity::processes_with_first_argument;
+use super::{ListeningSocket, ProcessId};
 use crate::binary::Version;
 use crate::files::{self, FileError, Files};
 use crate::plan::AppliedConfig;
@@ -98,7 +99,7 @@ pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), F
 pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
     // On a read-only disk, HAProxy may have been restarted from the backup.
     let configs = [files.config(), files.backup_path()];
-    let mut processes: Vec<_> = all_processes()
+    let mut processes: Vec<_> = processes_with_first_argument("-D")
         .filter_map(|process| {
             let (process_config, pid_file) = agent_start_paths(process)?;
             if !configs.contains(&process_config) || !shares_pid_namespace(process) {

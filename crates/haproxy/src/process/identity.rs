@@ -8,13 +8,20 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::ExitStatus;
+use std::sync::Arc;
 
-use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, WaitOptions};
 use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::ListeningSocket;
+
+/// The process whose exit was last awaited, with its pidfd. That is the active HAProxy, whose liveness is checked many
+/// times per second. Polling a pidfd costs a fraction of reading `/proc`.
+static WATCHED: Mutex<Option<(ProcessId, Arc<OwnedFd>)>> = Mutex::new(None);
 
 /// A PID together with the start time, which distinguishes the process from a later one with the same PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -35,6 +42,13 @@ impl ProcessId {
     /// Returns whether the process has not exited. If its state cannot be read, for example for lack of file
     /// descriptors, the existence of its PID decides.
     pub fn is_alive(self) -> bool {
+        // A pidfd becomes readable when its process exits.
+        if let Some(pidfd) = self.watched_pidfd() {
+            let mut descriptors = [PollFd::new(&pidfd, PollFlags::IN)];
+            if rustix::event::poll(&mut descriptors, Some(&Timespec::default())) == Ok(0) {
+                return true;
+            }
+        }
         match Stat::read(self.pid) {
             Some(stat) => stat.started == self.started && !stat.has_exited(),
             None => Path::new(&format!("/proc/{}", self.pid)).exists(),
@@ -47,17 +61,29 @@ impl ProcessId {
         let Some(pid) = as_pid(self.pid) else {
             return;
         };
-        let pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty());
-        let async_fd = pidfd.map_err(io::Error::from).and_then(register_readable);
+        let open = || rustix::process::pidfd_open(pid, PidfdFlags::empty()).ok();
+        let pidfd = self.watched_pidfd().or_else(|| open().map(Arc::new));
         // The pidfd refers to whichever process had the PID when it was opened, so verify the identity afterwards.
         if !self.is_alive() {
             return;
         }
+        let Some(pidfd) = pidfd else {
+            return std::future::pending().await;
+        };
+        // Each waiter needs its own descriptor, because epoll accepts a descriptor only once.
+        let async_fd = pidfd.try_clone().and_then(register_readable);
+        if self.watched_pidfd().is_none() && Self::of(self.pid) == Some(self) {
+            *WATCHED.lock() = Some((self, pidfd));
+        }
         match async_fd {
-            // A pidfd becomes readable when its process exits.
             Ok(async_fd) => drop(async_fd.readable().await),
             Err(_) => std::future::pending().await,
         }
+    }
+
+    fn watched_pidfd(self) -> Option<Arc<OwnedFd>> {
+        let watched = WATCHED.lock().clone();
+        watched.and_then(|(process, pidfd)| (process == self).then_some(pidfd))
     }
 
     /// Reaps the process and returns its exit status, if it has exited and is the agent's child.
@@ -80,6 +106,11 @@ impl ProcessId {
     pub(crate) fn is_stopped(self) -> bool {
         let stat = Stat::read(self.pid);
         stat.is_some_and(|stat| stat.started == self.started && matches!(stat.state, 'T' | 't'))
+    }
+
+    /// Returns whether the main thread is running or in an interruptible sleep.
+    pub(super) fn is_running_or_sleeping(self) -> bool {
+        Stat::read(self.pid).is_some_and(|stat| matches!(stat.state, 'R' | 'S'))
     }
 
     /// Sends `signal` and returns whether the process still existed. A process that reused the PID is not signalled.
@@ -156,6 +187,24 @@ pub(crate) fn all_processes() -> impl Iterator<Item = ProcessId> {
     all_pids().filter_map(ProcessId::of)
 }
 
+/// Returns the processes whose first argument is `option`. This reads one file per process, and is
+/// therefore much cheaper than filtering [`all_processes`].
+pub(super) fn processes_with_first_argument(option: &str) -> impl Iterator<Item = ProcessId> {
+    let has_option = move |pid: &u32| {
+        let arguments = read_start(*pid, "cmdline").unwrap_or_default();
+        arguments.split('\0').nth(1) == Some(option)
+    };
+    all_pids().filter(has_option).filter_map(ProcessId::of)
+}
+
+/// Returns the first kilobyte of the file `/proc/PID/name`, with a single read.
+pub(super) fn read_start(pid: u32, name: &str) -> Option<String> {
+    let mut file = fs::File::open(format!("/proc/{pid}/{name}")).ok()?;
+    let mut text = [0; 1024];
+    let length = file.read(&mut text).ok()?;
+    Some(String::from_utf8_lossy(text.get(..length)?).into_owned())
+}
+
 /// Returns the PIDs of all processes, including zombies.
 fn all_pids() -> impl Iterator<Item = u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -181,11 +230,7 @@ struct Stat {
 
 impl Stat {
     fn read(pid: u32) -> Option<Self> {
-        let mut file = fs::File::open(format!("/proc/{pid}/stat")).ok()?;
-        // Use a fixed buffer and a single read, because this is a hot path. One read returns the whole line.
-        let mut text = [0; 1024];
-        let length = file.read(&mut text).ok()?;
-        let text = String::from_utf8_lossy(text.get(..length)?);
+        let text = read_start(pid, "stat")?;
         // Skip the command name, which is in parentheses. It may itself contain `)`, so search from the end.
         let (_, fields) = text.rsplit_once(") ")?;
         let mut fields = fields.split_whitespace();
@@ -222,6 +267,11 @@ pub(crate) fn adopt_daemons() {
 /// A daemon runs in its own session. Children in the agent's session are ordinary commands, and are left to the code
 /// that spawned them.
 pub(crate) fn reap_daemons(except: Option<ProcessId>) {
+    // Skip the scan if no child has exited. `NOWAIT` leaves an exited child unreaped.
+    let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    if let Ok(None) | Err(rustix::io::Errno::CHILD) = rustix::process::waitid(WaitId::All, peek) {
+        return;
+    }
     let Some(own_stat) = Stat::read(std::process::id()) else {
         return;
     };
@@ -250,6 +300,31 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[tokio::test]
+    async fn watched_process_is_dead_before_it_is_reaped() {
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        let process = ProcessId::of(child.id()).unwrap();
+        let wait = |millis| {
+            tokio::time::timeout(
+                std::time::Duration::from_millis(millis),
+                process.wait_for_exit(),
+            )
+        };
+        assert!(wait(10).await.is_err());
+        assert!(process.is_alive());
+        let reused_pid = ProcessId {
+            started: process.started + 1,
+            ..process
+        };
+        assert!(!reused_pid.is_alive());
+
+        child.kill().unwrap();
+        let (first, second) = tokio::join!(wait(30_000), wait(30_000));
+        assert!(first.is_ok() && second.is_ok());
+        assert!(!process.is_alive());
+        child.wait().unwrap();
+    }
 
     #[test]
     fn reused_pid_is_neither_alive_nor_signalled() {

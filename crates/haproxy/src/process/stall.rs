@@ -8,6 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use super::ProcessId;
+use super::identity::read_start;
 
 /// The most that one sample adds to a stall. A longer gap means that the agent was paused, possibly together with the
 /// process, which then needs time to resume.
@@ -43,15 +44,20 @@ impl Stall {
 /// Returns the number of context switches of the main thread, if that thread is blocked outside its event loop
 /// (proc(5)). HAProxy's main thread serves clients and handles the soft stop.
 fn switches_if_blocked(process: ProcessId) -> Option<u64> {
-    let read = |name| fs::read_to_string(format!("/proc/{}/{name}", process.pid)).ok();
-    let status = read("status")?;
+    let is_in_blocking_call =
+        || read_start(process.pid, "wchan").is_some_and(|name| is_blocking_call(&name));
+    // `status` is expensive to read, so rule out a healthy process first.
+    if process.is_running_or_sleeping() && !is_in_blocking_call() {
+        return None;
+    }
+    let status = fs::read_to_string(format!("/proc/{}/status", process.pid)).ok()?;
     let field = |name| {
         let value = status.lines().find_map(|line| line.strip_prefix(name));
         value.map(str::trim)
     };
     let is_blocked = match field("State:")?.chars().next()? {
         'T' | 't' | 'D' => true,
-        'S' => is_blocking_call(&read("wchan")?),
+        'S' => is_in_blocking_call(),
         _ => false,
     };
     let count = |name| field(name)?.parse::<u64>().ok();

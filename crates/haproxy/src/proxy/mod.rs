@@ -113,6 +113,8 @@ struct HostScan {
     process: Option<ProcessId>,
     /// A description of the handover that the next reload will use.
     handover: String,
+    /// Whether `process` was started from the path of the agent's HAProxy binary.
+    runs_own_binary: bool,
 }
 
 /// The exclusive handle to one HAProxy instance. Dropping it leaves HAProxy running.
@@ -329,8 +331,7 @@ impl Proxy {
             Ok(info) => {
                 report.health = DataPlaneHealth::Up;
                 self.poll_unresolved_servers(&current);
-                self.report_versions(&mut report, current.process, info.version)
-                    .await;
+                self.report_versions(&mut report, info.version).await;
             }
             Err(error) => {
                 tracing::warn!(error = %with_causes(&error), "HAProxy is not serving");
@@ -347,13 +348,12 @@ impl Proxy {
     }
 
     /// Adds the running and the installed HAProxy version to `report`, and makes the renderer target the older of them.
-    async fn report_versions(
-        &mut self,
-        report: &mut DataPlane,
-        process: ProcessId,
-        running_version: String,
-    ) {
-        if process.was_started_as(&self.binary.path) {
+    async fn report_versions(&mut self, report: &mut DataPlane, running_version: String) {
+        if self
+            .host_scan
+            .as_ref()
+            .is_some_and(|scan| scan.runs_own_binary)
+        {
             let installed = self.installed_version.version(&self.binary.path).await;
             report.installed_version = installed.filter(|installed| *installed != running_version);
         }
@@ -392,6 +392,8 @@ impl Proxy {
             scanned_at: Instant::now(),
             process,
             handover: handover.clone(),
+            runs_own_binary: process
+                .is_some_and(|process| process.was_started_as(&self.binary.path)),
         });
         handover
     }

@@ -56,7 +56,7 @@ pub(super) async fn check_serving(
     }
     let info = RuntimeSocket::new(socket).info().await;
     let info = info.map_err(|source| VerifyError::Unresponsive { pid, source })?;
-    if info.pid != process.namespace_pid() {
+    if info.pid != pid && info.pid != process.namespace_pid() {
         return Err(VerifyError::WrongProcess {
             expected: pid,
             found: info.pid,
