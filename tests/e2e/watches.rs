@@ -248,3 +248,44 @@ mod long {
         wait_until_all_nodes_serve(&fleet);
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn partial_revert_does_not_claim_that_clients_have_recovered() {
+    // Both backends get requests, and their servers change without a reload. Port 8091 fails every request.
+    let spec = |first_weight: u16, second_port: u16| {
+        format!(
+            "version: 1
+global: {{threads: 1}}
+frontends:
+  - {{name: web, binds: [{{address: node, port: 8080}}], routes: [{{share: 50, backend: second}}], default_backend: first}}
+  - {{name: good, binds: [{{address: 127.0.0.1, port: 8090}}], raw: [http-request return status 200]}}
+  - {{name: bad, binds: [{{address: 127.0.0.1, port: 8091}}, {{address: 127.0.0.1, port: 8092}}], raw: [http-request return status 503]}}
+backends:
+  - {{name: first, servers: [{{name: s1, address: 127.0.0.1, port: 8090, weight: {first_weight}}}]}}
+  - {{name: second, servers: [{{name: s1, address: 127.0.0.1, port: {second_port}}}]}}
+"
+        )
+    };
+    let fleet = start_fleet(1, &spec(10, 8090));
+    let _load = start_load(&fleet, &[1]);
+    let before = fleet.spec_revision(1);
+    let failed = std::thread::scope(|scope| {
+        let watched = scope.spawn(|| fleet.client().apply(&spec(20, 8091), &WATCH));
+        wait_until("the change is stored", FLEET_TIMEOUT, || {
+            fleet.spec_revision(1) != before
+        });
+        // The later change overwrites the failing port with another one, so the revert restores only the weight.
+        fleet.apply(1, &spec(20, 8092));
+        watched.join().unwrap()
+    });
+    wait_until_clients_fail(&fleet, 1);
+    failed.expect_failure(
+        EXIT_FAILED,
+        &[
+            "rolled back to",
+            "could not confirm",
+            "also changed backend second",
+        ],
+    );
+}

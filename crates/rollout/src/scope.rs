@@ -137,6 +137,18 @@ impl Scope {
             .any(|proxy| self.covers(proxy) || self.replaced.contains(proxy))
     }
 
+    /// Names something that this change modified and that the scope of its `revert` omits, if there is any.
+    pub fn omitted_by(&self, revert: &Self) -> Option<String> {
+        if self.is_global && !revert.is_global {
+            return Some("shared settings".to_owned());
+        }
+        let is_omitted = |proxy: &&ProxyId| !revert.covers(proxy) && !revert.donors.contains(proxy);
+        self.changed
+            .iter()
+            .find(is_omitted)
+            .map(ToString::to_string)
+    }
+
     /// Returns the names that exempt `proxy` from the check for lost traffic, if a user passes one to `--accept`.
     /// These are the proxy's own name and, for a backend, the names of the modified frontends that route to it.
     pub(crate) fn accepting_names<'a>(

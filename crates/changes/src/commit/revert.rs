@@ -10,7 +10,7 @@ use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{abridged, block_in_place};
 use hafleet_model::feed::RevisionLabel;
 use hafleet_model::overrides::{AdminState, ServerPath};
-use hafleet_model::spec::{Backend, Server};
+use hafleet_model::spec::{Backend, LoadedSpec, Server};
 use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
 use hafleet_model::{Attachments, Document, Revision};
 use hafleet_state::{Fleet, SpecCache, StoredPart, join_parts, split_parts};
@@ -54,6 +54,14 @@ impl Change {
         let header = self.after.header();
         let part = header.changed_parts().map(RevisionLabel::Part);
         part.or(header.feed_file().map(RevisionLabel::Feed))
+    }
+
+    /// Returns the specs before and after the change, if both are readable.
+    pub(crate) fn specs(&self, specs: &SpecCache) -> Option<(Arc<LoadedSpec>, Arc<LoadedSpec>)> {
+        Some((
+            specs.read(&self.before).ok()?,
+            specs.read(&self.after).ok()?,
+        ))
     }
 
     /// Returns the stored spec `text` without this change. `base` is the newest revision.
@@ -130,10 +138,8 @@ impl Change {
     pub(crate) fn is_overwritten_by(&self, specs: &SpecCache, current: &Document) -> bool {
         let (text, base) = (current.body(), current.revision());
         let undone = self.undo_text(specs, text, "", base, &mut Attachments::default());
-        let has_effect = || match (specs.read(&self.before), specs.read(&self.after)) {
-            (Ok(before), Ok(after)) => before.spec != after.spec,
-            _ => true,
-        };
+        let has_effect =
+            || (self.specs(specs)).is_none_or(|(before, after)| before.spec != after.spec);
         undone.is_ok_and(|undone| undone == text) && has_effect()
     }
 }

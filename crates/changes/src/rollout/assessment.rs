@@ -292,8 +292,8 @@ impl Rollouts {
             Some(Assessment::Done(conclusion))
                 if depth == Depth::Traffic && conclusion.verdict == Verdict::Passed =>
             {
-                let partly_reverted = describe_partial_revert(fleet, revision);
-                partly_reverted
+                describe_partial_revert(fleet, revision)
+                    .or_else(|| describe_unreverted(fleet, revision, &check.scope))
                     .map_or(conclusion, Conclusion::inconclusive)
                     .into()
             }
@@ -323,6 +323,22 @@ fn describe_partial_revert(fleet: &Fleet, revision: Revision) -> Option<String> 
     Some(format!(
         "it builds on revision {}, which has since failed and been reverted; see `hafleet spec diff {}`",
         record.revision, record.outcome.reverted_by?
+    ))
+}
+
+/// If `revision` is a revert with `own_scope`, describes what it has left of the failed change, for example because a
+/// later change overwrote it. The analysis of the revert omits that, so it cannot show that clients have recovered.
+fn describe_unreverted(fleet: &Fleet, revision: Revision, own_scope: &Scope) -> Option<String> {
+    let overrides = fleet.overrides.newest().value;
+    let mut records = overrides.watches.records.iter();
+    let failed = records.find(|record| record.outcome.reverted_by == Some(revision))?;
+    let change = Change::load(fleet, failed.revision).ok();
+    let specs = change.and_then(|change| change.specs(&fleet.specs));
+    let failed_scope = specs.map_or_else(Scope::global, |(before, after)| scope(&before, &after));
+    let omitted = failed_scope.omitted_by(own_scope)?;
+    Some(format!(
+        "revision {} also changed {omitted}, which the rollback has not restored",
+        failed.revision
     ))
 }
 
