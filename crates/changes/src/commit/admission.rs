@@ -10,7 +10,7 @@ use std::net::Ipv6Addr;
 
 use hafleet_model::Spec;
 use hafleet_model::spec::{
-    Access, Condition, Network, NetworkList, Route, host_covers, rule_exposures,
+    Access, Condition, Network, Route, has_prefix, host_covers, rule_exposures,
 };
 
 /// Sorted, disjoint ranges of addresses, as [`Network::bounds`] numbers them.
@@ -18,9 +18,7 @@ use hafleet_model::spec::{
 struct AddressSet(Vec<(u128, u128)>);
 
 impl AddressSet {
-    fn new(networks: &[Network], file: Option<&str>) -> Self {
-        let listed = NetworkList::leading_networks(file.unwrap_or_default());
-        let networks = networks.iter().copied().chain(listed);
+    fn new(networks: impl Iterator<Item = Network>) -> Self {
         let mut ranges: Vec<_> = networks.map(|network| network.bounds()).collect();
         ranges.sort_unstable();
         ranges.dedup_by(|next, kept| {
@@ -55,15 +53,11 @@ type Target<'a> = (Option<&'a str>, Option<&'a str>);
 
 impl<'a> Rule<'a> {
     fn new(spec: &Spec, access: &'a Access) -> Self {
-        let allow_file = spec.file_text(access.allow_file.as_deref());
-        let deny_file = spec.file_text(access.deny_file.as_deref());
-        let allowed = access.allow.as_deref().unwrap_or_default();
-        let has_allow_list = access.allow.is_some() || allow_file.is_some();
         Self {
             access,
-            allow: has_allow_list.then(|| AddressSet::new(allowed, allow_file.as_deref())),
-            deny: AddressSet::new(&access.deny, deny_file.as_deref()),
-            without_password: AddressSet::new(&access.without_password, None),
+            allow: access.allowed_networks(&spec.files).map(AddressSet::new),
+            deny: AddressSet::new(access.denied_networks(&spec.files)),
+            without_password: AddressSet::new(access.without_password.iter().copied()),
         }
     }
 
@@ -75,7 +69,7 @@ impl<'a> Rule<'a> {
 
     fn applies_to(&self, (host, path): Target<'_>) -> bool {
         let matches_host = |own: &str| host.is_some_and(|host| host_covers(own, host));
-        let matches_path = |own: &str| directory(path.unwrap_or("/")).starts_with(&directory(own));
+        let matches_path = |own: &str| is_under(path.unwrap_or("/"), own);
         self.access.host.as_deref().is_none_or(matches_host)
             && self.access.path_prefix.as_deref().is_none_or(matches_path)
     }
@@ -190,14 +184,14 @@ fn may_guard(rule: &Access, route: &Route) -> bool {
         (&rule.path, &rule.path_prefix),
         (&route.path, &route.path_prefix),
     ]
-    .map(|(path, prefix)| directory(path.as_deref().or(prefix.as_deref()).unwrap_or_default()));
+    .map(|(path, prefix)| path.as_deref().or(prefix.as_deref()).unwrap_or("/"));
     (hosts.is_empty() || routed_hosts.is_empty() || hosts.iter().any(overlaps))
-        && (a.starts_with(&b) || b.starts_with(&a))
+        && (is_under(a, b) || is_under(b, a))
 }
 
-/// Returns `path` in a form in which `starts_with` compares whole segments, as access rules do.
-fn directory(path: &str) -> String {
-    format!("{}/", path.trim_end_matches('/').to_lowercase())
+/// Compares paths as access rules do, which ignore letter case.
+fn is_under(path: &str, prefix: &str) -> bool {
+    has_prefix(&path.to_lowercase(), &prefix.to_lowercase())
 }
 
 fn rules_on_port(spec: &Spec, port: u16) -> Vec<Rule<'_>> {

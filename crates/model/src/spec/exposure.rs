@@ -11,7 +11,7 @@ use super::{Access, Condition, Conditions, Frontend, Network, NetworkList, Spec,
 struct AccessRules<'a> {
     frontend: &'a str,
     rules: &'a [Access],
-    files: &'a BTreeMap<String, SpecFile>,
+    files: &'a Files,
 }
 
 /// Returns one line for each host and path that `after` protects less than `before`. Both specs must be merged.
@@ -50,7 +50,33 @@ pub fn rule_exposures(before: &[Access], after: &[Access]) -> Vec<String> {
     old.exposed_by(&new).into_iter().collect()
 }
 
-impl<'a> AccessRules<'a> {
+type Files = BTreeMap<String, SpecFile>;
+
+impl Access {
+    /// Returns the networks that the rule allows, or `None` if it has no allowlist. A list outside `files` is omitted.
+    pub fn allowed_networks(&self, files: &Files) -> Option<impl Iterator<Item = Network>> {
+        let (listed, file) = (self.allow.as_deref(), self.allow_file.as_deref());
+        (listed.is_some() || file.is_some())
+            .then(|| networks(listed.unwrap_or_default(), file, files))
+    }
+
+    /// Returns the networks that the rule denies. A list outside `files` is omitted.
+    pub fn denied_networks(&self, files: &Files) -> impl Iterator<Item = Network> {
+        networks(&self.deny, self.deny_file.as_deref(), files)
+    }
+}
+
+fn networks(
+    listed: &[Network],
+    file: Option<&str>,
+    files: &Files,
+) -> impl Iterator<Item = Network> {
+    let text = file.and_then(|name| files.get(name)?.text());
+    let in_file = NetworkList::leading_networks(text.map_or("", |text| &**text));
+    listed.iter().copied().chain(in_file)
+}
+
+impl AccessRules<'_> {
     fn exposed_by(&self, new: &AccessRules<'_>) -> BTreeSet<String> {
         let mut lines = BTreeSet::new();
         // Most rules keep their order, so the search for an unchanged rule starts after the previous match.
@@ -103,23 +129,26 @@ impl<'a> AccessRules<'a> {
         let mut losses = Vec::new();
         let denied: NetworkSet = successors
             .iter()
-            .flat_map(|other| new.denied(other))
+            .flat_map(|other| other.denied_networks(new.files))
             .collect();
         if Network::ALL.iter().all(|all| denied.includes(all)) {
             return losses;
         }
         // A file on the nodes has unknown content, so only its name can be compared.
-        let unread = |name: &&String| new.text(name).is_none();
+        let unread = |name: &&String| new.files.get(*name).and_then(SpecFile::text).is_none();
 
-        if let Some(allowed) = self.allowed(rule) {
+        if let Some(allowed) = rule.allowed_networks(self.files) {
             let allowed: NetworkSet = allowed.collect();
             let is_as_strict = |other: &&Access| {
                 let file = other.allow_file.as_ref().filter(unread);
                 file.is_none_or(|name| rule.allow_file.as_ref() == Some(name))
-                    && (new.allowed(other))
+                    && (other.allowed_networks(new.files))
                         .is_some_and(|mut list| list.all(|network| allowed.includes(&network)))
             };
-            if !successors.iter().any(|other| new.allowed(other).is_some()) {
+            if !successors
+                .iter()
+                .any(|other| other.allowed_networks(new.files).is_some())
+            {
                 losses.push("the allowlist no longer applies");
             } else if !successors.iter().any(is_as_strict) {
                 losses.push("the allowlist admits more clients");
@@ -127,7 +156,9 @@ impl<'a> AccessRules<'a> {
         }
 
         let unread_denylist = rule.deny_file.as_ref().filter(unread);
-        if !self.denied(rule).all(|network| denied.includes(&network))
+        if !rule
+            .denied_networks(self.files)
+            .all(|network| denied.includes(&network))
             || (unread_denylist.is_some()
                 && !successors
                     .iter()
@@ -164,25 +195,6 @@ impl<'a> AccessRules<'a> {
             }
         }
         losses
-    }
-
-    /// Returns the networks that `rule` allows, or `None` if it has no allowlist.
-    fn allowed<'r>(&'r self, rule: &'r Access) -> Option<impl Iterator<Item = Network> + 'r> {
-        let listed = rule.allow.iter().flatten().copied();
-        (rule.allow.is_some() || rule.allow_file.is_some())
-            .then(|| listed.chain(self.networks_in(rule.allow_file.as_deref())))
-    }
-
-    fn denied<'r>(&'r self, rule: &'r Access) -> impl Iterator<Item = Network> + 'r {
-        (rule.deny.iter().copied()).chain(self.networks_in(rule.deny_file.as_deref()))
-    }
-
-    fn networks_in(&self, file: Option<&str>) -> impl Iterator<Item = Network> + use<'a> {
-        NetworkList::leading_networks(file.and_then(|name| self.text(name)).unwrap_or_default())
-    }
-
-    fn text(&self, file: &str) -> Option<&'a str> {
-        self.files.get(file)?.text().map(AsRef::as_ref)
     }
 
     fn has_same_file(&self, other: &AccessRules<'_>, name: &str) -> bool {

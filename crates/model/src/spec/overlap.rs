@@ -92,8 +92,8 @@ fn as_list(condition: Condition<'_>) -> Condition<'_> {
     }
 }
 
-/// Compares whole path segments.
-fn has_prefix(path: &str, prefix: &str) -> bool {
+/// Returns whether `path` starts with the whole path segments of `prefix`.
+pub fn has_prefix(path: &str, prefix: &str) -> bool {
     let rest = path.strip_prefix(prefix.trim_end_matches('/'));
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
