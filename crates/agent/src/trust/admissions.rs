@@ -2,7 +2,7 @@
 //! authorized the certificate.
 //!
 //! Issuing needs no quorum, so the record is not a replicated document. It is a grow-only set. Each node stores a copy
-//! and gossips the copy's digest. If a peer's digest differs, the node fetches and merges that peer's copy.
+//! and gossips the copy's digest. If peers show a digest that the node has not merged, it fetches the copy of one of them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +17,9 @@ use hafleet_identity::{CertificateDetails, Holder, Principal};
 use hafleet_model::{Digest, NodeId};
 use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use jiff::Timestamp;
+use rand::Rng;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::record_file::RecordFile;
 
@@ -27,6 +29,14 @@ pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 /// autoscaling keeps adding nodes.
 const MAX_ADMISSIONS: usize = 20_000;
 pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum time between fetches. During a burst of admissions, nearly every node has a different digest. Most of
+/// those digests disappear during the wait, because the peers merge their copies too.
+const FETCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of random peers that a node considers for each fetch. Each holder of a new admission therefore serves about
+/// this many nodes per [`FETCH_INTERVAL`], and the remaining nodes fetch from those.
+const SAMPLED_PEERS: usize = 16;
+/// How long a digest counts as merged. A peer may have lost its copy between gossiping the digest and responding.
+const MERGED_DIGEST_TTL: Duration = Duration::from_secs(300);
 
 /// This node's copy of the record. Clones share it.
 #[derive(Clone)]
@@ -161,13 +171,57 @@ fn evict_excess(entries: &mut Entries) {
     }
 }
 
-/// The control loop that merges the records of peers whose gossiped digest differs from this node's.
+/// The digests of the copies that this node's record includes, with the time at which each was last added.
+#[derive(Default)]
+struct MergedDigests(BTreeMap<Digest, Instant>);
+
+impl MergedDigests {
+    fn add(&mut self, digest: Option<Digest>, now: Instant) {
+        self.0
+            .retain(|_, added_at| now - *added_at < MERGED_DIGEST_TTL);
+        self.0.extend(digest.map(|digest| (digest, now)));
+    }
+
+    /// Returns the peers whose copies may have new admissions, with their digests.
+    ///
+    /// The record only grows, so it includes the copies with its `own` digest and with its earlier digests.
+    fn sources<'v>(
+        &mut self,
+        own: Option<Digest>,
+        view: &'v View,
+        now: Instant,
+    ) -> Vec<Source<'v>> {
+        self.add(own, now);
+        let reports = view.live_peers().map(|peer| &peer.report);
+        let copies = reports.filter_map(|report| Some((&report.id, report.admissions?)));
+        copies
+            .filter(|(_, digest)| !self.0.contains_key(digest))
+            .collect()
+    }
+}
+
+type Source<'v> = (&'v NodeId, Digest);
+
+/// Returns one of `sources` if a random sample of the live peers includes any.
+fn choose_source<'v>(
+    sources: &[Source<'v>],
+    view: &View,
+    random: &mut impl Rng,
+) -> Option<Source<'v>> {
+    let peers = view.live_peers().count();
+    let sample = rand::seq::index::sample(random, peers, SAMPLED_PEERS.min(peers));
+    sample
+        .into_iter()
+        .find_map(|index| sources.get(index).copied())
+}
+
+/// The control loop that fetches and merges the peers' copies, one per round.
 pub(crate) struct AdmissionsLoop {
     admissions: Admissions,
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    /// The digest that each peer had when its record was last merged.
-    merged_digests: BTreeMap<NodeId, Digest>,
+    merged: MergedDigests,
+    next_fetch: Instant,
 }
 
 impl AdmissionsLoop {
@@ -176,7 +230,8 @@ impl AdmissionsLoop {
             admissions,
             view: cluster.view(),
             cluster,
-            merged_digests: BTreeMap::new(),
+            merged: MergedDigests::default(),
+            next_fetch: Instant::now(),
         }
     }
 }
@@ -192,36 +247,40 @@ impl Reconcile for AdmissionsLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = Arc::clone(&self.view.borrow_and_update());
-        self.merged_digests
-            .retain(|node, _| view.member(node).is_some());
-        let mut outcome = Outcome::Done;
-        for peer in view.live_peers() {
-            let node = &peer.report.id;
-            let Some(digest) = peer.report.admissions else {
-                continue;
-            };
-            let has_peer_entries = self.admissions.digest() == Some(digest)
-                || self.merged_digests.get(node) == Some(&digest);
-            if has_peer_entries {
-                continue;
-            }
-            match self.admissions.fetch_and_merge(&self.cluster, node).await {
-                Ok(()) => {
-                    self.merged_digests.insert(node.clone(), digest);
+        let (own, now) = (self.admissions.digest(), Instant::now());
+        self.admissions.announce(&self.cluster);
+        let sources = self.merged.sources(own, &view, now);
+        if sources.is_empty() {
+            return Outcome::Done;
+        }
+        if now >= self.next_fetch {
+            self.next_fetch = now + FETCH_INTERVAL;
+            let source = choose_source(&sources, &view, &mut rand::rng());
+            if let Some((node, digest)) = source {
+                if let Err(error) = self.admissions.fetch_and_merge(&self.cluster, node).await {
+                    return Outcome::Failed(error);
                 }
-                Err(error) => outcome = Outcome::Failed(error),
+                self.merged.add(Some(digest), now);
+                self.admissions.announce(&self.cluster);
             }
         }
-        self.admissions.announce(&self.cluster);
-        outcome
+        Outcome::Deferred {
+            until: self.next_fetch,
+            reason: "other peers may have further admissions",
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use hafleet_api::convert::timestamp;
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
+    use crate::trust::fixture::view_of_peers;
 
     fn admission(holder: &str, at_ms: i64, expires_ms: Option<i64>) -> Admission {
         Admission {
@@ -275,5 +334,76 @@ mod tests {
             (original.list(), original.digest())
         );
         assert_eq!(reopened.list().len(), 1);
+    }
+
+    const NODES: usize = 500;
+
+    /// Lets each of the first `issuers` nodes admit one holder at the same time. Runs one round per node and
+    /// [`FETCH_INTERVAL`] until all have converged, and returns the number of fetches that each node has served.
+    ///
+    /// A node sees the digests as they were up to two rounds ago, but a fetch returns the current copy.
+    fn served_fetches(issuers: usize) -> Vec<usize> {
+        let digest = |record: &BTreeSet<usize>| Some(Digest::of(format!("{record:?}").as_bytes()));
+        let view_of = |records: &[BTreeSet<usize>]| {
+            view_of_peers(NODES, |index, report| {
+                report.admissions = digest(&records[index])
+            })
+        };
+        let (mut random, mut now) = (StdRng::seed_from_u64(1), Instant::now());
+        let mut records = vec![BTreeSet::new(); NODES];
+        let mut nodes: Vec<_> = (0..NODES).map(|_| MergedDigests::default()).collect();
+        let mut views = vec![view_of(&records); 3];
+        for (index, node) in nodes.iter_mut().enumerate() {
+            assert_eq!(node.sources(digest(&records[index]), &views[0], now), []);
+            records[index].extend((index < issuers).then_some(index));
+        }
+
+        let mut served = vec![0; NODES];
+        for _ in 0..30 {
+            now += FETCH_INTERVAL;
+            views.rotate_left(1);
+            views[2] = view_of(&records);
+            if views[0] == views[2] && records.iter().all(|record| record.len() == issuers) {
+                break;
+            }
+            for (index, node) in nodes.iter_mut().enumerate() {
+                let view = &views[random.random_range(0..3)];
+                let sources = node.sources(digest(&records[index]), view, now);
+                if let Some((peer, shown)) = choose_source(&sources, view, &mut random) {
+                    let peer: usize = peer.as_str()[2..].parse().unwrap();
+                    served[peer] += 1;
+                    records[index] = &records[index] | &records[peer];
+                    node.add(Some(shown), now);
+                }
+            }
+        }
+        assert!(records.iter().all(|record| record.len() == issuers));
+        served
+    }
+
+    #[test]
+    fn each_of_500_nodes_fetches_a_new_admission_once() {
+        let served = served_fetches(1);
+        assert_eq!(served.iter().sum::<usize>(), NODES - 1);
+        assert!(served.iter().all(|count| *count < NODES / 5), "{served:?}");
+    }
+
+    #[test]
+    fn concurrent_admissions_converge_with_few_fetches() {
+        for (issuers, max_per_node) in [(2, 3), (100, 15)] {
+            let total: usize = served_fetches(issuers).iter().sum();
+            assert!(total <= max_per_node * NODES, "{issuers}: {total}");
+        }
+    }
+
+    #[test]
+    fn digest_that_still_differs_is_fetched_again_later() {
+        let (mut merged, now) = (MergedDigests::default(), Instant::now());
+        let (own, other) = (Some(Digest::of(b"own")), Some(Digest::of(b"other")));
+        let view = view_of_peers(1, |_, report| report.admissions = other);
+        merged.add(other, now);
+        let mut has_source = |at| !merged.sources(own, &view, at).is_empty();
+        assert!(!has_source(now + FETCH_INTERVAL));
+        assert!(has_source(now + MERGED_DIGEST_TTL));
     }
 }

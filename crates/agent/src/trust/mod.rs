@@ -14,6 +14,8 @@
 
 mod access;
 pub(crate) mod admissions;
+#[cfg(test)]
+mod fixture;
 pub(crate) mod intermediate_ca;
 pub(crate) mod join_listener;
 pub(crate) mod joins;

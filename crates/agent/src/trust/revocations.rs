@@ -21,6 +21,7 @@ use hafleet_kit::file;
 use hafleet_model::{Digest, DocumentKind, NodeId};
 use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use parking_lot::Mutex;
+use rand::seq::IteratorRandom as _;
 use tokio::sync::watch;
 
 /// The schedule of [`RevocationLoop`]. The interval can be long, because every membership change also wakes the loop.
@@ -183,6 +184,14 @@ impl RevocationStore {
         }
     }
 
+    async fn fetch(&self, cluster: &Cluster, node: &NodeId, authority: &str) -> Result<(), String> {
+        let peer = Peer::new(cluster, node).map_err(|error| error.to_string())?;
+        for list in peer.revocations(authority).await? {
+            self.add(&list).map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
     /// Gossips two values per CA: the sequence number of the newest CRL, and a digest of all stored CRLs.
     pub(crate) fn announce(&self, cluster: &Cluster) {
         let revocations = self.credentials.revocations();
@@ -270,19 +279,13 @@ impl RevocationLoop {
         }
     }
 
-    async fn fetch(&self, node: &NodeId, authority: &str) -> Result<(), String> {
-        let peer = Peer::new(&self.cluster, node).map_err(|error| error.to_string())?;
-        for list in peer.revocations(authority).await? {
-            self.store.add(&list).map_err(|error| error.to_string())?;
-        }
-        Ok(())
-    }
-
     /// Fetches the CRLs of all trusted CAs from `node`. Returns whether that succeeded in time.
     async fn fetch_all(&self, node: &NodeId) -> bool {
         let fetches = async {
             for authority in self.store.credentials.ca_ids() {
-                self.fetch(node, authority.as_str()).await?;
+                self.store
+                    .fetch(&self.cluster, node, authority.as_str())
+                    .await?;
             }
             Ok::<_, String>(())
         };
@@ -317,33 +320,44 @@ impl RevocationLoop {
         self.cluster.revocation_check().finish();
         None
     }
+}
 
-    /// Fetches the CRLs that peers advertise and this node lacks. One failing peer does not block the others.
-    async fn catch_up(&mut self) -> Result<(), String> {
-        let view = Arc::clone(&self.view.borrow_and_update());
-        let mut result = Ok(());
-        for source in crl_sources(
-            &view,
-            &self.store.credentials.revocations(),
-            &self.merged_digests,
-        ) {
-            match self.fetch(&source.node, &source.authority).await {
-                Ok(()) => {
-                    if self.merged_digests.len() >= MAX_MERGED_DIGESTS {
-                        // Forgetting a digest only costs one redundant fetch.
-                        self.merged_digests.clear();
-                    }
-                    self.merged_digests.extend(source.digest);
+/// Fetches the CRLs that peers advertise and `store` lacks, each from a random peer. If a peer fails, tries another.
+async fn catch_up<F: Future<Output = Result<(), String>>>(
+    store: &RevocationStore,
+    view: &View,
+    merged: &mut BTreeSet<Digest>,
+    mut fetch: impl FnMut(NodeId, String) -> F,
+) -> Result<(), String> {
+    let (mut result, mut tried) = (Ok(()), BTreeSet::new());
+    loop {
+        // List the sources again after each fetch, because most of them have the same CRLs.
+        let mut sources = crl_sources(view, &store.credentials.revocations(), merged);
+        sources.retain(|source| !tried.contains(&(source.node.clone(), source.authority.clone())));
+        let Some(CrlSource {
+            node,
+            authority,
+            digest,
+            ..
+        }) = sources.into_iter().choose(&mut rand::rng())
+        else {
+            return result;
+        };
+        match fetch(node.clone(), authority.clone()).await {
+            Ok(()) => {
+                if merged.len() >= MAX_MERGED_DIGESTS {
+                    // Forgetting a digest only costs one redundant fetch.
+                    merged.clear();
                 }
-                Err(error) => {
-                    result = Err(format!(
-                        "cannot fetch the revocation list from {}: {error}",
-                        source.node
-                    ));
-                }
+                merged.extend(digest);
+            }
+            Err(error) => {
+                result = Err(format!(
+                    "cannot fetch the revocation list from {node}: {error}"
+                ));
             }
         }
-        result
+        tried.insert((node, authority));
     }
 }
 
@@ -406,7 +420,12 @@ impl Reconcile for RevocationLoop {
             true => None,
             false => self.run_startup_check().await,
         };
-        let result = self.catch_up().await;
+        let view = Arc::clone(&self.view.borrow_and_update());
+        let (store, cluster) = (&self.store, &self.cluster);
+        let fetch = move |node: NodeId, authority: String| async move {
+            store.fetch(cluster, &node, &authority).await
+        };
+        let result = catch_up(store, &view, &mut self.merged_digests, fetch).await;
         self.store.announce(&self.cluster);
         match (result, remaining_wait) {
             (Err(failure), _) => Outcome::Failed(failure),

@@ -2,13 +2,11 @@
 
 use std::time::SystemTime;
 
-use hafleet_cluster::leadership::Role;
-use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{LeadershipStatus, LinkState, Liveness, Member};
 use hafleet_identity::{Holder, IdentityFiles, IssueRequest, Principal, RevokeRequest, RootCa};
 use hafleet_model::FleetName;
 
 use super::*;
+use crate::trust::fixture::view_of_peers;
 
 /// Returns new credentials for node lb1, without any CRLs.
 fn credentials(root_ca: &RootCa) -> Arc<Credentials> {
@@ -183,34 +181,40 @@ enum PeerReports {
 
 /// Returns a view with a single peer that advertises `revocations`.
 fn view_with_peer(revocations: &Revocations, reports: PeerReports) -> View {
-    let mut report = blank_report(
-        NodeId::new("lb2").unwrap(),
-        1,
-        "192.0.2.2:1".parse().unwrap(),
-    );
-    report.revocations = revocations.numbers();
-    if matches!(reports, PeerReports::NumbersAndDigests) {
-        report.revocation_digests = revocations.digests();
-    }
-    let member = Member {
-        report: report.into(),
-        liveness: Liveness::Live,
-        last_seen_ms: 0,
-        is_self: false,
-        link: Some(LinkState::Connected),
-        conflict_digests: BTreeMap::new(),
-        is_counted: true,
+    view_of_peers(1, |_, report| {
+        report.revocations = revocations.numbers();
+        if matches!(reports, PeerReports::NumbersAndDigests) {
+            report.revocation_digests = revocations.digests();
+        }
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_crl_is_fetched_from_one_of_500_peers_that_responds() {
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
+    let (list, peer) = (crl_revoking(&root_ca, "lb3"), credentials(&root_ca));
+    peer.add_crl(list.as_bytes()).unwrap();
+    let view = view_of_peers(500, |_, report| {
+        report.revocations = peer.revocations().numbers();
+        report.revocation_digests = peer.revocations().digests();
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let store = open_in(&credentials(&root_ca), directory.path());
+
+    let mut fetches = 0;
+    let fetch = |_, _| {
+        fetches += 1;
+        std::future::ready(match fetches {
+            1 => Err("timed out".to_owned()),
+            _ => store
+                .add(list.as_bytes())
+                .map(drop)
+                .map_err(|error| error.to_string()),
+        })
     };
-    View {
-        members: vec![member],
-        unreached_seeds: Vec::new(),
-        seed_shortfall: None,
-        leadership: LeadershipStatus {
-            role: Role::Undecided { reason: "a test" },
-            leader: None,
-            term: hafleet_model::Term(0),
-        },
-    }
+    let result = catch_up(&store, &view, &mut BTreeSet::new(), fetch).await;
+    assert!(result.unwrap_err().contains("timed out"));
+    assert_eq!((fetches, store.numbers().len()), (2, 1));
 }
 
 #[test]

@@ -298,7 +298,7 @@ impl TrustApi {
         &self,
     ) -> (Vec<v1::UserCertificate>, BTreeSet<String>) {
         let store = &self.enrollment.user_certificates;
-        let live_peers = self.fleet.live_peers();
+        let live_peers = BTreeSet::from_iter(self.fleet.live_peers());
         let fetches = live_peers
             .iter()
             .map(|node| store.fetch_and_merge(&self.fleet.cluster, node));

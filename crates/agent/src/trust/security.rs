@@ -382,9 +382,9 @@ impl SecurityChecker {
 fn is_node_revoked(node: &NodeId, view: &View, revocations: &Revocations) -> bool {
     // A connected node is not revoked, because it needs a valid certificate to connect. Check this first, because the
     // node may have reused the ID of a revoked machine, and that ID is still on the revocation list.
-    let is_connected = view.members.iter().any(|member| {
-        member.report.id == *node && (member.is_self || member.link == Some(LinkState::Connected))
-    });
+    let is_connected = view
+        .member(node)
+        .is_some_and(|member| member.is_self || member.link == Some(LinkState::Connected));
     if is_connected {
         return false;
     }
