@@ -29,7 +29,7 @@ use hafleet_controllers::discovery::requests::DiscoveryHandle;
 use hafleet_controllers::dns::requests::DnsHandle;
 use hafleet_controllers::members::departure;
 use hafleet_controllers::members::leave::{self, LeaveSignal};
-use hafleet_controllers::rate_limits::controller::FleetCounts;
+use hafleet_controllers::rate_limits::counts::FleetCounts;
 use hafleet_controllers::traffic::rpc::{self as traffic, UpdateStream, WatchSlots};
 use hafleet_controllers::{blocklist, discovery, dns, overrides, rate_limits};
 use hafleet_dataplane::{LocalNode, rpc as node_rpc};

@@ -4,10 +4,7 @@
 //! with the sum of the other nodes' counts, and the agent writes that sum to HAProxy. The sum expires in HAProxy within
 //! seconds. If the leader or the agent is down, HAProxy therefore falls back to counting only its own traffic.
 
-use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use hafleet_api::v1;
 use hafleet_dataplane::Renderer;
@@ -15,50 +12,11 @@ use hafleet_haproxy::render::SharedRateLimit;
 use hafleet_haproxy::runtime::{ClientRates, keep_busiest};
 use hafleet_model::{NodeId, with_causes};
 use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::counts::{CountsByLimit, FleetCounts};
+
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(1_000, 5_000);
-
-/// The leader discards a node's counts after this time.
-const COUNTS_TTL: Duration = Duration::from_secs(3);
-
-/// Per-client request counts, keyed by [`SharedRateLimit::id`].
-pub(crate) type CountsByLimit = BTreeMap<String, ClientRates>;
-
-/// The latest counts that the leader has received from each node, with their arrival time. Clones share the same state.
-#[derive(Clone, Default)]
-pub struct FleetCounts(Arc<Mutex<BTreeMap<NodeId, (Instant, CountsByLimit)>>>);
-
-impl FleetCounts {
-    /// Records the counts of `node`, and returns the sum of the other nodes' recent counts for the busiest clients.
-    pub(crate) fn exchange(
-        &self,
-        node: NodeId,
-        counts: CountsByLimit,
-        now: Instant,
-    ) -> CountsByLimit {
-        let mut by_node = self.0.lock();
-        by_node
-            .retain(|_, (received_at, _)| now.saturating_duration_since(*received_at) < COUNTS_TTL);
-        let mut others = CountsByLimit::new();
-        for (_, (_, counts)) in by_node.iter().filter(|(other, _)| **other != node) {
-            for (table, clients) in counts {
-                let sums = others.entry(table.clone()).or_default();
-                for (client, count) in clients {
-                    let sum = sums.entry(*client).or_default();
-                    *sum = sum.saturating_add(*count);
-                }
-            }
-        }
-        by_node.insert(node, (now, counts));
-        drop(by_node);
-        let others = others.into_iter();
-        others
-            .map(|(table, clients)| (table, keep_busiest(clients)))
-            .collect()
-    }
-}
 
 pub struct RateLimitController {
     pub renderer: Renderer,
@@ -144,32 +102,4 @@ pub(crate) fn from_messages(limits: Vec<v1::CountedClients>) -> Result<CountsByL
         ))
     };
     limits.into_iter().map(parse).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn exchange_returns_recent_counts_of_other_nodes() {
-        let (counts, start) = (FleetCounts::default(), Instant::now());
-        // Sends one client's `count` from `node` at time `seconds`. Returns the sum of the other nodes' counts.
-        let exchange = |node: &str, count: u32, seconds: u64| {
-            let client = "::ffff:192.0.2.7".parse().unwrap();
-            let local = [("web:limit:0".to_owned(), [(client, count)].into())];
-            let at = start + Duration::from_secs(seconds);
-            let others = counts.exchange(node.parse().unwrap(), local.into(), at);
-            others.values().flat_map(ClientRates::values).sum::<u32>()
-        };
-        assert_eq!(exchange("n1", 100, 0), 0);
-        assert_eq!(exchange("n2", 20, 0), 100);
-        assert_eq!(exchange("n3", 3, 1), 120);
-        assert_eq!(exchange("n1", 101, 1), 23);
-        assert_eq!(exchange("n2", 20, 3), 104);
-        assert_eq!(
-            exchange("n3", 3, 30),
-            0,
-            "the other nodes' counts have expired"
-        );
-    }
 }

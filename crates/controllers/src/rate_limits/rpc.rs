@@ -6,8 +6,8 @@ use hafleet_state::Fleet;
 use tokio::time::Instant;
 use tonic::{Request, Response};
 
-use super::controller::FleetCounts;
 use super::controller::{from_messages, to_messages};
+use super::counts::FleetCounts;
 
 /// Records the calling node's counts, and responds with the sum of the other nodes' counts.
 pub async fn share(

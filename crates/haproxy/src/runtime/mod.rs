@@ -34,7 +34,7 @@ pub use info::Info;
 pub(crate) use locator::{SocketLocator, first_responsive, is_local_address};
 pub use maps::{LoadedMap, MapEntry, MapId};
 pub(crate) use patterns::{LoadedPatterns, PatternRef};
-pub use rate_tables::{ClientRates, keep_busiest};
+pub use rate_tables::{ClientRates, MAX_CLIENTS, keep_busiest};
 pub(crate) use servers::ServerIds;
 pub(crate) use servers::admin_state;
 pub use servers::{AdminState, ServerState, ServersState};

@@ -12,7 +12,7 @@ use super::{Command, RuntimeError, RuntimeSocket, malformed};
 pub type ClientRates = BTreeMap<Ipv6Addr, u32>;
 
 /// The maximum number of clients read from or written to one table. This many clients block HAProxy for 43 ms.
-const MAX_CLIENTS: usize = 1_000;
+pub const MAX_CLIENTS: usize = 1_000;
 
 pub fn keep_busiest(clients: ClientRates) -> ClientRates {
     if clients.len() <= MAX_CLIENTS {
