@@ -10,6 +10,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use hafleet_tests::Fleet;
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::scratch::ScratchDir;
 use rustix::fs::FlockOperation;
 
@@ -42,14 +44,21 @@ impl Stubs {
 
     /// Runs `script`, a path under `deploy/`, with the stubs first in `PATH`.
     fn run(&self, script: &str, arguments: &[&str], environment: Environment<'_>) -> Output {
+        let mut command = self.command(script, environment);
+        command.args(arguments).output().expect("sh runs")
+    }
+
+    fn command(&self, script: &str, environment: Environment<'_>) -> Command {
         let path = format!("{}:/usr/bin:/bin", self.scratch.path().display());
         let mut command = Command::new("/bin/sh");
-        command.arg(deploy_dir().join(script)).args(arguments);
+        command.arg(deploy_dir().join(script));
         command.env_clear().env("PATH", path);
         command.env("DRAIN_MARK", self.marker_path());
         command.env("HOOK_MARK", self.marker_path());
+        // Even without the `curl` stub, the hook must not reach this machine's metadata service.
+        command.env("METADATA", "http://127.0.0.1:1");
         command.envs(environment.iter().copied());
-        command.output().expect("sh runs")
+        command
     }
 
     /// Returns the marker file that a script creates when it drains the node. A script undrains the node only if this
@@ -123,6 +132,7 @@ const TERMINATION_STATES: &str = r#"
 "#;
 
 const DRAIN_ARGS: &str = "node drain lb1 --wait 5m --for 1d -m balancers is terminating i-1";
+const LEAVE_CALL: &str = "hafleet node leave lb1 --now --yes -m balancers is terminating i-1";
 const COMPLETE_LIFECYCLE_CALL: &str = "aws autoscaling complete-lifecycle-action --region eu-central-1 --lifecycle-hook-name drain \
                          --auto-scaling-group-name balancers --instance-id i-1 --lifecycle-action-result CONTINUE";
 
@@ -145,7 +155,11 @@ fn instance_is_drained_only_on_termination() {
     let non_curl_calls: Vec<_> = non_curl_calls.map(String::as_str).collect();
     assert_eq!(
         non_curl_calls,
-        [&format!("hafleet {DRAIN_ARGS}"), COMPLETE_LIFECYCLE_CALL]
+        [
+            &format!("hafleet {DRAIN_ARGS}"),
+            LEAVE_CALL,
+            COMPLETE_LIFECYCLE_CALL
+        ]
     );
 }
 
@@ -166,7 +180,16 @@ fn spot_instance_is_drained_within_the_interruption_notice() {
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], NODE_ENV), 0);
     let calls = stubs.take_calls_except_curl();
     let drain_call = "hafleet node drain lb1 --wait 90s --for 1d -m Spot Instance interruption";
-    assert_eq!(calls, [drain_call]);
+    let leave_call = "hafleet node leave lb1 --now --yes -m Spot Instance interruption";
+    assert_eq!(calls, [drain_call, leave_call]);
+
+    // A stopped instance may return, so it stays a member.
+    stubs.add(
+        "curl",
+        &SPOT_INTERRUPTION_METADATA_STUB.replace("terminate", "stop"),
+    );
+    assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], NODE_ENV), 0);
+    assert_eq!(stubs.take_calls_except_curl(), [drain_call]);
 }
 
 /// Lifecycle states of an instance that enters the warm pool, returns to service and is terminated.
@@ -188,6 +211,7 @@ fn instance_is_drained_while_in_the_warm_pool() {
         COMPLETE_LIFECYCLE_CALL,
         "hafleet node undrain lb1 -m balancers put the instance in service",
         &format!("hafleet {DRAIN_ARGS}"),
+        LEAVE_CALL,
         COMPLETE_LIFECYCLE_CALL,
     ];
     assert_eq!(calls, expected);
@@ -223,6 +247,7 @@ fn instance_is_drained_while_in_standby() {
         standby_drain,
         "hafleet node undrain lb1 -m balancers put the instance in service",
         &format!("hafleet {DRAIN_ARGS}"),
+        LEAVE_CALL,
         COMPLETE_LIFECYCLE_CALL,
     ];
     assert_eq!(calls, expected);
@@ -248,11 +273,69 @@ fn lifecycle_action_is_completed_despite_drain_and_aws_errors() {
         .filter(|call| *call == COMPLETE_LIFECYCLE_CALL)
         .count();
     assert_eq!(completed, 3, "{calls:#?}");
+    assert_eq!(calls.iter().filter(|call| *call == LEAVE_CALL).count(), 10);
 
     // If `aws` keeps failing, the hook eventually gives up.
     stubs.add("aws", "exit 255\n");
     let output = stubs.run("aws/lifecycle-hook", &[], HOOK_ENV);
     assert_exit_code(&output, 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn scaling_in_by_half_blocks_no_change() {
+    let fleet = Fleet::builder().nodes(6).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    fleet.ca().issue_user("hook", "operator");
+    // The leader leaves together with the nodes that would succeed it.
+    let leader = fleet.wait_leader();
+    let leaving = [&[leader], &fleet.all_except(&[leader])[..2]].concat();
+
+    // Only the metadata service and the Auto Scaling API are stubs.
+    let terminate = |number: usize| {
+        let (stubs, node) = (Stubs::new(), fleet.node(number));
+        stubs.add("curl", &metadata_stub("*) echo Terminated ;;\n"));
+        stubs.add("aws", "");
+        stubs.add("sleep", "exec /bin/sleep 1\n");
+        stubs.add(
+            "hafleet",
+            &format!("exec '{}' \"$@\"\n", hafleet_binary().display()),
+        );
+        let client = fleet.client_as("hook", &[number]);
+        let mut hook = stubs.command("aws/lifecycle-hook", HOOK_ENV);
+        hook.env("HAFLEET_NODE", node.id())
+            .env("HAFLEET_ENDPOINT", node.endpoint())
+            .env(
+                "HAFLEET_IDENTITY",
+                client.identity.as_ref().expect("an identity"),
+            );
+        let output = client.run_command(hook).expect_code(0);
+        assert!(!output.stderr.contains("drain failed"), "{output}");
+        fleet.unplug(number);
+        output.to_string()
+    };
+    let outputs = std::thread::scope(|scope| {
+        let hooks = leaving
+            .iter()
+            .map(|number| scope.spawn(|| terminate(*number)));
+        let hooks: Vec<_> = hooks.collect();
+        Vec::from_iter(
+            hooks
+                .into_iter()
+                .map(|hook| hook.join().expect("the hook succeeds")),
+        )
+    });
+
+    let remaining = fleet.all_except(&leaving);
+    let leader = fleet.wait_leader_among(&remaining);
+    let status = fleet.status_of(leader).expect("the leader responds");
+    assert_eq!(
+        (status.majority, status.removed.len()),
+        (2, 3),
+        "{outputs:#?}"
+    );
+    fleet.apply(leader, &fleet.spec("second"));
+    fleet.wait_served_by(&remaining, "second");
 }
 
 #[test]
@@ -372,7 +455,7 @@ fn agent_unit_is_valid_and_hardened() {
     let text = fs::read_to_string(deploy_dir().join("systemd/hafleet.service")).expect("a unit");
     let installed = "=/usr/local/bin/hafleet ";
     assert!(text.contains(installed), "{text}");
-    let program = format!("={} ", hafleet_tests::host::hafleet_binary().display());
+    let program = format!("={} ", hafleet_binary().display());
     let path = scratch.path().join("hafleet.service");
     fs::write(&path, text.replace(installed, &program)).expect("a file");
     // `systemd-analyze security` scores a unit from 0 (fully hardened) to 10 (not hardened). `--threshold=25` rejects

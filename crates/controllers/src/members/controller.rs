@@ -151,6 +151,7 @@ impl LeaderTask for MembersController {
             return Outcome::Done;
         };
         // Change one member at a time: a quorum must store the previous change first.
+        let _lock = self.fleet.membership_lock.lock().await;
         if !self.fleet.overrides.ensure_committed(&self.author()).await {
             return Outcome::defer(
                 UNCOMMITTED_RETRY_DELAY,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use hafleet_api::call::{RpcResult, caller, required, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::gate::AuditContext;
@@ -236,7 +236,10 @@ pub(crate) async fn write_override(
         write.change,
         OverrideChange::Forget { .. } | OverrideChange::Leave { .. }
     );
-    if changes_membership && !intent.force && !overrides.ensure_committed(&intent.author).await {
+    let needs_confirmation = changes_membership && !intent.force;
+    let lock = needs_confirmation.then(|| local.fleet.membership_lock.lock());
+    let _lock = OptionFuture::from(lock).await;
+    if needs_confirmation && !overrides.ensure_committed(&intent.author).await {
         let message = "membership changes one node at a time, and a quorum has not yet confirmed the previous \
              override; nothing was written, try again";
         return Err(Failure::TimedOut(message.to_owned()).into());

@@ -41,6 +41,9 @@ pub struct Fleet {
     pub blocks: BlocksCache,
     /// The specs that this node, as the leader, is about to store.
     pub proposals: Proposals,
+    /// Held from the check that a quorum has stored the previous membership change until the next one is written.
+    /// Otherwise, nodes that leave concurrently could all pass that check before the first removal is stored.
+    pub membership_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Fleet {
@@ -60,6 +63,7 @@ impl Fleet {
             secrets: SecretStore::new(cluster.clone(), vault),
             blocks: BlocksCache::open(cluster.clone(), data_dir),
             proposals: Proposals::default(),
+            membership_lock: Arc::default(),
             cluster,
         }
     }
