@@ -124,7 +124,7 @@ def forms_act_on_displayed_state():
         wait_for(lambda: "Rolled back to 1.1" in text("notice"))
         hafleet("rollback", "1.3", "--yes", "-m", "second thoughts", identity=admin)
         click("Fleet")
-        wait_for(lambda: "Spec 1.5 (rollback to 1.3) by boss (admin): second thoughts" in text("events"))
+        wait_for(lambda: "Spec 1.5 by boss (admin): roll back to 1.3: second thoughts" in text("events"))
 
 
 def backend_search():

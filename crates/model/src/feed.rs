@@ -7,11 +7,13 @@
 //! `[part shop/*] …`. Agents of all versions replicate and show comments, whereas older agents would drop a new field of
 //! the revision's `Header`.
 
-use crate::Header;
 use crate::spec::PartSelection;
+use crate::{Header, Revision};
 
 const FEED_PREFIX: &str = "[feed ";
 const PART_PREFIX: &str = "[part ";
+/// The start of the comment of every rollback and revert, after any label.
+const ROLLBACK_PREFIX: &str = "roll back";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RevisionLabel<'a> {
@@ -36,9 +38,29 @@ impl Header {
         self.part()?.parse().ok()
     }
 
+    /// Returns whether the comment marks the revision as a rollback or a revert.
+    pub fn is_rollback(&self) -> bool {
+        let is_labelled = self.feed_file().or(self.part()).is_some();
+        let labelled = self.comment.split_once("] ").filter(|_| is_labelled);
+        let comment = labelled.map_or(self.comment.as_str(), |(_, comment)| comment);
+        comment.starts_with(ROLLBACK_PREFIX)
+    }
+
     fn label(&self, prefix: &str) -> Option<&str> {
         let (name, _) = self.comment.strip_prefix(prefix)?.split_once(']')?;
         Some(name)
+    }
+}
+
+/// Returns the comment of a rollback to `target`, which [`Header::is_rollback`] recognises. `reason` is the user's comment.
+pub fn rollback_comment(target: Option<Revision>, reason: &str) -> String {
+    let target = target
+        .map(|target| format!(" to {target}"))
+        .unwrap_or_default();
+    match reason {
+        "" => format!("{ROLLBACK_PREFIX}{target}"),
+        _ if reason.starts_with(ROLLBACK_PREFIX) => reason.to_owned(),
+        _ => format!("{ROLLBACK_PREFIX}{target}: {reason}"),
     }
 }
 

@@ -9,6 +9,7 @@ use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, access, v1};
 use hafleet_identity::Caller;
 use hafleet_kit::block_in_place;
+use hafleet_model::feed::rollback_comment;
 use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedPart, PartId, PartSelection};
 use hafleet_model::{DocumentKind, Header};
 use hafleet_state::{Fleet, Permit, StoredPart, parse_with_timeout, split_parts, store_failure};
@@ -148,7 +149,8 @@ pub async fn rollback(
     request: Request<v1::RollbackPartRequest>,
 ) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, caller, request) = split_team_request(&changes.fleet, "RollbackPart", request)?;
-    let intent = intent(&caller, request.comment, "roll back").with_watch(request.watch)?;
+    let comment = rollback_comment(None, &request.comment);
+    let intent = intent(&caller, comment, "").with_watch(request.watch)?;
     let id: PartId = required("name", &request.name)?;
     let change = PartChange {
         caller,

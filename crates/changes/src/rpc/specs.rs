@@ -12,6 +12,7 @@ use hafleet_api::call::{
 use hafleet_api::{Failure, RollbackScope, access, v1};
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::block_in_place;
+use hafleet_model::feed::rollback_comment;
 use hafleet_model::spec::{AttachedFile, SpecFile};
 use hafleet_model::{Digest, DocumentKind, Spec};
 use hafleet_state::{Fleet, split_parts, store_failure};
@@ -213,10 +214,7 @@ pub async fn rollback(
             parts: request.with_parts,
         },
     };
-    let comment = match request.comment.as_str() {
-        "" => format!("roll back to {revision}"),
-        _ => request.comment,
-    };
+    let comment = rollback_comment(Some(revision), &request.comment);
     let intent = WriteIntent::new(author, comment, request.force_without_majority)
         .with_watch(request.watch)?;
     let intent = intent.with_preparation_time(request.spent);

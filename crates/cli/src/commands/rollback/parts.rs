@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use hafleet_api::v1;
+use hafleet_model::feed::rollback_comment;
 use hafleet_model::spec::{self, PartId, PartSelection};
 use hafleet_model::{Revision, diff};
 use tonic::Code;
@@ -111,10 +112,7 @@ pub(super) async fn roll_back(
             expected_revision: expected
                 .or(is_previewed.then_some(base))
                 .unwrap_or_default(),
-            comment: match write.comment.as_str() {
-                "" => format!("roll back to {revision}"),
-                comment => comment.to_owned(),
-            },
+            comment: rollback_comment(Some(revision), &write.comment),
             spent: client::elapsed_since_start(),
             watch: write.watch(),
             ..part_client::restoration(&current, &restored)
