@@ -39,6 +39,7 @@ use crate::metrics::ApplyMetrics;
 use crate::reloads::{Reload, ReloadLimiter, ReloadLog};
 use crate::report::{reported_apply_state, shorten};
 use crate::resolver::HostAddresses;
+use crate::server_load::{ReloadSpread, count_load_balancers};
 use crate::shared_limits::SharedLimits;
 
 /// The interval between HAProxy health checks, and the backoff after a failed round.
@@ -101,6 +102,7 @@ pub struct DataPlaneLoop {
     apply_state: ApplyState,
     endpoints_state: EndpointsState,
     reload_limiter: ReloadLimiter,
+    reload_spread: ReloadSpread,
     reloads: ReloadLog,
     metrics: ApplyMetrics,
     traces: Traces,
@@ -178,6 +180,7 @@ impl DataPlaneLoop {
             apply_state,
             endpoints_state: EndpointsState::default(),
             reload_limiter,
+            reload_spread: ReloadSpread::new(&local.fleet.node),
             reload_requests: local.reloads.watch_requests(),
             handled_reload_requests: 0,
             reloads: local.reloads,
@@ -465,6 +468,11 @@ impl DataPlaneLoop {
             let reason = "waiting for the fleet's newest documents";
             return ApplyAttempt::Finished(ApplyResult::Deferred { until, reason });
         }
+        if let Some(until) = self.spread_until(document, &plan) {
+            self.stopwatch.start("wait: the fleet spreads its reloads");
+            let reason = "waiting for this node's turn to reload";
+            return ApplyAttempt::Finished(ApplyResult::Deferred { until, reason });
+        }
         if let Some(until) = self.reload_deferred_until(document)
             && plan.change >= ApplyMethod::Reload
         {
@@ -475,7 +483,22 @@ impl DataPlaneLoop {
                 reason: "waiting for the minimum interval between reloads",
             });
         }
+        self.reload_spread.reset();
         self.execute_plan(revision, plan).await
+    }
+
+    /// Returns the time until which `plan` waits because the fleet spreads its reloads, or `None` if it need not wait.
+    fn spread_until(&mut self, document: &Document, plan: &Plan) -> Option<Instant> {
+        let is_urgent = !self.was_serving
+            || self.fallback.error().is_some()
+            || *self.reload_requests.borrow() > self.handled_reload_requests;
+        if plan.change != ApplyMethod::Reload || is_urgent {
+            return None;
+        }
+        let nodes = count_load_balancers(&self.composer.renderer().fleet.view());
+        let running = self.proxy.applied_revision();
+        self.reload_spread
+            .deferred_until(running, document.header(), nodes, Instant::now())
     }
 
     /// Returns the time until which a new spec waits for the servers of its sources, or `None` if it need not wait.

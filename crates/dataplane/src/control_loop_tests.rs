@@ -218,3 +218,46 @@ async fn canary_that_rejects_its_candidate_follows_drains() {
     );
     assert!(is_reported);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn spread_delays_a_reload_but_no_restart_or_requested_reload() {
+    let (mut control_loop, directory) = control_loop().await;
+    control_loop.reload_spread.max_small_fleet = 0;
+    control_loop.reload_spread.offset = Duration::from_secs(600);
+    let started = control_loop.reconcile(Activation::Start).await;
+    let spec = control_loop.spec.borrow().clone().unwrap();
+    let change = async |control_loop: &mut DataPlaneLoop, timeout: &str| {
+        let text = spec.body().replace("client 5s", timeout);
+        cluster::write(&control_loop.cluster, DocumentKind::Spec, &text).await;
+        control_loop.reconcile(Activation::Change).await
+    };
+
+    let delayed = change(&mut control_loop, "client 6s").await;
+    let still_delayed = control_loop.reconcile(Activation::Change).await;
+    control_loop.reloads.request();
+    let mut requested = control_loop.reconcile(Activation::Change).await;
+    // The transfer of stick tables may still delay the reload a little.
+    if let Outcome::Deferred { until, .. } = requested {
+        let _ =
+            tokio::time::timeout(Duration::from_secs(20), tokio::time::sleep_until(until)).await;
+        requested = control_loop.reconcile(Activation::Retry).await;
+    }
+
+    // HAProxy exits during the next delay.
+    let delayed_again = change(&mut control_loop, "client 7s").await;
+    let process = control_loop.proxy.process().unwrap();
+    let mut kill = std::process::Command::new("sh");
+    kill.arg("-c").arg(format!("kill -KILL {}", process.pid));
+    assert!(kill.status().unwrap().success());
+    while !control_loop.has_health_changed {
+        control_loop.changed().await;
+    }
+    control_loop.reconcile(Activation::Change).await;
+    let servers = responding_servers(&directory).await;
+
+    control_loop.proxy.stop(Duration::from_secs(5)).await;
+    let is_spread = |outcome: &Outcome| matches!(outcome, Outcome::Deferred { reason, .. } if reason.contains("turn"));
+    assert_eq!((started, delayed.clone()), (Outcome::Done, still_delayed));
+    assert!(is_spread(&delayed) && is_spread(&delayed_again) && !is_spread(&requested));
+    assert!(servers.iter().all(|server| !server.is_empty()));
+}

@@ -31,6 +31,7 @@ mod renderer;
 mod report;
 pub mod resolver;
 pub mod rpc;
+mod server_load;
 mod server_overrides;
 mod shared_limits;
 mod sign_in_checks;

@@ -23,6 +23,7 @@ use hafleet_state::{Features, outdated_specs};
 
 use crate::lockout::LockoutGuard;
 use crate::renderer::Renderer;
+use crate::server_load::{check_rate_warnings, count_load_balancers};
 use crate::server_overrides::{ServerOverrides, renamed_backend_warnings};
 use crate::{sign_in_checks, vip_checks};
 
@@ -243,7 +244,12 @@ impl Renderer {
 
         let mut warnings = address_context.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
-        warnings.extend(missing_zone_warning(&loaded.spec, &self.fleet.view()));
+        let view = self.fleet.view();
+        warnings.extend(missing_zone_warning(&loaded.spec, &view));
+        warnings.extend(check_rate_warnings(
+            &loaded.spec,
+            count_load_balancers(&view),
+        ));
         let invalid_elb_instances =
             invalid_instances(&loaded.spec, &discovered.endpoints, &address_context).into_iter();
         warnings.extend(
