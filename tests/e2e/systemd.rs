@@ -281,6 +281,67 @@ fn unit_runs_confines_and_restarts_the_agent() {
     assert_eq!(fleet.node(SYSTEMD_NODE).wait_single_haproxy(), haproxy);
 }
 
+/// The machine's syslog socket. `/dev/log` would belong to the host.
+const SYSLOG_SOCKET: &str = "/run/systemd/journal/dev-log";
+
+/// Starts journald, and sends the output of the agent and of systemd to it.
+fn start_journald(systemd: &Systemd) {
+    let socket = format!(
+        "[Socket]\nListenStream=/run/systemd/journal/stdout\nListenDatagram=/run/systemd/journal/socket\n\
+         ListenDatagram={SYSLOG_SOCKET}\nPassCredentials=yes\n"
+    );
+    let service = "[Unit]\nRequires=systemd-journald.socket\nAfter=systemd-journald.socket\n\
+                   [Service]\nType=notify\nExecStart=/lib/systemd/systemd-journald\n";
+    let settings = "[Journal]\nStorage=volatile\nReadKMsg=no\nAudit=\nForwardToWall=no\n";
+    let output = "[Service]\nStandardOutput=journal\n";
+    systemd.write("/units/systemd-journald.socket", &socket);
+    systemd.write("/units/systemd-journald.service", service);
+    systemd.write("/etc/systemd/journald.conf", settings);
+    systemd.write("/etc/machine-id", &"1".repeat(32));
+    systemd.write(&format!("/units/{UNIT}.d/log.conf"), output);
+    systemd.systemctl_checked(&["daemon-reload"]);
+    systemd.systemctl_checked(&["start", "systemd-journald.service"]);
+    systemd.systemctl_checked(&["log-target", "journal"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn support_bundle_has_haproxy_statistics_but_no_request_log() {
+    let fleet = Fleet::builder().prepare();
+    let Some(systemd) = boot(&fleet) else {
+        return;
+    };
+    start_journald(&systemd);
+    for number in fleet.all_except(&[SYSTEMD_NODE]) {
+        fleet.node(number).start_agent();
+    }
+    systemd.systemctl_checked(&["start", UNIT]);
+    fleet.wait_formed();
+    let spec = format!(
+        "version: 1\nfrontends:\n  - {{name: web, binds: [{{port: 8080}}], log: {{target: {SYSLOG_SOCKET}}}, \
+         default_response: {{status: 200}}}}\n"
+    );
+    fleet.apply_and_wait(1, &spec);
+    let stdout = |program: &str, arguments: &[&str]| {
+        String::from_utf8_lossy(&systemd.run(program, arguments).stdout).into_owned()
+    };
+    wait_until("the unit's journal has a request", FLEET_TIMEOUT, || {
+        systemd.run("curl", &["http://127.0.0.1:8080/?customer=ada"]);
+        stdout("journalctl", &["--unit", UNIT]).contains("customer=ada")
+    });
+
+    systemd.systemctl_checked(&["stop", UNIT]);
+    let archive = "/tmp/bundle.tar.gz";
+    let written = systemd.run("/usr/local/bin/hafleet", &["support", "--out", archive]);
+    assert!(written.status.success(), "{written:?}");
+    let read = |pattern: &str| stdout("tar", &["-xzOf", archive, "--wildcards", pattern]);
+    let log = read("*/log.txt");
+    assert!(log.contains(" hafleet["), "{log}");
+    assert!(log.contains(" systemd[1]: Started"), "{log}");
+    assert!(!read("*").contains("customer=ada"), "{log}");
+    assert!(read("*/stat.csv").contains("web,FRONTEND"), "{written:?}");
+}
+
 #[test]
 #[ignore = "needs root"]
 fn panicking_agent_is_restarted_until_it_recovers() {

@@ -11,6 +11,7 @@ use hafleet_haproxy::{Binary, RuntimeSocket, runtime};
 
 use super::Bundle;
 use super::redact::Redactor;
+use crate::options::AGENT_CONFIG_PATH;
 use crate::systemd;
 
 const LOG_SINCE: &str = "-6 hours";
@@ -100,24 +101,21 @@ async fn versions(config: Option<&Config>) -> String {
     )
 }
 
+/// Returns the agent's output, and systemd's messages about its unit. The unit's syslog entries are excluded, because
+/// they are HAProxy's request log, with client addresses and query strings.
 fn read_journal() -> Result<String, String> {
+    let unit = systemd::AGENT_UNIT;
     let mut journal = Command::new("journalctl");
-    journal.args([
-        "--unit",
-        systemd::AGENT_UNIT,
-        "--since",
-        LOG_SINCE,
-        "--lines",
-        MAX_LOG_LINES,
-    ]);
+    journal.args(["--since", LOG_SINCE, "--lines", MAX_LOG_LINES]);
     journal.args(["--output", "short-iso", "--no-pager", "--quiet"]);
+    journal.args([&format!("_SYSTEMD_UNIT={unit}"), "_TRANSPORT=stdout"]);
+    journal.args(["+", &format!("UNIT={unit}"), "_PID=1"]);
     let output = journal.stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("journalctl: {error}"))?;
     if output.stdout.is_empty() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(format!(
-            "no journal entries of {} are visible; run as root, or attach the log if it is stored elsewhere\n{stderr}",
-            systemd::AGENT_UNIT
+            "no journal entries of {unit} are visible; run as root, or attach the log if it is stored elsewhere\n{stderr}"
         )
         .trim()
         .to_owned());
@@ -127,7 +125,11 @@ fn read_journal() -> Result<String, String> {
 
 /// Adds HAProxy's statistics and the state of the agent's systemd unit to `bundle`. This runs in addition to
 /// [`collect`] if the agent does not respond.
-pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) {
+pub(super) async fn collect_without_agent(
+    config_path: &Path,
+    config: &Config,
+    bundle: &mut Bundle,
+) {
     let property_names = [
         "ActiveState",
         "SubState",
@@ -157,11 +159,21 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
     if config.witness {
         return;
     }
-    let runtime_dir = &config.haproxy.runtime_dir;
+    let unit_dir = unit_runtime_dir().filter(|_| config_path == Path::new(AGENT_CONFIG_PATH));
+    let runtime_dir = unit_dir.as_ref().unwrap_or(&config.haproxy.runtime_dir);
     let info = query_haproxy(runtime_dir, &["show", "info"]).await;
     bundle.add("info.txt", "`show info` from the local HAProxy", info);
     let statistics = query_haproxy(runtime_dir, &["show", "stat"]).await;
     bundle.add("stat.csv", "`show stat` from the local HAProxy", statistics);
+}
+
+/// Returns the `haproxy.runtime_dir` that the agent's unit sets, which overrides the one in `agent.toml`.
+fn unit_runtime_dir() -> Option<PathBuf> {
+    let environment = systemd::property(systemd::AGENT_UNIT, "Environment");
+    let mut variables = environment.split(' ');
+    variables
+        .find_map(|variable| variable.strip_prefix("HAFLEET_AGENT_HAPROXY__RUNTIME_DIR="))
+        .map(PathBuf::from)
 }
 
 /// Runs a Runtime API command on the newest HAProxy that responds on a socket in `directory`.

@@ -118,7 +118,7 @@ pub(crate) async fn run(
         (Err(failure), config) => {
             bundle.add_missing("the fleet", failure);
             if let Some(config) = config {
-                local::collect_without_agent(config, &mut bundle).await;
+                local::collect_without_agent(&args.config, config, &mut bundle).await;
             }
             config.as_ref().map(|config| config.fleet.clone())
         }
