@@ -22,6 +22,8 @@ RUN_PROGRAMS := $(BUILD_PROGRAMS) haproxy:haproxy iptables:iptables nft:nftables
 # Tests preload libfaketime to shift an agent's wall clock.
 FAKETIME := /usr/lib/$(shell uname -m)-linux-gnu/faketime/libfaketimeMT.so.1:libfaketime
 TEST_PROGRAMS := $(RUN_PROGRAMS) $(FAKETIME) etcd:etcd-server dockerd:docker.io openssl:openssl age:age curl:curl jq:jq python3:python3 knotd:knot unbound:unbound keepalived:keepalived fail2ban-server:fail2ban prometheus:prometheus chromedriver:chromium-driver nginx:nginx-light node:nodejs
+# The servers of the PostgreSQL and mail examples. Debian's Postfix replaces any other mail server.
+EXAMPLE_PROGRAMS := pg_ctlcluster:postgresql postfix:postfix /usr/lib/dovecot/imap:dovecot-imapd
 # Kubernetes is installed unless HAFLEET_KUBERNETES names the absolute path of a directory that already has its programs.
 KUBERNETES := $(if $(HAFLEET_KUBERNETES),,$(TOOLS)/kubernetes/.complete)
 
@@ -66,6 +68,7 @@ test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fu
 
 .PHONY: test-long
 test-long: test-deps build ## run the fault, attack and alert tests with realistic durations, and the simulated months and years (55 minutes)
+	@scripts/install-missing $(EXAMPLE_PROGRAMS)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e
 	HAFLEET_LONG=1 $(CARGO) nextest run --profile long -p hafleet-haproxy --test it

@@ -30,7 +30,7 @@ backends:
     # The replicas fail this check by design, so they are not reported as problems.
     expected_up: 1
     # After a failover, close the sessions on the former primary, so that their clients reconnect to the new one.
-    raw: [default-server on-marked-down shutdown-sessions]
+    close_when_down: true
     servers:
       - {name: db1, address: 10.0.9.11, port: 5432}
       - {name: db2, address: 10.0.9.12, port: 5432}

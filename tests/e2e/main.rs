@@ -45,6 +45,7 @@ mod drain;
 mod elastic_ips;
 mod elb;
 mod elb_ec2;
+mod examples;
 mod exit_codes;
 mod faults_under_load;
 mod first_health_check;
