@@ -97,6 +97,7 @@ fn detect(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
         view,
         overrides,
         spec: Some(spec),
+        is_captured: &|_| true,
         find_change: &|_, _| {
             let (header, part) = (spec.clone(), None);
             Some(crate::health::change_history::BackendChange { header, part })
@@ -185,6 +186,7 @@ fn outage_after_spec_change_suggests_rollback() {
         view: &view,
         overrides: &Overrides::default(),
         spec: Some(&spec),
+        is_captured: &|_| true,
         find_change: &|_, _| None,
         conflicts: &[],
         vips: &[],

@@ -31,7 +31,7 @@ use hafleet_haproxy::{NodeTraffic, OldProcess, OldServers};
 use hafleet_identity::{Caller, CertificateDetails, certificate, intermediate_ca};
 use hafleet_model::overrides::{Overrides, Provenance, Removal};
 use hafleet_model::rollout::Rollout;
-use hafleet_model::spec::NodeAddress;
+use hafleet_model::spec::{Mode, NodeAddress};
 use hafleet_model::{DocumentKind, NodeId, RevisionId, with_causes};
 use hafleet_query::{Level, Problem};
 use hafleet_state::{Fleet, clocks, quorum_size};
@@ -208,6 +208,12 @@ impl StatusSource {
             view,
             overrides: &self.fleet.overrides.unexpired(),
             spec: spec_document.as_ref().map(|document| document.header()),
+            is_captured: &|name| {
+                let spec = loaded.as_ref().map(|loaded| &loaded.spec);
+                let spec = spec.filter(|spec| spec.traffic_capture != Some(false));
+                let mut backends = spec.into_iter().flat_map(|spec| &spec.backends);
+                backends.any(|backend| backend.name == name && backend.mode == Mode::Http)
+            },
             find_change: &|backend, since_ms| self.history.change_before(backend, since_ms),
             conflicts: &self.fleet.open_conflicts(DocumentKind::Spec),
             vips: &vips,

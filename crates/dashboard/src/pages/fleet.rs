@@ -184,6 +184,13 @@ fn page_for_command(command: &str, may_roll_back: bool) -> Option<(String, Strin
             format!("backends?name={}", url_encode(rest)),
             format!("Show {rest}"),
         ),
+        "tail" => {
+            let backend = rest
+                .strip_prefix("--backend ")?
+                .strip_suffix(" --status 5xx")?;
+            let path = format!("traffic?backend={}&status=5xx", url_encode(backend));
+            (path, format!("Show errors of {backend}"))
+        }
         // The Spec page cannot roll back a team's part.
         "rollback" if !rest.starts_with("--part") => {
             let revision = rest.split(' ').next().unwrap_or_default();
@@ -280,6 +287,10 @@ mod tests {
         for (command, expected) in [
             ("hafleet servers web", "href=\"backends?name=web\""),
             ("hafleet server list web", "href=\"backends?name=web\""),
+            (
+                "hafleet tail --backend web --status 5xx",
+                "href=\"traffic?backend=web&amp;status=5xx\"",
+            ),
             ("hafleet sources", "href=\"sources\""),
             ("hafleet source list", "href=\"sources\""),
             ("hafleet dns", "href=\"dns\""),

@@ -241,6 +241,11 @@ fn incident_problem(
             generic_cause.to_owned(),
             "hafleet tail --status 5xx".to_owned(),
         ),
+        // `tail` shows a request only when it has ended, so it would miss the requests to servers that hang.
+        None if servers.is_empty() && (snapshot.is_captured)(name) => (
+            generic_cause.to_owned(),
+            format!("hafleet tail --backend {name} --status 5xx"),
+        ),
         None => (
             generic_cause.to_owned(),
             format!("hafleet server list {name}"),

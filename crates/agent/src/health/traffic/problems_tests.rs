@@ -63,6 +63,7 @@ fn detect(view: &View) -> Vec<Problem> {
         view,
         overrides: &Overrides::default(),
         spec: Some(&spec),
+        is_captured: &|name| name != "postgres",
         find_change: &|_, _| None,
         conflicts: &[],
         vips: &[],
@@ -162,6 +163,26 @@ fn failed_handshakes_are_a_warning() {
     let expected = "50 % of the TLS handshakes with web fail on lb2";
     assert_eq!(symptoms(&view), [expected]);
     assert_eq!(detect(&view)[0].level, Level::Warning);
+}
+
+#[test]
+fn failing_backend_suggests_tail_if_that_shows_the_failures() {
+    let remedy = |backend: &str, hanging_servers: &[&str]| {
+        let view = fleet(1, |_, report| {
+            let mut failures = unanswered(backend, ProxyKind::Backend, 33).unwrap();
+            failures.no_response[0].change = None;
+            failures.no_response[0].servers =
+                hanging_servers.iter().map(ToString::to_string).collect();
+            report.traffic_failures = Some(failures);
+        });
+        detect(&view).remove(0).remedy
+    };
+    assert_eq!(
+        remedy("site", &[]),
+        "hafleet tail --backend site --status 5xx"
+    );
+    assert_eq!(remedy("site", &["site1"]), "hafleet server list site");
+    assert_eq!(remedy("postgres", &[]), "hafleet server list postgres");
 }
 
 #[test]
