@@ -290,6 +290,33 @@ fn common_patterns_pass_their_routing_tests() {
 }
 
 #[test]
+fn route_reports_that_no_route_matches() {
+    let scratch = ScratchDir::new();
+    let spec = "version: 1
+frontends:
+  - {name: web, binds: [{port: 80}], routes: [{path: /busy, respond: {status: 503}}]}
+  - name: db
+    mode: tcp
+    binds: [{port: 5432}]
+    access: [{deny: [10.0.0.0/8]}]
+    routes: [{networks: [192.0.2.0/24], backend: primary}]
+backends: [{name: primary, mode: tcp}]
+";
+    let file = write_file(&scratch, "shop.yaml", spec);
+    for (url, from, is_unrouted) in [
+        ("http://a.test/other", "203.0.113.1", true),
+        ("http://a.test/busy", "203.0.113.1", false),
+        ("tcp://a.test:5432", "203.0.113.1", true),
+        ("tcp://a.test:5432", "10.0.0.1", false),
+    ] {
+        let arguments = ["route", url, "--from", from, "--file", &file];
+        let traced = local_client(&scratch).run(&arguments).expect_code(0);
+        let is_reported = traced.stdout.contains("no route matches");
+        assert_eq!(is_reported, is_unrouted, "{traced}");
+    }
+}
+
+#[test]
 fn spec_check_reports_the_line_and_field_of_an_error() {
     let scratch = ScratchDir::new();
     let client = local_client(&scratch);

@@ -35,6 +35,7 @@ pub mod query;
 mod reflection;
 pub mod relay;
 mod rollback;
+mod route;
 pub mod service;
 mod status;
 pub mod traffic;

@@ -214,6 +214,9 @@ fn format_route(
     for rule in &route.rules {
         text.push_str(&format!("  matched {}\n", describe_rule(rule)));
     }
+    if route.matches_no_route() {
+        text.push_str("  no route matches, and the frontend has no default_backend\n");
+    }
     for rule in &route.differences {
         text.push_str(&format!("  not evaluated: {}\n", describe_rule(rule)));
     }

@@ -64,7 +64,10 @@ fn render_route(route: &v1::GetRouteResponse) -> Markup {
             " via frontend " (route.frontend)
             @if !route.protocols.is_empty() { ", over " (route.protocols.join(" and ")) }
         }
-        ul { @for rule in &route.rules { (render_rule(rule)) } }
+        ul {
+            @for rule in &route.rules { (render_rule(rule)) }
+            @if route.matches_no_route() { li { "No route matches, and the frontend has no default backend" } }
+        }
         @if !skipped_rules.is_empty() {
             p.quiet { "Not evaluated:" }
             ul { @for rule in skipped_rules { (render_rule(rule)) } }
