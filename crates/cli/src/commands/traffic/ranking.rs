@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hafleet_api::traffic::coverage;
 use hafleet_api::v1;
+use hafleet_query::checks::pluralize;
 use hafleet_query::performance::format_percent;
 
 use super::args::RankingCommand;
@@ -106,7 +107,8 @@ fn format_table(
     };
     let mut lines = vec![
         format!(
-            "{requests} requests in the last {:.0}s{sampling_note}",
+            "{} in the last {:.0}s{sampling_note}",
+            pluralize(requests, "request"),
             ranking.seconds
         ),
         sanitize_line(&coverage(update)),
