@@ -83,7 +83,7 @@ services:
           - {name: web, sources: [docker: {port: ${WEB_PORT:-80}}]}
         SPEC
         until hafleet spec get > /dev/null || hafleet apply /tmp/spec.yaml -m 'initial spec'; do sleep 1; done
-        until hafleet pki issuer --authority /identities/pki; do sleep 1; done
+        until hafleet pki intermediate --authority /identities/pki; do sleep 1; done
 
   # Your application.
   web:

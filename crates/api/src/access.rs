@@ -99,9 +99,9 @@ const LEADER_SPECS: HandledBy = leader("hafleet spec history");
 const LEADER_PARTS: HandledBy = leader("hafleet part list");
 const LEADER_CERTIFICATES: HandledBy = leader("hafleet certificate list");
 const LEADER_KEYS: HandledBy = leader("hafleet compat elb key list");
-const LEADER_SOURCES: HandledBy = leader("hafleet sources");
+const LEADER_SOURCES: HandledBy = leader("hafleet source list");
 const LEADER_OVERRIDES: HandledBy = leader("hafleet overrides");
-const LEADER_BLOCKS: HandledBy = leader("hafleet blocks");
+const LEADER_BLOCKS: HandledBy = leader("hafleet block list");
 const LEADER_ROLLOUT: HandledBy = leader("hafleet rollout");
 const LEADER_DNS: HandledBy = leader("hafleet dns");
 

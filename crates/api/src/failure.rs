@@ -52,7 +52,7 @@ pub enum Failure {
          load balancers were adopted"
     )]
     NoSpec,
-    #[error("there is no node {0}; `hafleet nodes` lists the known nodes")]
+    #[error("there is no node {0}; `hafleet node list` lists the known nodes")]
     UnknownNode(NodeId),
     #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),

@@ -141,7 +141,7 @@ impl InstanceQuery {
     }
 }
 
-/// Formats the query for `hafleet sources`, with a space before each `name=value`.
+/// Formats the query for `hafleet source list`, with a space before each `name=value`.
 impl fmt::Display for InstanceQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |items: &BTreeSet<String>| items.iter().cloned().collect::<Vec<_>>().join(",");

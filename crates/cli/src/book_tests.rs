@@ -268,3 +268,44 @@ fn referenced_page_titles_exist() {
     assert!(errors.is_empty(), "{}", errors.join("\n"));
     assert!(count > 5, "only {count} page references were found");
 }
+
+/// Returns the first of `words` that selects a subcommand of `command` by a hidden alias.
+fn find_hidden_alias<'w>(
+    mut command: &clap::Command,
+    words: impl Iterator<Item = &'w str>,
+) -> Option<&'w str> {
+    for word in words {
+        command = command.find_subcommand(word)?;
+        let mut visible_names = command.get_visible_aliases().chain([command.get_name()]);
+        // `man` is hidden, but has no other name.
+        if (command.is_hide_set() && word != "man") || !visible_names.any(|name| name == word) {
+            return Some(word);
+        }
+    }
+    None
+}
+
+#[test]
+fn messages_and_shipped_files_use_no_hidden_alias() {
+    let command = Cli::command();
+    let extensions = ["", "rs", "j2", "service", "yml", "yaml"];
+    let paths = ["crates", "deploy", "examples"]
+        .into_iter()
+        .flat_map(|directory| find_files(&repository_root().join(directory), &extensions))
+        .filter(|path| !path.to_string_lossy().contains("tests.rs"));
+    let mut errors = Vec::new();
+    for path in paths {
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        // Tests and Rust comments may name the commands of earlier releases.
+        let lines = text.lines().take_while(|line| *line != "mod tests {");
+        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
+        for line in lines.filter(|line| !is_rust || !line.trim_start().starts_with("// ")) {
+            for rest in line.split("hafleet ").skip(1) {
+                let words = rest.split(|c: char| !c.is_ascii_lowercase() && c != '-');
+                let alias = find_hidden_alias(&command, words);
+                errors.extend(alias.map(|alias| format!("{}: {alias}: {line}", path.display())));
+            }
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+}

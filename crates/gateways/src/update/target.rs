@@ -111,7 +111,8 @@ impl Target {
             has_same_owner,
         } = config;
         let replace = || -> io::Result<()> {
-            let note = "hafleet update: HAProxy has not loaded the file beside this one yet\n";
+            let note =
+                "hafleet compat update: HAProxy has not loaded the file beside this one yet\n";
             file::write(&marker, note.as_bytes(), file::PUBLIC)?;
             if !has_same_owner {
                 return overwrite(&self.path, &text);

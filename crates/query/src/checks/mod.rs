@@ -160,7 +160,7 @@ fn unknown_backend_hint(gathered: &GatheredResults, backend: &str) -> String {
         false => suggestion(
             backend,
             &names,
-            "run `hafleet servers` to list the backends",
+            "run `hafleet server list` to list the backends",
         ),
     }
 }
