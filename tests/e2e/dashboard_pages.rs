@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
+use hafleet_tests::certificate::TestCertificate;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
@@ -90,6 +91,46 @@ fn forms_act_only_on_the_state_that_the_page_showed() {
         .scratch()
         .file("later.yaml", &format!("# later\n{newest}"));
     run_browser_scenario(&fleet, "act", Some(&later_spec_file));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn routes_show_their_protection_and_phones_show_errors_and_clients() {
+    let fleet = Fleet::builder().nodes(1).start();
+    for name in ["shop.test", "wiki.test"] {
+        let directory = fleet.scratch().directory(name);
+        let certificate = TestCertificate::generate(directory, name, "ec:prime256v1");
+        let [pem, key] = ["cert.pem", "key.pem"].map(|file| certificate.path(file));
+        let put = [
+            "certificate",
+            "put",
+            &name.replace("test", "pem"),
+            &pem,
+            &key,
+        ];
+        fleet.client().run(&put).expect_code(0);
+    }
+    let spec = "version: 1
+frontends:
+  - name: web
+    binds: [{port: 8080}, {port: 8443, tls: {certificates: [shop.pem, wiki.pem]}}]
+    forwarded: {trusted: [10.0.0.0/8]}
+    access:
+      - {host: shop.test, path_prefix: /admin, allow: [192.0.2.0/24]}
+      - {host: wiki.test, path: /setup, deny: all}
+    host_policies: [{hosts: [wiki.test], rate_limits: [{requests: 300, per: 1m, scope: fleet}]}]
+    routes:
+      - {host: shop.test, path_prefix: /api, backend: site, rate_limits: [{requests: 20, per: 1s, by: header, header: X-Key}]}
+      - {host: shop.test, backend: shop}
+      - {host: wiki.test, backend: site}
+      - {host: new.test, backend: site}
+    default_backend: site
+backends:
+  - {name: shop, rate_limits: [{path: /login, requests: 5, per: 1m}]}
+  - {name: site}
+";
+    apply(&fleet, spec);
+    run_browser_scenario(&fleet, "protection", None);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 """Browser tests of the dashboard's layout, accessibility, forms and search. The argument selects a scenario."""
 
+import http.client
 import os
 import sys
 from pathlib import Path
@@ -179,11 +180,44 @@ def session_resumes_after_restart():
     wait_for(lambda: "Applied." in text("notice"))
 
 
+def routes_and_traffic_details():
+    """Each route shows only the rules that concern it. On a phone, the Traffic page has error rates and clients."""
+    with dashboard(os.environ["ADMIN"]) as url:
+        base = sign_in(browser, url)
+        browser.get(f"{base}/routes")
+        details = wait_for(lambda: [row.text.splitlines() for row in find_all("#routes .details")])
+        assert details == [
+            ["Limit: 20 requests in 1s per X-Key and node", "Certificate: shop.pem"],
+            [
+                "Access: allow only 192.0.2.0/24 (path /admin)",
+                "Limit: 5 requests in 1m per client and node (path exactly /login)",
+                "Certificate: shop.pem",
+            ],
+            ["Access: deny all clients (path exactly /setup)", "Limit: 300 requests in 1m per client", "Certificate: wiki.pem"],
+            ["Certificate: none found for new.test"],
+            ["Certificate: shop.pem, wiki.pem"],
+        ], details
+
+        def send_failing_request():
+            connection = http.client.HTTPConnection(os.environ["HAFLEET_ENDPOINT"].split(":")[0], 8080, timeout=30)
+            connection.request("GET", "/cart", headers={"Host": "shop.test", "X-Forwarded-For": "203.0.113.166"})
+            assert connection.getresponse().status == 503
+            connection.close()
+            return True
+
+        set_viewport(360, 740)
+        browser.get(f"{base}/traffic")
+        wait_for(lambda: send_failing_request() and "100%" in text("ranking") and "203.0.113.166" in text("requests"))
+        # No column is scrolled out of view.
+        assert browser.execute_script("return [...document.querySelectorAll('.scroll')].every((e) => e.scrollWidth <= e.clientWidth)")
+
+
 # tests/e2e/dashboard_pages.rs selects scenarios by these keys.
 SCENARIOS = {
     "fit": pages_fit_every_screen,
     "read": pages_are_accessible,
     "act": forms_act_on_displayed_state,
+    "protection": routes_and_traffic_details,
     "find": backend_search,
     "come_back": session_resumes_after_restart,
 }

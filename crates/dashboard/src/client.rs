@@ -99,6 +99,8 @@ pub struct Cache {
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     pub(crate) frontends: Vec<Frontend>,
+    /// The rate limits of each backend that has any.
+    pub(crate) backend_limits: BTreeMap<String, Vec<hafleet_model::spec::RateLimit>>,
     /// Set to `haproxy_cfg`, `template` or `raw` if the spec uses that field. These fields contain HAProxy syntax,
     /// which can add routes that `frontends` does not show.
     pub(crate) custom_field: Option<&'static str>,

@@ -2,6 +2,7 @@
 
 use hafleet_api::convert::parse_timestamp;
 pub(crate) use hafleet_kit::display::format_seconds;
+use hafleet_model::spec::Condition;
 use jiff::Timestamp;
 use pbjson_types::Timestamp as ProtoTimestamp;
 
@@ -52,6 +53,26 @@ pub(crate) fn names<'n>(items: impl Iterator<Item = &'n str>) -> String {
         }
         _ => items.join(", "),
     }
+}
+
+/// Formats a rule's condition: `method GET, HEAD`.
+pub(crate) fn condition(condition: Condition<'_>) -> String {
+    let label = match condition {
+        Condition::Host(_) | Condition::Hosts(_) => "host",
+        Condition::PathPrefix(_) => "path",
+        Condition::Path(_) => "path exactly",
+        Condition::PathSuffix(_) => "path ends with",
+        Condition::PathRegex(_) => "path matches",
+        Condition::Methods(_) => "method",
+        Condition::Headers(_) => "header",
+        Condition::Query(_) => "query",
+        Condition::Cookies(_) => "cookie",
+        Condition::Networks(_) => "from",
+        Condition::ExceptPaths(_) | Condition::ExceptHosts(_) => "except",
+        Condition::ExceptNetworks(_) => "except from",
+        Condition::ExceptHeaders(_) => "except with header",
+    };
+    format!("{label} {}", condition.values().join(", "))
 }
 
 pub(crate) fn elapsed(at: Option<&ProtoTimestamp>) -> Option<String> {

@@ -130,7 +130,7 @@ impl Session {
         let notice = notice_id.and_then(|id| self.notices.get(id));
         let critical = critical_count(context.snapshot);
         let badge = if critical > 0 {
-            format!("▼{critical} ")
+            format!("({critical}!) ")
         } else {
             String::new()
         };

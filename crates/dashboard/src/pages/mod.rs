@@ -13,6 +13,7 @@ pub(crate) mod fleet;
 mod matrix;
 pub(crate) mod members;
 mod performance;
+mod protection;
 mod recent_changes;
 mod rollout;
 mod route;

@@ -1,4 +1,5 @@
-//! The Routes page, which lists each frontend's routes and redirects. The query parameter `find` filters the list.
+//! The Routes page, which lists each frontend's routes and redirects, with their access rules, limits and certificates.
+//! The query parameter `find` filters the list.
 
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use hafleet_model::spec::{
 use maud::{Markup, html};
 
 use super::backend_list::{self, BackendSummaries};
+use super::protection::{self, Protection};
 use crate::client::{RequestError, Routing};
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext};
@@ -33,6 +35,8 @@ struct Rule<'f> {
     backend: Option<&'f str>,
     /// The text that follows the backend in the Destination column, such as `301 redirect to HTTPS`.
     effect: String,
+    /// The index in the frontend's routes, which is past their end for the default backend. `None` for a redirect.
+    route_index: Option<usize>,
 }
 
 /// Returns the page's title and HTML. Elements that pass through `fragments.live` keep updating in the browser.
@@ -56,11 +60,15 @@ pub(crate) async fn page(
     let rules: Vec<_> = all_rules.filter(|rule| rule.contains(&substring)).collect();
     let backends = backend_list::summarize(&context.snapshot.overview);
     let shown = rules.get(..MAX_ROWS).unwrap_or(&rules);
+    let certificates = protection::certificates(context, &routing).await?;
     let rows = html! {
         tbody #routes {
             @for group in shown.chunk_by(|a, b| a.frontend.name == b.frontend.name) {
-                @if let Some(first) = group.first() { (frontend_row(first.frontend)) }
-                @for rule in group { (rule.row(&backends)) }
+                @if let Some(first) = group.first() {
+                    @let protection = Protection::new(first.frontend, &routing, &certificates);
+                    (frontend_row(first.frontend))
+                    @for rule in group { (rule.rows(&backends, &protection)) }
+                }
             }
             (super::truncation_row(rules.len(), MAX_ROWS, "route"))
         }
@@ -122,6 +130,10 @@ async fn load_routing(context: &PageContext<'_>, revision: &str) -> Result<Routi
     ];
     Ok(Routing {
         frontends: spec.frontends.clone(),
+        backend_limits: (spec.backends.iter())
+            .filter(|backend| !backend.rate_limits.is_empty())
+            .map(|backend| (backend.name.clone(), backend.rate_limits.clone()))
+            .collect(),
         custom_field: custom_fields
             .into_iter()
             .find_map(|(name, is_set)| is_set.then_some(name)),
@@ -181,6 +193,7 @@ fn frontend_rules(frontend: &Frontend) -> impl Iterator<Item = Rule<'_>> {
             (None, Some(response)) => format!("fixed {} response", response.status),
             (None, None) => "no backend".to_owned(),
         },
+        route_index: Some(frontend.routes.len()),
     };
     let redirects = frontend
         .redirects
@@ -189,7 +202,8 @@ fn frontend_rules(frontend: &Frontend) -> impl Iterator<Item = Rule<'_>> {
     let routes = frontend
         .routes
         .iter()
-        .flat_map(|route| Rule::from_route(frontend, route));
+        .enumerate()
+        .flat_map(|(index, route)| Rule::from_route(frontend, route, index));
     redirects.chain(routes).chain([fallback])
 }
 
@@ -201,31 +215,20 @@ fn pattern(conditions: &Conditions<'_>, path_prefix: Option<&str>) -> String {
     }
 }
 
-/// Describes the conditions that [`pattern`] omits, such as `method GET, HEAD`.
+/// Describes the conditions that [`pattern`] omits.
 fn describe(conditions: &Conditions<'_>) -> Vec<String> {
-    let described = conditions.iter().filter_map(|condition| {
-        let label = match condition {
-            Condition::Host(_) | Condition::Hosts(_) | Condition::PathPrefix(_) => return None,
-            Condition::Path(_) => "path exactly",
-            Condition::PathSuffix(_) => "path ends with",
-            Condition::PathRegex(_) => "path matches",
-            Condition::Methods(_) => "method",
-            Condition::Headers(_) => "header",
-            Condition::Query(_) => "query",
-            Condition::Cookies(_) => "cookie",
-            Condition::Networks(_) => "from",
-            Condition::ExceptPaths(_) | Condition::ExceptHosts(_) => "except",
-            Condition::ExceptNetworks(_) => "except from",
-            Condition::ExceptHeaders(_) => "except with header",
-        };
-        Some(format!("{label} {}", condition.values().join(", ")))
-    });
-    described.collect()
+    let others = conditions.without_hosts().iter().copied();
+    let others = others.filter(|condition| !matches!(condition, Condition::PathPrefix(_)));
+    others.map(formatting::condition).collect()
 }
 
 impl<'f> Rule<'f> {
     /// Returns one row for each destination of `route`.
-    fn from_route(frontend: &'f Frontend, route: &'f Route) -> impl Iterator<Item = Self> {
+    fn from_route(
+        frontend: &'f Frontend,
+        route: &'f Route,
+        index: usize,
+    ) -> impl Iterator<Item = Self> {
         let effects = [
             route
                 .respond
@@ -241,7 +244,11 @@ impl<'f> Rule<'f> {
                 .as_ref()
                 .map(|path| format!("with the path {path}")),
         ];
-        let policy = route.policy().fields().map(|field| format!("with {field}"));
+        let policy = route
+            .policy()
+            .fields()
+            .filter(|field| *field != "rate_limits");
+        let policy = policy.map(|field| format!("with {field}"));
         let effect = Vec::from_iter(effects.into_iter().flatten().chain(policy)).join("; ");
         let split = route.split_percentages().into_iter();
         let split = split.map(|(backend, percent)| (Some(backend), Some(percent)));
@@ -259,6 +266,7 @@ impl<'f> Rule<'f> {
                 conditions,
                 backend,
                 effect: effect.clone(),
+                route_index: Some(index),
             }
         })
     }
@@ -293,6 +301,7 @@ impl<'f> Rule<'f> {
             conditions,
             backend: None,
             effect: format!("{} redirect to {target}", redirect.code),
+            route_index: None,
         }
     }
 
@@ -305,7 +314,10 @@ impl<'f> Rule<'f> {
         texts.any(|text| text.to_lowercase().contains(substring))
     }
 
-    fn row(&self, backends: &BackendSummaries) -> Markup {
+    fn rows(&self, backends: &BackendSummaries, protection: &Protection<'_>) -> Markup {
+        let facts = self
+            .route_index
+            .map(|index| protection.describe(index, self.backend));
         html! {
             tr {
                 th.wrap scope="row" { (self.pattern) " " small { (self.conditions.join("; ")) } }
@@ -314,6 +326,9 @@ impl<'f> Rule<'f> {
                     Some(backend) => (backend.cells()),
                     None => { td {} td.less {} td {} td {} }
                 }
+            }
+            @if let Some(facts) = facts.filter(|facts| !facts.is_empty()) {
+                tr.details { td.wrap colspan=(COLUMNS.len()) { ul.facts { @for fact in facts { li { (fact) } } } } }
             }
         }
     }

@@ -108,7 +108,7 @@ pub(crate) fn page(
         ("Requests", "num"),
         ("Share", "num less"),
         ("4xx", "num"),
-        ("5xx", "num less"),
+        ("5xx", "num"),
         ("p50", "num less"),
         ("p99", "num less"),
         ("", ""),
@@ -190,7 +190,7 @@ fn ranking_row(row: &v1::TrafficRow, block: Option<&Confirmation>) -> Markup {
             td.num { (formatting::decimal(row.requests_per_second)) small { "/s" } }
             td.num.less { (percent(row.share)) }
             td.num { (percent(row.share_4xx)) }
-            td.num.less { span.state.is-bad[row.share_5xx > 0.0] { (percent(row.share_5xx)) } }
+            td.num { span.state.is-bad[row.share_5xx > 0.0] { (percent(row.share_5xx)) } }
             td.num.less { (format_millis(row.p50_ms)) }
             td.num.less { (format_millis(row.p99_ms)) }
             td.num { @if let Some(block) = block {
@@ -203,17 +203,20 @@ fn ranking_row(row: &v1::TrafficRow, block: Option<&Confirmation>) -> Markup {
 fn request_row(request: &v1::CapturedRequest) -> Markup {
     let time = parse_timestamp(request.time);
     let status_class = request.status / 100;
+    let client = html! {
+        a href={ "traffic?by=path&client=" (url_encode(&request.client)) } hidden[request.client.is_empty()] { (request.client) }
+    };
     html! {
         tr {
             td.less { (time.unwrap_or_default().strftime("%H:%M:%S")) }
             td { span.state.is-bad[status_class == 5].is-warn[status_class == 4 || request.is_grpc_error()] { (request.describe_status()) } }
-            td.wrap { (request.method) " " bdi.quiet { (request.host) } bdi { (request.path) } }
+            td.wrap { (request.method) " " bdi.quiet { (request.host) } bdi { (request.path) } span.narrow { (client) } }
             td.num { (format_millis(request.duration_ms)) }
             td.wrap.less {
                 @if request.backend.is_empty() { span.quiet { "frontend " (request.frontend) } }
                 @else { (super::backend_list::link(&request.backend)) @if !request.server.is_empty() { "/" (request.server) } }
             }
-            td.less { a href={ "traffic?by=path&client=" (url_encode(&request.client)) } hidden[request.client.is_empty()] { (request.client) } }
+            td.less { (client) }
             td.minor { (request.node_id) }
         }
     }

@@ -7,11 +7,26 @@ use super::{Condition, Conditions, NamedValues, Network, ValueMatch, host_covers
 
 impl Conditions<'_> {
     /// Returns whether these conditions certainly match every request that `other` matches.
-    pub(super) fn covers(&self, other: &Conditions<'_>) -> bool {
+    pub fn covers(&self, other: &Conditions<'_>) -> bool {
         self.iter().all(|condition| {
             matches!(condition, Condition::PathPrefix("" | "/"))
                 || other.iter().any(|given| implies(given, condition))
         })
+    }
+
+    /// Like [`Self::may_overlap`], but also compares hosts and paths. Paths ignore case, as in access rules.
+    pub fn may_share_requests(&self, other: &Conditions<'_>) -> bool {
+        let (hosts, other_hosts) = (self.hosts(), other.hosts());
+        // Callers compare many pairs of plain names, for which `host_covers` would allocate.
+        let hosts_overlap = |a: &String, b: &String| match a.starts_with('*') || b.starts_with('*')
+        {
+            true => host_covers(a, b) || host_covers(b, a),
+            false => (a.trim_end_matches('.')).eq_ignore_ascii_case(b.trim_end_matches('.')),
+        };
+        let mut pairs = self.iter().flat_map(|a| other.iter().map(move |b| (a, b)));
+        (hosts.is_empty() || other_hosts.is_empty() || any_pair(hosts, other_hosts, hosts_overlap))
+            && !pairs.any(|(a, b)| excludes_path(a, b) || excludes_path(b, a))
+            && self.may_overlap(other)
     }
 
     /// Returns `false` if no ordinary request matches both these conditions and `other`. Ignores hosts and paths.
@@ -81,6 +96,19 @@ fn excludes(a: Condition<'_>, b: Condition<'_>) -> bool {
         | (C::Cookies(a), C::Cookies(b)) => a.iter().any(|(name, value)| {
             matches!((value, b.get(name)), (Some(ValueMatch::Equals(a)), Some(Some(ValueMatch::Equals(b)))) if a != b)
         }),
+        _ => false,
+    }
+}
+
+/// Returns whether no path meets both `a` and `b`.
+fn excludes_path(a: Condition<'_>, b: Condition<'_>) -> bool {
+    use Condition as C;
+    let is_within =
+        |path: &str, prefix: &str| has_prefix(&path.to_lowercase(), &prefix.to_lowercase());
+    match (a, b) {
+        (C::Path(a), C::Path(b)) => !is_within(a, b) || !is_within(b, a),
+        (C::Path(path), C::PathPrefix(prefix)) => !is_within(path, prefix),
+        (C::PathPrefix(a), C::PathPrefix(b)) => !is_within(a, b) && !is_within(b, a),
         _ => false,
     }
 }

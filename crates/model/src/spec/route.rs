@@ -112,7 +112,7 @@ impl Route {
     }
 
     /// Returns whether the route takes every request that meets its [conditions](Self::conditions).
-    pub(super) fn takes_all_matches(&self) -> bool {
+    pub fn takes_all_matches(&self) -> bool {
         self.sni.is_none() && self.share.is_none_or(|percent| percent == 100)
     }
 
