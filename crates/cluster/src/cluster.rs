@@ -241,8 +241,7 @@ impl Cluster {
         if let Some(result) = offload(move || documents.learn_term(term)).await {
             result?;
         }
-        // This update changes nothing, but it wakes the driver, which then acts on the new term.
-        self.shared.local_report.update(|_| {});
+        self.shared.local_report.wake_driver();
         Ok(())
     }
 

@@ -799,16 +799,9 @@ impl DataPlaneLoop {
             None
         };
         self.was_serving = data_plane.pid.is_some() && data_plane.health == DataPlaneHealth::Up;
-        // Every update makes the cluster recompute its view, so skip an update that changes nothing.
-        let view = Arc::clone(&self.cluster.view().borrow());
-        if view
-            .local_member()
-            .is_none_or(|local| local.report.data_plane != data_plane)
-        {
-            let observed = data_plane.clone();
-            self.cluster
-                .update_report(move |report| report.data_plane = observed);
-        }
+        let observed = data_plane.clone();
+        self.cluster
+            .update_report(move |report| report.data_plane = observed);
         self.publish_observation();
         data_plane
     }

@@ -40,9 +40,17 @@ impl LocalReport {
         })
     }
 
-    /// Applies `change` and wakes the membership task (`driver`) to publish it.
+    /// Applies `change`. If that has an effect, wakes the membership task (`driver`) to publish it.
     pub fn update(&self, change: impl FnOnce(&mut Facts)) {
-        change(&mut self.facts.lock());
+        let mut facts = self.facts.lock();
+        let before = facts.clone();
+        change(&mut facts);
+        if *facts != before {
+            self.wake_driver();
+        }
+    }
+
+    pub(crate) fn wake_driver(&self) {
         self.wake.notify_one();
     }
 
