@@ -346,7 +346,7 @@ mod tests {
         let digest = |record: &BTreeSet<usize>| Some(Digest::of(format!("{record:?}").as_bytes()));
         let view_of = |records: &[BTreeSet<usize>]| {
             view_of_peers(NODES, |index, report| {
-                report.admissions = digest(&records[index])
+                report.admissions = digest(&records[index]);
             })
         };
         let (mut random, mut now) = (StdRng::seed_from_u64(1), Instant::now());
