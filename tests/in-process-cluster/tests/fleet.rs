@@ -161,6 +161,9 @@ async fn node_that_lacks_the_parent_of_a_patch_receives_the_body() {
     let (follower, body) = (leader % 3 + 1, random_text(10_000));
     let id = fleet.kill(follower);
     fleet
+        .wait_until_failure_detected(std::slice::from_ref(&id), TIMEOUT)
+        .await;
+    fleet
         .write(leader, DocumentKind::Spec, &body)
         .await
         .unwrap();
