@@ -268,7 +268,6 @@ backends:
         )
     };
     let fleet = start_fleet(1, &spec(10, 8090));
-    let _load = start_load(&fleet, &[1]);
     let before = fleet.spec_revision(1);
     let failed = std::thread::scope(|scope| {
         let watched = scope.spawn(|| fleet.client().apply(&spec(20, 8091), &WATCH));
@@ -277,6 +276,8 @@ backends:
         });
         // The later change overwrites the failing port with another one, so the revert restores only the weight.
         fleet.apply(1, &spec(20, 8092));
+        // Without requests, there is no verdict that could precede the later change.
+        let _load = start_load(&fleet, &[1]);
         watched.join().unwrap()
     });
     wait_until_clients_fail(&fleet, 1);
