@@ -5,10 +5,10 @@ import json
 import os
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from browser import start
-from selenium.common.exceptions import WebDriverException
+from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
 from selenium.webdriver.common.by import By
 
 # In seconds, and generous because other tests share the machine.
@@ -41,7 +41,11 @@ def page_text():
 
 
 def text(element_id):
-    return browser.find_element(By.ID, element_id).text
+    # A live update may replace the element between the two WebDriver calls.
+    for _ in range(10):
+        with suppress(StaleElementReferenceException):
+            return browser.find_element(By.ID, element_id).text
+    raise StaleElementReferenceException(f"#{element_id} keeps changing")
 
 
 def find_all(selector):
