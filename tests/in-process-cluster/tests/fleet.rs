@@ -186,3 +186,21 @@ async fn node_that_lacks_the_parent_of_a_patch_receives_the_body() {
         .unwrap();
     assert!(receipt.stored_by.contains(&id), "{receipt:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn small_revision_overtakes_slow_transfers() {
+    let fleet =
+        MemoryFleet::start(3, Timing::default(), MemoryNetwork::with_uplinks(1_000_000)).await;
+    let leader = fleet.wait_until_converged(TIMEOUT).await;
+    let (kind, text) = (DocumentKind::Endpoints, random_text(3_600_000));
+    for start in [0, 1_200_000, 2_400_000] {
+        fleet
+            .write(leader, kind, &text[start..][..1_200_000])
+            .await
+            .unwrap();
+    }
+    let receipt = fleet.write(leader, kind, "small").await.unwrap();
+    fleet
+        .wait_until_stored(&receipt.header, Duration::from_secs(1))
+        .await;
+}

@@ -145,15 +145,16 @@ impl PeerHandle {
     }
 
     /// Pushes a revision as the leader of `term` in the fleet `fleet_id`. The first push carries no attachments, and
-    /// `patch`, if any, instead of the body. Further pushes add what the peer lacks. The timeout grows with the data.
+    /// `patch`, if any, instead of the body. If the peer lacks attachments, a second push includes them. The timeout
+    /// grows with the amount of data. Fails with `NotFound` if the peer cannot apply the patch.
     pub(crate) async fn store(
         &mut self,
         (term, fleet_id): (Term, Option<FleetId>),
         document: &Document,
-        mut patch: Option<&[u8]>,
+        patch: Option<&[u8]>,
         ancestry: &[RevisionId],
     ) -> Result<PushOutcome, PeerCallError> {
-        let request = |patch: Option<&[u8]>| proto::StoreDocumentRequest {
+        let request = || proto::StoreDocumentRequest {
             term: term.0,
             document: Some(match patch {
                 Some(_) => wire::bodiless_document_message(document.header()),
@@ -163,32 +164,26 @@ impl PeerHandle {
             ancestry: wire::revision_ids_message(ancestry),
             origin: wire::fleet_id_message(fleet_id),
         };
-        let (mut reply, timeout) = loop {
-            let len = patch.map_or(document.body().len(), <[u8]>::len);
-            let timeout = self.timeout + transfer_time(len);
-            let reply =
-                call_with_timeout(timeout, self.client.store_document(request(patch))).await?;
-            if reply.outcome() != proto::Outcome::NeedsBody || patch.take().is_none() {
-                break (reply, timeout);
-            }
-        };
+        let timeout =
+            self.timeout + transfer_time(patch.map_or(document.body().len(), <[u8]>::len));
+        let mut reply = call_with_timeout(timeout, self.client.store_document(request())).await?;
         if reply.outcome() == proto::Outcome::NeedsTexts {
             let missing = wire::digests(&reply.lacking)?.into_iter();
             let attachments =
                 missing.filter_map(|digest| document.attachments().get(digest).cloned());
             let attachments: Vec<Arc<str>> = attachments.collect();
             reply = self
-                .store_with_attachments(request(patch), attachments, timeout)
+                .store_with_attachments(request(), attachments, timeout)
                 .await?;
         }
         Ok(match reply.outcome() {
             proto::Outcome::Stored => PushOutcome::Stored,
             proto::Outcome::NeedsAncestry => PushOutcome::NeedsAncestry,
-            // `NeedsTexts` and `NeedsBody` here mean that the peer still lacks what was sent.
+            proto::Outcome::NeedsBody => return Err(PeerCallError::NotFound),
+            // `NeedsTexts` here means that the peer still lacks attachments after the second push.
             proto::Outcome::Superseded
             | proto::Outcome::Divergent
             | proto::Outcome::NeedsTexts
-            | proto::Outcome::NeedsBody
             | proto::Outcome::Unspecified => PushOutcome::Rejected,
         })
     }

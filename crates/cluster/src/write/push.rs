@@ -2,7 +2,7 @@
 //!
 //! Each push is a task of its own, so that a slow transfer finishes even if its write has returned. A peer receives the
 //! revisions of one document in order, and each of them once: while a push is pending, this node declines the peer's
-//! request for the same revision.
+//! request for the same revision. A slow peer skips the large revisions that newer ones have replaced.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,15 +11,17 @@ use std::time::Duration;
 use hafleet_model::report::Capability;
 use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::rules::{Push, PushStatus};
 use super::writer::Writer;
 use crate::documents::Documents;
-use crate::exchange::client::PeerHandle;
+use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::exchange::patch;
+use crate::links::Links;
+use crate::view::View;
 
 /// A push of more bytes than this is *large*.
 const MAX_SMALL_PUSH_LEN: usize = 64 * 1024;
@@ -59,14 +61,31 @@ impl PushQueue {
         })
     }
 
-    /// Adds `push`, and returns the `finished` token of the push that must precede it.
-    fn add(&self, peer: &NodeId, push: PendingPush) -> Option<CancellationToken> {
+    /// Adds `push`, and returns the `finished` token of the push that must precede it. With `cancels_earlier`, the
+    /// earlier pushes of the document are abandoned instead.
+    fn add(
+        &self,
+        peer: &NodeId,
+        push: PendingPush,
+        cancels_earlier: bool,
+    ) -> Option<CancellationToken> {
         let mut pending = self.pending.lock();
         let pushes = pending.entry(peer.clone()).or_default();
-        let previous = pushes.iter().rfind(|other| other.kind == push.kind);
-        let previous = previous.map(|other| other.finished.clone());
+        let mut previous = None;
+        for earlier in pushes.iter().filter(|earlier| earlier.kind == push.kind) {
+            if cancels_earlier {
+                earlier.finished.cancel();
+            }
+            previous = Some(earlier.finished.clone());
+        }
         pushes.push(push);
         previous
+    }
+
+    fn is_superseded(&self, peer: &NodeId, document: &Document) -> bool {
+        let pending = self.pending.lock();
+        let mut pushes = pending.get(peer).into_iter().flatten();
+        pushes.any(|push| push.kind == document.kind() && push.revision_id > document.revision_id())
     }
 
     pub(super) fn forget_finished(&self) {
@@ -124,25 +143,59 @@ impl OutgoingRevision {
         Duration::from_secs(len as u64) / EXPECTED_BYTES_PER_SECOND
     }
 
-    /// Pushes the revision to one peer. Repeats the push with the full ancestry if the peer needs it.
-    async fn send(&self, mut peer: PeerHandle, id: &NodeId, patch: Option<&[u8]>) -> PushStatus {
-        let mut push = Push::new(Arc::clone(&self.ancestry));
+    /// Returns whether the revision is small even for a peer that has none of its predecessors.
+    fn is_small(&self) -> bool {
+        self.document.body().len() + self.document.attachments().total_bytes() <= MAX_SMALL_PUSH_LEN
+    }
+}
+
+/// The push of one revision to one peer.
+struct PushTask {
+    peer: NodeId,
+    revision: Arc<OutgoingRevision>,
+    queue: Arc<PushQueue>,
+    links: Arc<Links>,
+    view: watch::Receiver<Arc<View>>,
+    timeout: Duration,
+}
+
+impl PushTask {
+    /// Pushes the revision, and repeats that with the whole body or the full ancestry if the peer needs it. Returns
+    /// `None` if the peer is gone, or if the push is large and a newer revision is already waiting.
+    async fn run(&self) -> Option<PushStatus> {
+        let Self { peer, revision, .. } = self;
+        let document = &revision.document;
+        let accepts_patches = self
+            .view
+            .borrow()
+            .member(peer)?
+            .report
+            .supports(Capability::LargeFleets);
+        let mut patch = revision.patch.as_deref().filter(|_| accepts_patches);
+        let mut push = Push::new(Arc::clone(&revision.ancestry));
         loop {
-            let response = peer
-                .store(
-                    (self.term, self.fleet_id),
-                    &self.document,
-                    patch,
-                    push.ancestry(),
-                )
-                .await;
+            let body_len = patch.map_or(document.body().len(), <[u8]>::len);
+            let is_large = body_len + revision.new_attachments_len > MAX_SMALL_PUSH_LEN;
+            let _permit = match is_large {
+                true => self.queue.large_pushes.acquire().await.ok(),
+                false => None,
+            };
+            let is_live = self.view.borrow().member(peer)?.liveness.is_live();
+            if !is_live || (is_large && self.queue.is_superseded(peer, document)) {
+                return None;
+            }
+            let mut client = PeerHandle::new(self.links.channel(peer)?, self.timeout);
+            let leader = (revision.term, revision.fleet_id);
+            let response = client.store(leader, document, patch, push.ancestry()).await;
+            if matches!(response, Err(PeerCallError::NotFound)) && patch.take().is_some() {
+                continue;
+            }
             match push.on_response(&response) {
                 PushStatus::Retry => {}
+                PushStatus::Stored => return Some(PushStatus::Stored),
                 status => {
-                    if status != PushStatus::Stored {
-                        tracing::warn!(node = %id, stamp = %self.document.revision_id(), answer = ?response, "peer did not store the pushed revision");
-                    }
-                    return status;
+                    tracing::warn!(node = %peer, stamp = %document.revision_id(), answer = ?response, "peer did not store the pushed revision");
+                    return Some(status);
                 }
             }
         }
@@ -150,46 +203,38 @@ impl OutgoingRevision {
 }
 
 impl Writer {
-    /// Starts to push `revision` to `peer`. The task returns `None` if the peer is gone or the cluster has stopped.
+    /// Starts to push `revision` to `peer`. The task returns `None` if the push was abandoned.
     pub(super) fn spawn_push(
         &self,
         peer: NodeId,
         revision: Arc<OutgoingRevision>,
     ) -> JoinHandle<Option<(NodeId, PushStatus)>> {
-        let finished = CancellationToken::new();
+        let finished = self.stop.child_token();
         let pending = PendingPush {
             kind: revision.document.kind(),
             revision_id: revision.document.revision_id(),
             finished: finished.clone(),
         };
-        let previous = self.pushes.add(&peer, pending);
-        let accepts_patches = self
-            .view()
-            .member(&peer)
-            .is_some_and(|member| member.report.supports(Capability::LargeFleets));
-        let (queue, links) = (Arc::clone(&self.pushes), Arc::clone(&self.links));
-        let (view, timeout) = (self.view.clone(), self.push_timeout);
-        let finish_on_drop = finished.drop_guard();
+        let previous = self.pushes.add(&peer, pending, revision.is_small());
+        let task = PushTask {
+            peer,
+            revision,
+            queue: Arc::clone(&self.pushes),
+            links: Arc::clone(&self.links),
+            view: self.view.clone(),
+            timeout: self.push_timeout,
+        };
         let push = async move {
-            let _finish_on_drop = finish_on_drop;
             if let Some(previous) = previous {
                 previous.cancelled().await;
             }
-            let patch = revision.patch.as_deref().filter(|_| accepts_patches);
-            let body_len = patch.map_or(revision.document.body().len(), <[u8]>::len);
-            let _permit = match body_len + revision.new_attachments_len > MAX_SMALL_PUSH_LEN {
-                true => queue.large_pushes.acquire().await.ok(),
-                false => None,
-            };
-            // The peer may have failed while this push was waiting.
-            let is_live = view.borrow().member(&peer)?.liveness.is_live();
-            let channel = links.channel(&peer).filter(|_| is_live)?;
-            let status = revision
-                .send(PeerHandle::new(channel, timeout), &peer, patch)
-                .await;
-            Some((peer, status))
+            let status = task.run().await?;
+            Some((task.peer, status))
         };
-        let stop = self.stop.clone();
-        tokio::spawn(async move { stop.run_until_cancelled(push).await.flatten() })
+        tokio::spawn(async move {
+            let result = finished.run_until_cancelled(push).await;
+            finished.cancel();
+            result.flatten()
+        })
     }
 }
