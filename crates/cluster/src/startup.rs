@@ -31,7 +31,7 @@ use crate::limits::MAX_MESSAGE_LEN;
 use crate::links::Links;
 use crate::membership::{LocalReport, Membership, MembershipConfig};
 use crate::network::Network;
-use crate::repair::Repairer;
+use crate::repair::{INITIAL_FETCH_TIMEOUT, Repairer};
 use crate::seeds::Seeds;
 use crate::storage::offload;
 use crate::store::{Store, StoreError};
@@ -275,6 +275,7 @@ impl Components {
             view,
             push_grace_period: config.timing.gossip_interval / 4,
             interval: config.timing.gossip_interval * 2,
+            fetch_timeout: INITIAL_FETCH_TIMEOUT,
             stop: self.stop.clone(),
         }
     }

@@ -204,3 +204,21 @@ async fn small_revision_overtakes_slow_transfers() {
         .wait_until_stored(&receipt.header, Duration::from_secs(1))
         .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_catches_up_although_the_transfer_takes_minutes() {
+    let mut fleet =
+        MemoryFleet::start(3, Timing::default(), MemoryNetwork::with_uplinks(400_000)).await;
+    let leader = fleet.wait_until_converged(TIMEOUT).await;
+    let follower = leader % 3 + 1;
+    fleet.kill(follower);
+    let receipt = fleet
+        .write(leader, DocumentKind::Spec, &random_text(4_000_000))
+        .await
+        .unwrap();
+    assert!(receipt.committed);
+    fleet.start_node(follower).await;
+    fleet
+        .wait_until_stored(&receipt.header, Duration::from_secs(300))
+        .await;
+}

@@ -22,8 +22,10 @@ use crate::store::StoreError;
 use crate::view::View;
 use rules::{RepairAction, RepairState, RevisionFetch, adopt_fetched};
 
-/// The timeout per fetch, long enough for the largest document on a slow network.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a fetch. A revision's size is not known in advance, so the timeout doubles whenever it expires.
+pub(crate) const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Long enough for the largest document at 32 KiB/s.
+const MAX_FETCH_TIMEOUT: Duration = Duration::from_secs(1_200);
 /// The maximum number of consecutive fetches for one document, so that one document cannot starve the others.
 const BATCH_SIZE: usize = 64;
 
@@ -96,6 +98,7 @@ pub(crate) struct Repairer {
     pub(crate) push_grace_period: Duration,
     /// The polling interval when the view does not change.
     pub(crate) interval: Duration,
+    pub(crate) fetch_timeout: Duration,
     pub(crate) stop: CancellationToken,
 }
 
@@ -125,7 +128,7 @@ impl Repairer {
     }
 
     /// Performs the due fetches for one document. Returns the delay until the next attempt, if one is scheduled.
-    async fn repair_document(&self, state: &mut RepairState, view: &View) -> Option<Duration> {
+    async fn repair_document(&mut self, state: &mut RepairState, view: &View) -> Option<Duration> {
         for _ in 0..BATCH_SIZE {
             match state.next(view, &self.documents, clock::now()) {
                 RepairAction::Wait(delay) => return delay,
@@ -142,17 +145,25 @@ impl Repairer {
     }
 
     /// Tries each holder of the revision in turn, and returns whether one of them supplied it.
-    async fn fetch_from_holders(&self, fetch: &mut RevisionFetch) -> bool {
+    async fn fetch_from_holders(&mut self, fetch: &mut RevisionFetch) -> bool {
         while let Some(channel) = fetch.next_holder(|holder| self.links.channel(holder)) {
-            let peer = PeerHandle::new(channel, FETCH_TIMEOUT);
+            let peer = PeerHandle::new(channel, self.fetch_timeout);
             let (kind, revision_id) = (fetch.kind(), fetch.revision_id());
             let fetched = tokio::select! {
                 () = self.stop.cancelled() => Err(RepairError::Stopping),
                 fetched = self::fetch_and_adopt(&self.documents, peer, kind, Some(revision_id)) => fetched,
             };
             match fetched {
-                Ok(()) => return true,
-                Err(error) => fetch.record_failure(error),
+                Ok(()) => {
+                    self.fetch_timeout = INITIAL_FETCH_TIMEOUT;
+                    return true;
+                }
+                Err(error) => {
+                    if matches!(error, RepairError::Call(PeerCallError::TimedOut(_))) {
+                        self.fetch_timeout = MAX_FETCH_TIMEOUT.min(self.fetch_timeout * 2);
+                    }
+                    fetch.record_failure(error);
+                }
             }
         }
         false
