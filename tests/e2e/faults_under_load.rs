@@ -160,8 +160,10 @@ fn large_write_over_a_slow_uplink_succeeds_without_an_election() {
     // Random text, so that compression does not shorten the transfer.
     let comment = |_| format!("# {:032x}\n", rand::random::<u128>());
     let spec = fleet.spec("slow") + &(0..68_000).map(comment).collect::<String>();
-    let revision = fleet.apply(fleet.wait_follower(), &spec);
-    fleet.wait_converged(&revision);
+    let client = fleet.client_for(fleet.wait_follower());
+    fleet.wait_converged(&expect_committed(
+        &client.apply(&spec, &["--timeout", "80s"]),
+    ));
     fleet.wait_served("slow");
 
     assert_eq!(term(), term_before);
