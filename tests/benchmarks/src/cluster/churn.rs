@@ -1,4 +1,4 @@
-//! A hundred real agents with HAProxy, of which some are replaced while clients send requests and the spec changes.
+//! Sixty real agents with HAProxy, of which some are replaced while clients send requests and the spec changes.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,9 @@ use crate::measurement::{Measurement, progress};
 use crate::neighbours;
 use crate::reloads::{sleep_for, to_f64};
 
-const MEMBERS: u8 = 100;
+const MEMBERS: u8 = 60;
+/// The number of agents that start at once. The handshakes of many more would saturate a small machine.
+const START_BATCH: usize = 10;
 /// The seeds are the first nodes. They stay, because each joining node must reach them.
 const SEEDS: usize = 3;
 const REQUESTS_PER_SECOND: u32 = 200;
@@ -32,8 +34,10 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let mut members: Vec<usize> = (1..=MEMBERS.into()).collect();
     for number in &members {
         fleet.node(*number).start_agent();
+        if number.is_multiple_of(START_BATCH) {
+            wait_for_members(&fleet, &members[..*number]);
+        }
     }
-    wait_for_members(&fleet, &members);
     fleet.apply_and_wait(1, &fleet.spec("start"));
     fleet.wait_served_by(&members, "start");
     let mut results = idle_cost(&fleet, &members, name);
@@ -125,8 +129,8 @@ fn wait_for_members(fleet: &Fleet, members: &[usize]) {
 
 fn idle_cost(fleet: &Fleet, members: &[usize], name: impl Fn(&str) -> String) -> Vec<Measurement> {
     let leader = fleet.wait_leader_among(members);
-    // IDs are compared as text, so node 77 is not a hub.
-    let agents = [("the leader", leader), ("a follower", 77)];
+    // IDs are compared as text, so node 47 is not a hub.
+    let agents = [("the leader", leader), ("a follower", 47)];
     let agents = agents.map(|(role, number)| (role, fleet.node(number).agent_process()));
     let before = agents.each_ref().map(|(_, agent)| agent.cpu_time());
     sleep_for(IDLE_TIME);

@@ -75,7 +75,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
         run_if_selected("500 nodes in virtual time", &|results| {
             in_process::measure_in_virtual_time(500, results);
         }),
-        run_if_selected("100 agents that join and leave", &|results| {
+        run_if_selected("60 agents that join and leave", &|results| {
             results.extend(log_results(churn::measure(scale(10))));
         }),
         run_if_selected("3 agents", &|results| {
