@@ -38,7 +38,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
             wait_for_members(&fleet, &members[..*number]);
         }
     }
-    fleet.apply_and_wait(1, &fleet.spec("start"));
+    apply_and_wait(&fleet, 1, "start");
     fleet.wait_served_by(&members, "start");
     let mut results = idle_cost(&fleet, &members, name);
 
@@ -85,7 +85,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
 
         marker = format!("round-{round}");
         let started = Instant::now();
-        fleet.apply_and_wait(joining, &fleet.spec(&marker));
+        apply_and_wait(&fleet, joining, &marker);
         applies.push(started.elapsed());
         for number in &members {
             fleet.assert_serves(*number, &marker);
@@ -111,6 +111,14 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         None,
     ));
     results
+}
+
+/// Unlike [`Fleet::apply_and_wait`], this ignores the machines that are not members.
+fn apply_and_wait(fleet: &Fleet, via: usize, marker: &str) {
+    let applied = fleet
+        .client_for(via)
+        .apply(&fleet.spec(marker), &["--wait", "60s"]);
+    applied.expect_code(0);
 }
 
 /// Waits until each seed sees exactly `members` as live, and all agree on the leader.
