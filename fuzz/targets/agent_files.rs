@@ -30,7 +30,7 @@ mod identity;
 #[path = "../../crates/cli/src/commands/queries/netrc.rs"]
 mod netrc;
 
-use identity::{ProcessId, all_processes};
+use identity::ProcessId;
 
 // The modules `applied`, `identity` and `netrc` are private to their crates, so they are included by path. They use
 // other private items. Everything from here to the end of `mod files` is a stub for one of those items.

@@ -102,6 +102,10 @@ impl QueryHandler for StubAgent {
         Ok(expression.answer(&GatheredResults::default(), MAX_MISSING_NODES))
     }
 
+    async fn gather(&self, _: &PartialResultRequest, _: QueryOptions) -> GatheredResults {
+        GatheredResults::default()
+    }
+
     async fn partial_result(&self, query: PartialResultRequest) -> Result<PartialResult, Failure> {
         let page = "# pxname,svname,type,status\napp,one,2,UP\n";
         Ok(query.extract(&NodeReading {
