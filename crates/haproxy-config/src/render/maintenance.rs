@@ -49,10 +49,11 @@ fn build_rules(lines: &mut Lines, path: &str) {
         line,
         "be_name,concat(/backend/,txn.hafleet_maintenance,/),map_beg(",
     );
-    // `$` needs an escape inside double quotes.
-    let host = HOST_SAMPLE.replace('$', r"\$");
-    let host_lookup = format!("{host},concat(/host/,txn.hafleet_maintenance,/),map_beg(");
-    let line = append_lookup(line.literal("||"), &host_lookup);
+    // Unlike `HOST_SAMPLE`, this has no regular expression, which HAProxy would compile once per backend. It mangles
+    // IPv6 addresses, but those cannot be targets.
+    let host_lookup =
+        "req.hdr(host),lower,field(1,:),rtrim(.),concat(/host/,txn.hafleet_maintenance,/),map_beg(";
+    let line = append_lookup(line.literal("||"), host_lookup);
     let sent_host_lookup =
         "var(txn.hafleet_sent_host),concat(/host/,txn.hafleet_maintenance,/),map_beg(";
     append_lookup(line.literal("||"), sent_host_lookup).end();
