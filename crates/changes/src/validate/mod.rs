@@ -89,8 +89,8 @@ impl Validator {
                 let report = self
                     .check_all_versions(&rendered, text, origin, permit)
                     .await?;
-                // Check the ports, except for a spec from the fleet's history. A port in use must not block a rollback.
-                if origin != SpecOrigin::Stored {
+                // A port in use must not block a rollback, and a part cannot bind one.
+                if !matches!(origin, SpecOrigin::Stored | SpecOrigin::Part { .. }) {
                     self.check_port_conflicts(&rendered, text).await?;
                 }
                 report.warnings
@@ -118,8 +118,11 @@ impl Validator {
             report.passed_tests = routing_tests::count_passed(rendered, &report.warnings);
             return Ok(report);
         }
-        let mut warnings = rendered.check(inspector).await?;
-        let test_results = self.run_routing_tests(rendered).await?;
+        // Both start a process that parses the whole configuration, so run them concurrently. The check's error takes
+        // precedence, because it explains an invalid configuration better.
+        let tests = async { Ok(self.run_routing_tests(rendered).await) };
+        let (mut warnings, test_results) = tokio::try_join!(rendered.check(inspector), tests)?;
+        let test_results = test_results?;
         warnings.extend(test_results.warnings);
         Ok(HaproxyReport {
             node: self.fleet.node.clone(),
