@@ -8,7 +8,7 @@
 mod cells;
 mod totals;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use csv::Writer;
 
@@ -116,8 +116,8 @@ pub fn is_untested(check_status: &str) -> bool {
 const KEY_COLUMNS: [&str; 3] = ["pxname", "svname", "type"];
 
 /// Maps each column name to its index. For a duplicate name, the first occurrence wins.
-fn index_columns(header: &Cells) -> BTreeMap<Box<str>, usize> {
-    let mut columns = BTreeMap::new();
+fn index_columns(header: &Cells) -> HashMap<Box<str>, usize> {
+    let mut columns = HashMap::with_capacity(header.len());
     for (index, name) in header.iter().enumerate() {
         columns.entry(name.into()).or_insert(index);
     }
@@ -129,7 +129,7 @@ fn index_columns(header: &Cells) -> BTreeMap<Box<str>, usize> {
 pub struct Statistics {
     header: Cells,
     /// Maps column names to indexes. HAProxy has about 200 columns, so a linear search would be slow.
-    columns: BTreeMap<Box<str>, usize>,
+    columns: HashMap<Box<str>, usize>,
     /// The index of each of [`KEY_COLUMNS`].
     key_indexes: [usize; 3],
     kinds: Vec<RowKind>,
