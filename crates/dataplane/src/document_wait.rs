@@ -3,6 +3,7 @@
 //! The leader stores those servers first. But a node that catches up may receive the documents in any order, and would
 //! route requests to an empty backend meanwhile.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -67,12 +68,12 @@ impl DocumentWait {
 
 /// Returns the sources without a record of those backends that would have no server.
 fn unknown_sources(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SourceId> {
-    let spec = elb::expanded(spec);
-    let backends = spec.backends.iter();
+    let backends = spec.backends.iter().map(Cow::Borrowed);
+    let backends = backends.chain(elb::backends(spec).map(Cow::Owned));
     let empty = backends.filter(|backend| {
-        backend.servers.is_empty() && endpoints.servers_of(&spec, backend).is_empty()
+        backend.servers.is_empty() && endpoints.servers_of(spec, backend).is_empty()
     });
-    let ids = empty.flat_map(|backend| SourceId::of_backend(&spec, backend));
+    let ids = empty.flat_map(|backend| SourceId::of_backend(spec, &backend));
     ids.filter(|id| !endpoints.sources.contains_key(id))
         .collect()
 }

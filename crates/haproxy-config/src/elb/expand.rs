@@ -36,6 +36,16 @@ pub fn expanded(spec: &Spec) -> Cow<'_, Spec> {
     Cow::Owned(expanded_spec)
 }
 
+/// Builds the backends of the load balancers one at a time, which is much cheaper than [`expanded`].
+pub fn backends(spec: &Spec) -> impl Iterator<Item = Backend> {
+    let balancers = spec.load_balancers.iter();
+    let balancers = balancers.filter(|_| spec.haproxy_cfg.is_none());
+    balancers.flat_map(move |balancer| {
+        let listeners = balancer.listeners.iter();
+        listeners.map(move |listener| build_backend(spec, balancer, listener))
+    })
+}
+
 /// Checks the generated frontends and backends for conflicts with each other and with the rest of the spec. `loaded`
 /// must already have passed validation.
 ///

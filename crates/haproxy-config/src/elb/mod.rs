@@ -5,4 +5,4 @@ mod expand;
 pub mod instances;
 mod log_format;
 
-pub use expand::{check_conflicts, expanded};
+pub use expand::{backends, check_conflicts, expanded};
