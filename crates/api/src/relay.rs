@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hafleet_identity::{Caller, ConnectError};
+use hafleet_kit::transfer;
 use hafleet_model::NodeId;
 use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderValue, Request, Response, Uri, Version, request};
@@ -38,8 +39,6 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(12);
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout for a call that is forwarded to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
-/// A large call gets the additional time that it takes to transfer and replicate at this rate.
-const SLOW_BYTES_PER_SECOND: u32 = 32 * 1024;
 /// The timeout for `RestoreBackup`, which validates and replicates all of a fleet's state in one call.
 pub const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout for a call that is forwarded to a named node. `LeaveFleet` takes longest: the node steps down, waits for
@@ -245,10 +244,7 @@ impl BufferedCall {
         let deadline = Instant::now() + LEADER_WAIT_TIMEOUT;
         let timeout = match self.head.uri.path() {
             "/hafleet.v1.Admin/RestoreBackup" => RESTORE_TIMEOUT,
-            _ => {
-                LEADER_TIMEOUT
-                    + Duration::from_secs(self.message.len() as u64) / SLOW_BYTES_PER_SECOND
-            }
+            _ => LEADER_TIMEOUT + transfer::slowest_time(self.message.len()),
         };
         loop {
             let response = match locator.leader() {

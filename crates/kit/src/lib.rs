@@ -9,6 +9,7 @@
 //! - [`memory`]: allocator tuning that reduces memory use.
 //! - [`display`]: formatting of text for terminals.
 //! - [`suggest`]: "did you mean" suggestions for unknown names.
+//! - [`transfer`]: time allowances for large messages.
 
 #![cfg_attr(
     test,
@@ -28,6 +29,7 @@ pub mod memory;
 pub mod rate;
 pub mod steps;
 pub mod suggest;
+pub mod transfer;
 
 pub use account::Account;
 pub use backoff::Backoff;

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hafleet_kit::transfer;
 use hafleet_model::{
     Attachments, Digest, Document, DocumentKind, FleetId, NodeId, RevisionId, Term,
 };
@@ -62,13 +63,6 @@ impl From<tonic::Status> for PeerCallError {
             _ => Self::Failed(status.to_string()),
         }
     }
-}
-
-/// The rate below which a transfer is abandoned. A lost peer is noticed much sooner, because its connection closes.
-const MIN_TRANSFER_BYTES_PER_SECOND: u32 = 32 * 1024;
-
-fn transfer_time(bytes: usize) -> Duration {
-    Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / MIN_TRANSFER_BYTES_PER_SECOND
 }
 
 /// A client for one peer, with a timeout per RPC.
@@ -165,7 +159,7 @@ impl PeerHandle {
             origin: wire::fleet_id_message(fleet_id),
         };
         let timeout =
-            self.timeout + transfer_time(patch.map_or(document.body().len(), <[u8]>::len));
+            self.timeout + transfer::slowest_time(patch.map_or(document.body().len(), <[u8]>::len));
         let mut reply = call_with_timeout(timeout, self.client.store_document(request())).await?;
         if reply.outcome() == proto::Outcome::NeedsTexts {
             let missing = wire::digests(&reply.lacking)?.into_iter();
@@ -205,7 +199,7 @@ impl PeerHandle {
             content: Some(content),
         });
         let call = self.client.store_whole(tokio_stream::iter(messages));
-        call_with_timeout(document_timeout + transfer_time(bytes), call).await
+        call_with_timeout(document_timeout + transfer::slowest_time(bytes), call).await
     }
 
     pub(crate) async fn conflicts(

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hafleet_kit::transfer;
 use hafleet_model::report::Capability;
 use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 use parking_lot::Mutex;
@@ -140,7 +141,7 @@ impl OutgoingRevision {
     /// Returns how much longer than a small revision this one may take to reach a peer in time.
     pub(super) fn expected_transfer_time(&self) -> Duration {
         let len = self.document.body().len() + self.new_attachments_len;
-        Duration::from_secs(len as u64) / EXPECTED_BYTES_PER_SECOND
+        transfer::time_at(EXPECTED_BYTES_PER_SECOND, len)
     }
 
     /// Returns whether the revision is small even for a peer that has none of its predecessors.
