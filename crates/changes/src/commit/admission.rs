@@ -10,7 +10,7 @@ use std::net::Ipv6Addr;
 
 use hafleet_model::Spec;
 use hafleet_model::spec::{
-    Access, Condition, Network, Route, has_prefix, host_covers, rule_exposures,
+    Access, Condition, Network, Route, host_covers, is_under_path, rule_exposures,
 };
 
 /// Sorted, disjoint ranges of addresses, as [`Network::bounds`] numbers them.
@@ -69,7 +69,7 @@ impl<'a> Rule<'a> {
 
     fn applies_to(&self, (host, path): Target<'_>) -> bool {
         let matches_host = |own: &str| host.is_some_and(|host| host_covers(own, host));
-        let matches_path = |own: &str| is_under(path.unwrap_or("/"), own);
+        let matches_path = |own: &str| is_under_path(path.unwrap_or("/"), own);
         self.access.host.as_deref().is_none_or(matches_host)
             && self.access.path_prefix.as_deref().is_none_or(matches_path)
     }
@@ -186,12 +186,7 @@ fn may_guard(rule: &Access, route: &Route) -> bool {
     ]
     .map(|(path, prefix)| path.as_deref().or(prefix.as_deref()).unwrap_or("/"));
     (hosts.is_empty() || routed_hosts.is_empty() || hosts.iter().any(overlaps))
-        && (is_under(a, b) || is_under(b, a))
-}
-
-/// Compares paths as access rules do, which ignore letter case.
-fn is_under(path: &str, prefix: &str) -> bool {
-    has_prefix(&path.to_lowercase(), &prefix.to_lowercase())
+        && (is_under_path(a, b) || is_under_path(b, a))
 }
 
 fn rules_on_port(spec: &Spec, port: u16) -> Vec<Rule<'_>> {

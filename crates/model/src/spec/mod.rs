@@ -87,7 +87,7 @@ pub use load_balancer::LoadBalancer;
 pub use loss::{removed_servers, service_losses};
 pub use network::Network;
 pub use network_list::{NetworkList, parse_networks};
-pub use overlap::has_prefix;
+pub use overlap::is_under_path;
 pub use policy::{HostPolicy, Policy};
 pub use proposal::{
     SpecPermission, admin_only_content, check_evaluated_files, check_guards, check_proposal,

@@ -103,12 +103,10 @@ fn excludes(a: Condition<'_>, b: Condition<'_>) -> bool {
 /// Returns whether no path meets both `a` and `b`.
 fn excludes_path(a: Condition<'_>, b: Condition<'_>) -> bool {
     use Condition as C;
-    let is_within =
-        |path: &str, prefix: &str| has_prefix(&path.to_lowercase(), &prefix.to_lowercase());
     match (a, b) {
-        (C::Path(a), C::Path(b)) => !is_within(a, b) || !is_within(b, a),
-        (C::Path(path), C::PathPrefix(prefix)) => !is_within(path, prefix),
-        (C::PathPrefix(a), C::PathPrefix(b)) => !is_within(a, b) && !is_within(b, a),
+        (C::Path(a), C::Path(b)) => !is_under_path(a, b) || !is_under_path(b, a),
+        (C::Path(path), C::PathPrefix(prefix)) => !is_under_path(path, prefix),
+        (C::PathPrefix(a), C::PathPrefix(b)) => !is_under_path(a, b) && !is_under_path(b, a),
         _ => false,
     }
 }
@@ -121,9 +119,14 @@ fn as_list(condition: Condition<'_>) -> Condition<'_> {
 }
 
 /// Returns whether `path` starts with the whole path segments of `prefix`.
-pub fn has_prefix(path: &str, prefix: &str) -> bool {
+fn has_prefix(path: &str, prefix: &str) -> bool {
     let rest = path.strip_prefix(prefix.trim_end_matches('/'));
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Returns whether `path` is `prefix` or lies below it. Ignores letter case, as access rules do.
+pub fn is_under_path(path: &str, prefix: &str) -> bool {
+    has_prefix(&path.to_lowercase(), &prefix.to_lowercase())
 }
 
 fn all_within<T>(inner: &[T], outer: &[T], contains: impl Fn(&T, &T) -> bool) -> bool {
