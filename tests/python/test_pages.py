@@ -194,7 +194,7 @@ def routes_and_traffic_details():
                 "Certificate: shop.pem",
             ],
             ["Access: deny all clients (path exactly /setup)", "Limit: 300 requests in 1m per client", "Certificate: wiki.pem"],
-            ["Certificate: none found for new.test"],
+            ["Certificate: none listed for new.test"],
             ["Certificate: shop.pem, wiki.pem"],
         ], details
 

@@ -235,7 +235,7 @@ impl<'a> Protection<'a> {
         html! {
             "Certificate: "
             @if !names.is_empty() { a href="certificates" { (formatting::names(names.into_iter())) } " " }
-            @if !uncovered.is_empty() { span.state.is-warn { "none found for " (formatting::names(uncovered.into_iter())) } }
+            @if !uncovered.is_empty() { span.state.is-warn { "none listed for " (formatting::names(uncovered.into_iter())) } }
         }
     }
 }
