@@ -79,7 +79,9 @@ impl WriteResult {
     }
 
     fn known_nodes(&self) -> u32 {
-        u32::try_from(self.known_nodes).unwrap_or(u32::MAX)
+        // A node that is leaving still stores revisions, but no longer counts as a member.
+        let count = self.known_nodes.max(self.stored_by.len());
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 }
 

@@ -206,7 +206,7 @@ async fn wait_for_nodes(
         };
         let (total, pending) = result?;
         if pending.is_empty() {
-            progress.finish(&format!("applied on {total} nodes"));
+            progress.finish(&format!("applied on {}", pluralize(total as u64, "node")));
             return Ok(());
         }
         pending_names = pending.join(", ");

@@ -136,6 +136,8 @@ impl<'a> RouteTracer<'a> {
         if entry.is_local {
             rules.extend(rule_at(entry.other_rule_line));
         }
+        // A fixed response both selects its backend and responds.
+        rules.dedup();
         rules
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hafleet_api::v1::{self, apply_status, node_status};
 use hafleet_model::Revision;
+use hafleet_query::checks::pluralize;
 use tokio_stream::StreamExt as _;
 
 use crate::client::{Client, into_message};
@@ -16,7 +17,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The live nodes, grouped by their progress in applying a revision.
 struct ApplyProgress {
-    applied: usize,
+    applied: u64,
     /// The nodes that run a local configuration instead of the fleet's spec.
     local_config: Vec<String>,
     canaries: Vec<String>,
@@ -126,8 +127,8 @@ pub(super) async fn find_rejection(
                     return Ok(report_applied(progress, &nodes, revision));
                 }
                 progress.update(format!(
-                    "{revision}: applied on {} nodes, waiting for {}",
-                    nodes.applied,
+                    "{revision}: applied on {}, waiting for {}",
+                    pluralize(nodes.applied, "node"),
                     nodes.pending.join(", ")
                 ));
                 last_nodes = Some(nodes);
@@ -145,7 +146,8 @@ pub(super) async fn find_rejection(
 
 fn report_applied(progress: Progress, nodes: &ApplyProgress, revision: Revision) -> Option<String> {
     if nodes.rejections.is_empty() {
-        progress.finish(&format!("{revision} is applied on {} nodes", nodes.applied));
+        let count = pluralize(nodes.applied, "node");
+        progress.finish(&format!("{revision} is applied on {count}"));
         if !nodes.local_config.is_empty() {
             print::note(&format!(
                 "{}: running a local configuration instead of the fleet's spec; see `hafleet node list`",
