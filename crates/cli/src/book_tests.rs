@@ -288,8 +288,8 @@ fn find_hidden_alias<'w>(
 #[test]
 fn messages_and_shipped_files_use_no_hidden_alias() {
     let command = Cli::command();
-    let extensions = ["", "rs", "j2", "service", "yml", "yaml"];
-    let paths = ["crates", "deploy", "examples"]
+    let extensions = ["", "rs", "proto", "j2", "service", "yml", "yaml"];
+    let paths = ["crates", "proto", "deploy", "examples"]
         .into_iter()
         .flat_map(|directory| find_files(&repository_root().join(directory), &extensions))
         .filter(|path| !path.to_string_lossy().contains("tests.rs"));
