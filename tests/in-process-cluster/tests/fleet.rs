@@ -222,3 +222,30 @@ async fn node_catches_up_although_the_transfer_takes_minutes() {
         .wait_until_stored(&receipt.header, Duration::from_secs(300))
         .await;
 }
+
+/// An isolated node leads alone, so it dials every member. The fleet must shed those links once the network heals.
+#[tokio::test(start_paused = true)]
+#[ignore = "takes over 30 s beside other tests"]
+async fn large_fleet_sheds_its_links_after_a_total_outage() {
+    const SIZE: usize = 36;
+    let fleet = MemoryFleet::start(SIZE, Timing::default(), MemoryNetwork::default()).await;
+    let links = || -> usize {
+        let views = fleet.nodes().map(|node| node.view());
+        let has_link = |member: &&Member| member.link.is_some();
+        let counts = views.map(|view| view.members.iter().filter(has_link).count());
+        counts.sum()
+    };
+    let full_mesh = SIZE * (SIZE - 1);
+    write(&fleet, "# before the outage\n").await;
+
+    for (side, node) in fleet.nodes().enumerate() {
+        fleet.network().partition(&[node.address], side);
+    }
+    let has_full_mesh = || (links() == full_mesh).then_some(());
+    wait_until("every node dials all others", TIMEOUT, has_full_mesh).await;
+    fleet.network().heal();
+
+    write(&fleet, "# after the outage\n").await;
+    let has_shed_links = || (links() < full_mesh / 2).then_some(());
+    wait_until("most links are closed", TIMEOUT, has_shed_links).await;
+}
