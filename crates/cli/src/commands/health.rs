@@ -27,8 +27,8 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
     let summary = match (status.judged, critical, warnings) {
         (false, ..) => "health unknown; upgrade this agent".to_owned(),
         (true, 0, 0) => "healthy".to_owned(),
-        (true, 0, 1) => "1 warning, no client impact".to_owned(),
-        (true, 0, warnings) => format!("{warnings} warnings, no client impact"),
+        (true, 0, 1) => "1 warning, nothing critical".to_owned(),
+        (true, 0, warnings) => format!("{warnings} warnings, nothing critical"),
         (true, 1, _) => "1 critical problem affects clients".to_owned(),
         (true, critical, _) => format!("{critical} critical problems affect clients"),
     };

@@ -83,7 +83,7 @@ fn summary(snapshot: &Snapshot) -> Markup {
     let headline = match (critical, warnings) {
         (0, 0) => "No problems".to_owned(),
         (0, warnings) => format!(
-            "{}, no client impact",
+            "{}, nothing critical",
             formatting::plural(warnings, "warning")
         ),
         (critical, 0) => format!(

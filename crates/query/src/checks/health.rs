@@ -48,7 +48,7 @@ fn from_problems(problems: Vec<Problem>) -> CheckResult {
     let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
     let summary = match (critical, warnings) {
         (0, 0) => "no problems".to_owned(),
-        (0, warnings) => format!("{}, no client impact", pluralize(warnings, "warning")),
+        (0, warnings) => format!("{}, nothing critical", pluralize(warnings, "warning")),
         (critical, _) => format!(
             "{} affecting clients",
             pluralize(critical, "critical problem")
