@@ -35,7 +35,7 @@ impl ConfirmArgs {
         };
         if !printer.can_prompt() {
             print::note(&format!(
-                "warning: {warning}; pass --yes to acknowledge this"
+                "warning: {warning}; continuing without a prompt (--yes omits this warning)"
             ));
             return Ok(());
         }
