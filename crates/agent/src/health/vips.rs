@@ -143,7 +143,7 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
             check_service,
         ),
         (None, None) => (
-            "No load balancer reports an interface in its subnet, or its `interface`".to_owned(),
+            "No load balancer reports an interface in its subnet, or its `interface`. For a new VIP, that takes a few seconds".to_owned(),
             "compare `addresses` in the spec with `ip address` on the load balancers",
         ),
     };
