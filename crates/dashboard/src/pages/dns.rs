@@ -38,8 +38,10 @@ pub(crate) async fn page(
         .nodes
         .iter()
         .filter(|node| node.standing() != Standing::InService);
-    let unpublished =
-        unpublished.map(|node| html! { b { (node.id) } " is out of service: " (node.reason) });
+    let unpublished = unpublished.map(|node| match node.standing() {
+        Standing::Draining => html! { b { (node.id) } " is drained" },
+        _ => html! { b { (node.id) } " is out of service: " (node.reason) },
+    });
     let facts: Vec<_> = unpublished.collect();
 
     let rows = html! {
