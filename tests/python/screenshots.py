@@ -19,17 +19,31 @@ SECONDS = int(os.environ.get("SECONDS_OF_LOAD", "600"))
 WIDTH, HEIGHT = (int(size) for size in os.environ.get("SIZE", "1280x680").split("x"))
 SCHEME = os.environ.get("SCHEME", "light")
 
-# Spec edits that add an unreachable server and give the history some entries.
+# Spec edits that add an unreachable server, and the TLS bind, access rule and rate limit that the Routes page shows.
 SITE2 = "      - {name: site2, address: 127.0.0.22, port: 9000}\n"
+BIND = "        port: 8080\n"
+PROTECTION = """\
+      - {address: node, port: 8443, tls: {certificates: [shop.example.com.pem]}}
+    access: [{path_prefix: /api/admin, allow: [192.0.2.0/24]}]
+    rate_limits: [{path_prefix: /api, requests: 600, per: 1m}]
+"""
 EDITS = [
     ("add a third server to site", SITE2, SITE2 + SITE2.replace("site2", "site3").replace("9000", "9001")),
-    ("use round robin for api", "balance: leastconn", "balance: roundrobin"),
+    ("add TLS and protect the API", BIND, BIND + PROTECTION),
 ]
 
 
 def hafleet(environment, *arguments):
     command = [os.environ["HAFLEET"], *arguments]
     return subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def upload_certificate(environment, folder):
+    certificate, key = f"{folder}/cert.pem", f"{folder}/key.pem"
+    subject = ["-subj", "/CN=shop.example.com", "-addext", "subjectAltName=DNS:shop.example.com"]
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "90", *subject, "-out", certificate, "-keyout", key]
+    subprocess.run(command, check=True, capture_output=True)
+    hafleet(environment, "certificate", "put", "shop.example.com.pem", certificate, key)
 
 
 def capture(url, folder):
@@ -61,6 +75,7 @@ def main(folder):
             exported = dict(re.findall(r"export (HAFLEET_\w+)=(\S+)", output))
             environment = {**os.environ, **exported}
             try:
+                upload_certificate(environment, files)
                 spec = Path(files) / "spec.yaml"
                 spec.write_text(hafleet(environment, "spec", "get"))
                 for comment, old, new in EDITS:
