@@ -91,7 +91,7 @@ fn summary(snapshot: &Snapshot) -> Markup {
             formatting::plural(critical, "problem")
         ),
         (critical, warnings) => format!(
-            "{} with client impact, {warnings} more without",
+            "{} with client impact, {warnings} less severe",
             formatting::plural(critical, "problem")
         ),
     };
