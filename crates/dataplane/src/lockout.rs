@@ -22,6 +22,8 @@ const WIDEST_BLOCK: MinPrefixLen = MinPrefixLen { v4: 8, v6: 32 };
 /// The shortest IPv4 and IPv6 prefixes that a deny list may contain. These limits are looser than [`WIDEST_BLOCK`],
 /// because public lists legitimately contain very large networks, such as the allocations of a whole country.
 const WIDEST_LIST_ENTRY: MinPrefixLen = MinPrefixLen { v4: 4, v6: 12 };
+/// The objection to a deny list whose entries are harmless individually, but not together.
+const DENIES_HALF_OF_IPV4: &str = "the entries together deny at least half of all IPv4 addresses";
 
 /// The addresses that must not be denied by accident.
 #[derive(Debug, Default)]
@@ -64,26 +66,40 @@ impl LockoutGuard {
     }
 
     /// Parses the deny list `text`, and skips entries that could cause a lockout. As an exception, an entry is kept if
-    /// the `previous` version of the list already had it.
+    /// the `previous` version of the list already had it. If the list grows to half of all IPv4 addresses, all new
+    /// IPv4 entries are skipped.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
         // Parse `previous` only if an entry has an objection. `previous` is already normalized to one network at the
         // start of each line, which is the format that `leading_networks` needs.
         let previous: LazyCell<BTreeSet<_>, _> =
             LazyCell::new(|| NetworkList::leading_networks(previous).collect());
-        NetworkList::parse_guarded(text, |network| {
-            let objection = self.objection_to_entry(network)?;
-            (!previous.contains(&network)).then_some(objection)
-        })
+        let parse = |skips_new_ipv4: bool| {
+            NetworkList::parse_guarded(text, |network| {
+                let objection = match skips_new_ipv4 && network.address().is_ipv4() {
+                    true => DENIES_HALF_OF_IPV4.to_owned(),
+                    false => self.objection_to_entry(network)?,
+                };
+                (!previous.contains(&network)).then_some(objection)
+            })
+        };
+        let list = parse(false);
+        let is_newly_too_wide = covers_half_of_ipv4(NetworkList::leading_networks(&list.text))
+            && !covers_half_of_ipv4(previous.iter().copied());
+        if is_newly_too_wide { parse(true) } else { list }
     }
 
-    /// Returns a warning about the first entry of the deny list `text` that could cause a lockout.
+    /// Returns a warning if the deny list `text` could cause a lockout, through one entry or all entries together.
     ///
     /// `text` must have one address or CIDR at the start of each line, as the output of [`NetworkList::parse`] does.
     /// Other notations, such as address ranges, are not checked.
     pub(crate) fn warning(&self, text: &str) -> Option<String> {
-        NetworkList::leading_networks(text).find_map(|network| {
-            let objection = self.objection_to_entry(network)?;
+        let networks: Vec<_> = NetworkList::leading_networks(text).collect();
+        let entry_warning = networks.iter().find_map(|network| {
+            let objection = self.objection_to_entry(*network)?;
             Some(format!("{network} is denied, although {objection}"))
+        });
+        entry_warning.or_else(|| {
+            covers_half_of_ipv4(networks.into_iter()).then(|| DENIES_HALF_OF_IPV4.to_owned())
         })
     }
 
@@ -127,6 +143,19 @@ fn too_wide(network: Network, MinPrefixLen { v4, v6 }: MinPrefixLen) -> Option<S
         .then(|| format!("it is wider than /{limit}"))
 }
 
+/// Returns whether `networks`, which may overlap, contain at least half of all IPv4 addresses.
+fn covers_half_of_ipv4(networks: impl Iterator<Item = Network>) -> bool {
+    let ipv4 = networks.filter(|network| network.address().is_ipv4());
+    let mut ranges: Vec<_> = ipv4.map(|network| network.bounds()).collect();
+    ranges.sort_unstable();
+    let (mut covered, mut counted_until) = (0_u128, 0_u128);
+    for (first, last) in ranges {
+        covered += (last + 1).saturating_sub(first.max(counted_until));
+        counted_until = counted_until.max(last + 1);
+    }
+    covered > u128::from(u32::MAX / 2)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,6 +189,25 @@ mod tests {
         }
         assert_eq!(objection("203.0.113.0/24"), None);
         assert_eq!(objection("2001:db8::/64"), None);
+    }
+
+    #[test]
+    fn deny_list_cannot_grow_to_half_of_ipv4() {
+        let lines: Vec<_> = (11..=126)
+            .chain(128..=191)
+            .map(|octet| format!("{octet}.0.0.0/8\n"))
+            .collect();
+        let (feed, previous) = (lines.concat(), "11.0.0.0/8\n");
+        let list = guard().parse_deny_list(&feed, previous);
+        assert_eq!(list.text, previous);
+        assert!(list.problems().unwrap().contains(DENIES_HALF_OF_IPV4));
+        assert_eq!(guard().warning(&feed).unwrap(), DENIES_HALF_OF_IPV4);
+
+        // A list that was forced once may keep growing.
+        let grown = format!("{feed}193.0.0.0/8\n");
+        assert_eq!(guard().parse_deny_list(&grown, &feed).text, grown);
+        // Overlapping entries count once.
+        assert_eq!(guard().warning(&previous.repeat(200)), None);
     }
 
     #[test]
