@@ -209,7 +209,12 @@ impl SandboxAccess {
     fn add_setting(&mut self, words: &[String]) {
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words[..] {
-            ["setenv" | "presetenv", name, value] => {
+            ["setenv", name, value] => {
+                let value = self.expand(value);
+                self.config_variables.insert(name.to_owned(), value);
+            }
+            // Unlike `setenv`, `presetenv` keeps an existing value.
+            ["presetenv", name, value] => {
                 let value = self.expand(value);
                 self.config_variables
                     .entry(name.to_owned())
@@ -334,5 +339,23 @@ fn add_lua_modules(directory: &Path, depth: usize, files: &mut BTreeSet<PathBuf>
         } else if depth > 0 {
             add_lua_modules(&path, depth - 1, files);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn setenv_overrides_a_value_but_presetenv_does_not() {
+        let mut access = SandboxAccess::default();
+        for line in [
+            "presetenv LISTS /a",
+            "setenv LISTS /b",
+            "presetenv LISTS /c",
+        ] {
+            access.add_setting(&split(line));
+        }
+        assert_eq!(access.expand("${LISTS}/deny.lst"), "/b/deny.lst");
     }
 }
