@@ -596,6 +596,7 @@ impl Analysis {
         let unexplained = proxies.find(|(proxy, counts)| {
             let is_large_enough = |counts: &Counts| counts.completed >= MIN_REFERENCE_REQUESTS;
             self.scope.covers(proxy)
+                && !self.rules.accepted.contains(&*proxy.name)
                 && Metric::Errors.ratio(counts).fraction() > 0.01
                 && !self
                     .references_without_peers(proxy)
