@@ -35,12 +35,10 @@ pub(super) fn read_all(
             Some(from) if sha256.is_none() || directory.join(from).exists() => {
                 read_source(directory, name, from)?
             }
-            _ => {
-                if let Some(exported) = read_exported(&directory.join(name), *sha256) {
-                    contents.insert(name.clone(), exported);
-                }
-                continue;
-            }
+            _ => match read_exported(&directory.join(name), *sha256) {
+                Some(exported) => exported,
+                None => continue,
+            },
         };
         total_bytes += content.len();
         if total_bytes > Attachments::MAX_BYTES {
