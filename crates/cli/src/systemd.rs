@@ -141,6 +141,23 @@ pub(crate) fn restore_vrrp_user() -> Result<(), Failure> {
     }
 }
 
+/// Checks that the user of an installed agent unit exists. Otherwise systemd would report only status 217/USER.
+pub(crate) fn check_agent_user() -> Result<(), Failure> {
+    let name = property(AGENT_UNIT, "User");
+    if name.is_empty() || property(AGENT_UNIT, "DynamicUser") == "yes" {
+        return Ok(());
+    }
+    // Unlike `Account::all`, `id` also finds users in directories such as LDAP.
+    let lookup = Command::new("id").args(["--", name.as_str()]).output();
+    if lookup.is_ok_and(|output| !output.status.success()) {
+        return Err(Failure::invalid(format_args!(
+            "{AGENT_UNIT} runs as the user {name}, which does not exist.\nCreate the user, then repeat this \
+             command: useradd --system --home-dir /var/lib/hafleet --shell /usr/sbin/nologin {name}"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns the UID and GID of the agent unit's user, or `None` if that user is root or unknown.
 pub(crate) fn agent_user() -> Option<(u32, u32)> {
     let name = property(AGENT_UNIT, "User");

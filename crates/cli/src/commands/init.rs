@@ -98,6 +98,16 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         // Fail before anything is written if the hafleet binary cannot be used in a systemd unit.
         systemd::binary_for_new_unit()?;
     }
+    let existing_haproxy = match args.witness {
+        // A witness does not manage HAProxy, so it ignores running processes.
+        true => None,
+        false => find_unmanaged_haproxy(),
+    };
+    // Do not start the agent beside an unmanaged HAProxy. The user must run `hafleet adopt` to take that HAProxy over.
+    let started = existing_haproxy.is_none() && !args.no_start && systemd::is_booted();
+    if started {
+        systemd::check_agent_user()?;
+    }
 
     let NodeSetup {
         credentials,
@@ -115,13 +125,6 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
     };
     write_public_file(Path::new(AGENT_CONFIG_PATH), &agent_config)?;
 
-    let existing_haproxy = match args.witness {
-        // A witness does not manage HAProxy, so it ignores running processes.
-        true => None,
-        false => find_unmanaged_haproxy(),
-    };
-    // Do not start the agent beside an unmanaged HAProxy. The user must run `hafleet adopt` to take that HAProxy over.
-    let started = existing_haproxy.is_none() && !args.no_start && systemd::is_booted();
     if started {
         systemd::install_agent()?;
         systemd::chown_to_agent(Path::new(NODE_IDENTITY_DIR))?;
