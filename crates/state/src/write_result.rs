@@ -28,7 +28,7 @@ pub struct WriteResult {
     pub warnings: Vec<Diagnostic>,
     /// The changes that a spec revision makes to sign-in providers and rules.
     pub sign_in_changes: Vec<String>,
-    /// The hosts and paths whose access rules a spec revision removes or widens.
+    /// The hosts and paths whose access rules a spec revision removes, widens or bypasses.
     pub exposures: Vec<String>,
     /// Whether the leader watches the spec revision at the caller's request.
     pub is_watched: bool,

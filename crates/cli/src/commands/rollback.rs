@@ -244,7 +244,7 @@ async fn confirm(
         print::note(&access_changes);
         let warning = warning.unwrap_or_else(|| match changes.exposures.is_empty() {
             true => "this rollback changes who can sign in".to_owned(),
-            false => "this rollback removes or widens access rules".to_owned(),
+            false => "this rollback removes, widens or bypasses access rules".to_owned(),
         });
         return consent.confirm(warning, printer);
     }

@@ -1,4 +1,4 @@
-//! Finds the requests that a change exposes, by removing or widening an access rule.
+//! Finds the requests that a change exposes, by removing or widening an access rule, or by routing around one.
 //!
 //! A rule may move or be split, so each of its requirements is compared with all new rules that match its requests. The
 //! comparison errs on the side of reporting.
@@ -7,7 +7,11 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use super::{Access, Condition, Conditions, Frontend, Network, NetworkList, Spec, SpecFile};
 
+/// The number of access rules per backend with which new routes are compared. Each comparison reads all of its routes.
+const MAX_RULES_PER_BACKEND: usize = 16;
+
 /// The access rules of one frontend, and the files that they may refer to.
+#[derive(Clone, Copy)]
 struct AccessRules<'a> {
     frontend: &'a str,
     rules: &'a [Access],
@@ -16,7 +20,7 @@ struct AccessRules<'a> {
 
 /// Returns one line for each host and path that `after` protects less than `before`. Both specs must be merged.
 pub fn exposures(before: &Spec, after: &Spec) -> Vec<String> {
-    let mut lines = BTreeSet::new();
+    let mut lines = exposed_backends(before, after);
     for old in before.frontends.iter().filter(|old| !old.access.is_empty()) {
         let has_old_port = |new: &Frontend| {
             let mut binds = new.binds.iter();
@@ -51,6 +55,113 @@ pub fn rule_exposures(before: &[Access], after: &[Access]) -> Vec<String> {
 }
 
 type Files = BTreeMap<String, SpecFile>;
+
+/// A route for one of its hosts, or a `default_backend`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HostRoute<'a> {
+    frontend: &'a str,
+    requests: Conditions<'a>,
+    rewrites_path: bool,
+}
+
+/// The routes to one backend, each with the access rules of its frontend.
+type BackendRoutes<'a> = BTreeMap<HostRoute<'a>, AccessRules<'a>>;
+
+/// Describes the new routes that reach a backend without a protection that all of its previous routes had.
+fn exposed_backends<'a>(before: &'a Spec, after: &'a Spec) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    if before.frontends.iter().all(|old| old.access.is_empty())
+        || before.frontends == after.frontends
+    {
+        return lines;
+    }
+    let old_routes = routes_by_backend(before);
+    for (backend, mut added) in routes_by_backend(after) {
+        let Some(old) = old_routes.get(backend) else {
+            continue;
+        };
+        added.retain(|route, _| !old.contains_key(route));
+        if added.is_empty() {
+            continue;
+        }
+        let mut compared: Vec<(&Access, Conditions<'_>)> = Vec::new();
+        for (route, rules) in old {
+            for rule in rules.rules {
+                let conditions = rule.conditions();
+                if compared.len() == MAX_RULES_PER_BACKEND
+                    || !conditions.may_share_requests(&route.requests)
+                {
+                    continue;
+                }
+                let guard = (rule, narrowing(&conditions, &route.requests));
+                if compared.contains(&guard) {
+                    continue;
+                }
+                if rules.gaps(rule, &guard.1, old).next().is_none() {
+                    let gaps = rules.gaps(rule, &guard.1, &added);
+                    lines.extend(gaps.map(|gap| format!("{gap} (new route to backend {backend})")));
+                }
+                compared.push(guard);
+            }
+        }
+    }
+    lines
+}
+
+fn routes_by_backend(spec: &Spec) -> BTreeMap<&str, BackendRoutes<'_>> {
+    let mut backends: BTreeMap<&str, BackendRoutes<'_>> = BTreeMap::new();
+    for frontend in &spec.frontends {
+        let rules = AccessRules {
+            frontend: &frontend.name,
+            rules: &frontend.access,
+            files: &spec.files,
+        };
+        let mut add = |backend, requests, rewrites_path| {
+            let route = HostRoute {
+                frontend: &frontend.name,
+                requests,
+                rewrites_path,
+            };
+            backends.entry(backend).or_default().insert(route, rules);
+        };
+        for route in &frontend.routes {
+            let rewrites_path = route.strip_prefix
+                || route.replace_prefix.is_some()
+                || route.replace_path.is_some();
+            for backend in route.backends() {
+                for requests in per_host(&route.conditions()) {
+                    add(backend, requests, rewrites_path);
+                }
+            }
+        }
+        if let Some(backend) = frontend.default_backend.as_deref() {
+            add(backend, Conditions::default(), false);
+        }
+    }
+    backends
+}
+
+/// Splits `conditions` into one list per host.
+fn per_host<'a>(conditions: &Conditions<'a>) -> Vec<Conditions<'a>> {
+    let hosts = conditions.hosts().iter().map(Some);
+    let hosts = hosts.chain(conditions.hosts().is_empty().then_some(None));
+    let lists = hosts.map(|host| {
+        let others = conditions.without_hosts().iter().copied();
+        host.map(Condition::Host)
+            .into_iter()
+            .chain(others)
+            .collect::<Conditions<'a>>()
+    });
+    lists.collect()
+}
+
+/// Returns the `conditions`, other than hosts, that some of the `requests` may not meet.
+fn narrowing<'a>(conditions: &Conditions<'a>, requests: &Conditions<'_>) -> Conditions<'a> {
+    let others = conditions.without_hosts().iter().copied();
+    others
+        .filter(|condition| !Conditions::from_iter([*condition]).covers(requests))
+        .collect()
+}
 
 impl Access {
     /// Returns the networks that the rule allows, or `None` if it has no allowlist. A list outside `files` is omitted.
@@ -93,15 +204,7 @@ impl AccessRules<'_> {
                 unmatched = rest;
                 continue;
             }
-            let conditions = rule.conditions();
-            let hosts = conditions.hosts().iter().map(Some);
-            for host in hosts.chain(conditions.hosts().is_empty().then_some(None)) {
-                let others = conditions.without_hosts().iter().copied();
-                let requests: Conditions<'_> = host
-                    .map(Condition::Host)
-                    .into_iter()
-                    .chain(others)
-                    .collect();
+            for requests in per_host(&rule.conditions()) {
                 let successors = new
                     .rules
                     .iter()
@@ -117,6 +220,36 @@ impl AccessRules<'_> {
             }
         }
         lines
+    }
+
+    /// Describes each of the `routes` whose requests within `scope` are protected less than `rule` demands.
+    fn gaps<'a>(
+        &'a self,
+        rule: &'a Access,
+        scope: &'a Conditions<'a>,
+        routes: &'a BackendRoutes<'a>,
+    ) -> impl Iterator<Item = String> {
+        routes.iter().filter_map(move |(route, new)| {
+            let requests: Conditions<'a> = if scope.may_share_requests(&route.requests) {
+                let narrower = narrowing(scope, &route.requests);
+                route.requests.iter().chain(narrower.iter()).collect()
+            } else if route.rewrites_path {
+                // The rewritten path may lie within `scope`.
+                route.requests.clone()
+            } else {
+                return None;
+            };
+            let successors = new
+                .rules
+                .iter()
+                .filter(|other| other.conditions().covers(&requests));
+            let successors: Vec<&Access> = successors.collect();
+            if successors.contains(&rule) {
+                return None;
+            }
+            let losses = self.losses(rule, new, &successors).join("; ");
+            (!losses.is_empty()).then(|| format!("{}: {losses}", new.describe(&requests)))
+        })
     }
 
     /// Describes each requirement of `rule` that none of its `successors` in `new` upholds.
@@ -239,7 +372,7 @@ impl FromIterator<Network> for NetworkSet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::load;
+    use crate::spec::{load, parse_yaml};
 
     fn spec(rules: &str) -> Spec {
         let rules = rules
@@ -325,6 +458,70 @@ backends: [{{name: app}}]"
         ] {
             let found = exposures(&spec(before), &spec(after));
             assert_eq!(found.join("\n"), expected, "{before} -> {after}");
+        }
+    }
+
+    #[test]
+    fn new_route_around_a_rule_is_reported() {
+        const HOST_RULE: &str = "{host: a.test, OFFICE}";
+        const PATH_RULE: &str = "{ADMIN, OFFICE}";
+        let routed = |rules: &str, routes: &[&str]| {
+            let mut spec = spec(rules);
+            spec.frontends[0].default_backend = None;
+            for route in routes {
+                let route = parse_yaml(&format!("{{{route}, backend: app}}"), 100).unwrap();
+                spec.frontends[0]
+                    .routes
+                    .push(serde_json::from_value(route).unwrap());
+            }
+            spec
+        };
+        for (rules, old, added, exposed) in [
+            (HOST_RULE, "host: a.test", "host: b.test", Some("b.test/")),
+            (
+                PATH_RULE,
+                "host: a.test",
+                "hosts: [a.test, b.test]",
+                Some("b.test/admin"),
+            ),
+            (
+                PATH_RULE,
+                "host: a.test",
+                "host: b.test, path_prefix: /v2",
+                None,
+            ),
+            (
+                PATH_RULE,
+                "host: a.test",
+                "host: a.test, path_prefix: /v2, strip_prefix: true",
+                Some("a.test/v2"),
+            ),
+            (
+                PATH_RULE,
+                "host: a.test, path_prefix: /admin",
+                "host: a.test, path_prefix: /tools",
+                Some("a.test/tools"),
+            ),
+            (
+                "{path_prefix: /admin, OFFICE}",
+                "host: a.test",
+                "host: b.test",
+                None,
+            ),
+            (
+                "{host: a.test, OFFICE}, {host: b.test, allow_file: narrow.txt}",
+                "host: a.test",
+                "host: b.test",
+                None,
+            ),
+            // The backend was already open through c.test.
+            (HOST_RULE, "hosts: [a.test, c.test]", "host: b.test", None),
+        ] {
+            let found = exposures(&routed(rules, &[old]), &routed(rules, &[old, added]));
+            let expected = exposed.map(|target| {
+                format!("{target}: the allowlist no longer applies (new route to backend app)")
+            });
+            assert_eq!(found, Vec::from_iter(expected), "{rules}: {old} + {added}");
         }
     }
 
