@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use hafleet_cluster::{Cluster, LinkState, RevocationQuery, View};
 use hafleet_identity::revocation::{self, CaId, RevocationList};
 use hafleet_identity::{Credentials, RevocationError, Revocations};
-use hafleet_kit::file;
+use hafleet_kit::{block_in_place, file};
 use hafleet_model::{Digest, DocumentKind, NodeId};
 use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use parking_lot::Mutex;
@@ -122,7 +122,8 @@ impl RevocationStore {
     /// # Errors
     /// Fails if the CRL is invalid or cannot be written.
     pub(crate) fn add(&self, list: &[u8]) -> Result<(RevocationList, bool), AddCrlError> {
-        let _guard = self.write_lock.lock();
+        // Another caller may hold the lock while its write waits for a hung disk.
+        let _guard = block_in_place(|| self.write_lock.lock());
         let list = self.credentials.verify_crl(list)?;
         // `with_list` returns `None` if the CRL adds nothing to the current ones.
         let Some(updated) = self.credentials.revocations().with_list(list.clone()) else {

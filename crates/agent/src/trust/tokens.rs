@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use hafleet_identity::certificate::{RevocationKey, Serial};
 use hafleet_identity::{Holder, Revocations};
-use hafleet_kit::file;
+use hafleet_kit::{block_in_place, file};
 use hafleet_model::{Digest, NodeId};
 use jiff::Timestamp;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 /// How long an expired token is kept, so that a rejection can report "expired" instead of "unknown".
@@ -122,7 +122,7 @@ impl TokenStore {
     /// # Errors
     /// Fails if [`MAX_VALID_TOKENS`] tokens are already valid, or if the file cannot be written.
     pub(crate) fn add(&self, token: StoredToken, now: Timestamp) -> std::io::Result<()> {
-        let mut tokens = self.tokens.lock();
+        let mut tokens = self.lock();
         let mut updated = without_long_expired(&tokens, now);
         let valid_count = updated.iter().filter(|token| is_valid(token, now)).count();
         if valid_count >= MAX_VALID_TOKENS {
@@ -145,7 +145,7 @@ impl TokenStore {
         node: Option<&NodeId>,
         now: Timestamp,
     ) -> Result<StoredToken, JoinTokenError> {
-        find_valid(&self.tokens.lock(), id, secret, node, now).cloned()
+        find_valid(&self.lock(), id, secret, node, now).cloned()
     }
 
     /// Marks the token `id` as used by `node`, and saves the file. Only one of several concurrent callers succeeds.
@@ -160,7 +160,7 @@ impl TokenStore {
         node: &NodeId,
         now: Timestamp,
     ) -> Result<Result<(), JoinTokenError>, std::io::Error> {
-        let mut tokens = self.tokens.lock();
+        let mut tokens = self.lock();
         if let Err(error) = find_valid(&tokens, id, secret, Some(node), now) {
             return Ok(Err(error));
         }
@@ -176,7 +176,7 @@ impl TokenStore {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn remove(&self, id: &str, now: Timestamp) -> std::io::Result<bool> {
-        let mut tokens = self.tokens.lock();
+        let mut tokens = self.lock();
         let has_valid_token = tokens
             .iter()
             .any(|token| token.id == id && is_valid(token, now));
@@ -190,18 +190,23 @@ impl TokenStore {
 
     /// Returns all tokens, used or not, except those that expired more than [`RETENTION`] ago.
     pub(crate) fn list(&self, now: Timestamp) -> Vec<StoredToken> {
-        without_long_expired(&self.tokens.lock(), now)
+        without_long_expired(&self.lock(), now)
     }
 
     pub(crate) fn has_valid(&self, now: Timestamp) -> bool {
-        self.tokens.lock().iter().any(|token| is_valid(token, now))
+        self.lock().iter().any(|token| is_valid(token, now))
     }
 
     pub(crate) fn was_redeemed_by(&self, node: &NodeId) -> bool {
-        self.tokens
-            .lock()
+        self.lock()
             .iter()
             .any(|token| token.used_by.as_ref() == Some(node))
+    }
+
+    /// Locks the tokens. A write to a hung disk keeps them locked, so the wait must not occupy a worker thread.
+    fn lock(&self) -> MutexGuard<'_, Vec<StoredToken>> {
+        let unlocked = self.tokens.try_lock();
+        unlocked.unwrap_or_else(|| block_in_place(|| self.tokens.lock()))
     }
 
     /// Writes `updated` to the file, and replaces the in-memory `tokens` only if that succeeds.

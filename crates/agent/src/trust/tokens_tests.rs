@@ -1,6 +1,6 @@
 //! Tests of single use, expiry, node binding and persistence of join tokens.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use super::*;
 
@@ -151,4 +151,25 @@ fn failed_write_does_not_redeem_the_token() {
             .is_err()
     );
     assert!(tokens.check("a", "secret", None, time_at_ms(1)).is_ok());
+}
+
+#[test]
+fn waiting_for_a_hung_write_blocks_no_worker_thread() {
+    let directory = tempfile::tempdir().unwrap();
+    let tokens = Arc::new(open_store(&directory));
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.worker_threads(1).build().unwrap();
+    let (started, events) = mpsc::channel();
+
+    // The second task starts only if the first one has released the only worker thread.
+    let hung_write = tokens.tokens.lock();
+    for _ in 0..2 {
+        let (tokens, started) = (Arc::clone(&tokens), started.clone());
+        runtime.spawn(async move {
+            started.send(()).unwrap();
+            tokens.has_valid(time_at_ms(0))
+        });
+        events.recv_timeout(Duration::from_secs(30)).unwrap();
+    }
+    drop(hung_write);
 }
