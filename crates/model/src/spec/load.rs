@@ -147,8 +147,9 @@ pub(super) fn parse_document<T: DocumentSchema>(text: &str) -> Result<(T, usize)
         Err(error) => {
             // serde stops at the first schema error. Parse again with positions, to locate it and to find the others.
             let root = parse_with_positions(text, T::MAX_VALUES)?.value;
-            return Err(paste_artifact(text)
-                .unwrap_or_else(|| Diagnostics(schema_errors::collect_errors::<T>(&root, error))));
+            return Err(paste_artifact(text).unwrap_or_else(|| {
+                Diagnostics(schema_errors::collect_errors::<T>(text, &root, error))
+            }));
         }
     };
     let diagnostics = document.validate();

@@ -11,7 +11,7 @@ use serde_path_to_error::Segment;
 
 use super::diagnostic::Diagnostic;
 use super::load::{DocumentSchema, count_values};
-use super::positions::{Node, Positions};
+use super::positions::{Node, Position, Positions};
 
 const MAX_ERRORS: usize = 20;
 
@@ -24,8 +24,12 @@ const MAX_VALUES_FOR_RECOVERY: usize = 50_000;
 
 pub(super) type PathError = serde_path_to_error::Error<serde_json::Error>;
 
-/// Returns the errors in the YAML tree `root`, in source order. `first` is the error at which deserialization stopped.
-pub(super) fn collect_errors<T: DocumentSchema>(root: &Node, first: PathError) -> Vec<Diagnostic> {
+/// Returns the errors in `text`, whose YAML tree is `root`, in source order. Deserialization stopped at `first`.
+pub(super) fn collect_errors<T: DocumentSchema>(
+    text: &str,
+    root: &Node,
+    first: PathError,
+) -> Vec<Diagnostic> {
     // The empty slice omits the spec's source text. `positions` needs it only for errors inside multi-line strings.
     let positions = root.positions(&[]);
     let mut diagnostics = Vec::new();
@@ -37,7 +41,7 @@ pub(super) fn collect_errors<T: DocumentSchema>(root: &Node, first: PathError) -
         let message = error.inner().to_string();
         let path: Vec<Segment> = error.path().iter().cloned().collect();
         if !repairs.caused_missing_field(&path, &message) {
-            diagnostics.push(to_diagnostic::<T>(&path, &message, &positions));
+            diagnostics.push(to_diagnostic::<T>(&path, &message, &positions, text));
         }
         if diagnostics.len() >= MAX_ERRORS || !is_small_enough_to_retry {
             break;
@@ -261,6 +265,7 @@ fn to_diagnostic<T: DocumentSchema>(
     path: &[Segment],
     message: &str,
     positions: &Positions,
+    text: &str,
 ) -> Diagnostic {
     let path = format_path(path);
     let mut names = quoted_names(message);
@@ -297,13 +302,28 @@ fn to_diagnostic<T: DocumentSchema>(
             field.trim_end_matches('`')
         )
     } else {
-        describe_type_error(&path, message)
+        let written = positions
+            .nearest(&path)
+            .and_then(|position| plain_scalar_at(text, position));
+        describe_type_error(&path, message, written)
     };
     positions.locate(Diagnostic::new(path, message))
 }
 
+/// Returns the unquoted number or word at a position of `text`, unless it is a key.
+fn plain_scalar_at(text: &str, (line, column): Position) -> Option<&str> {
+    let index = |number: u64| usize::try_from(number).ok()?.checked_sub(1);
+    let line = text.lines().nth(index(line)?)?;
+    let (start, _) = line.char_indices().nth(index(column)?)?;
+    let rest = line.get(start..)?;
+    let after = rest.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "+-._".contains(c));
+    let scalar = rest.strip_suffix(after)?;
+    (!scalar.is_empty() && !after.starts_with(':')).then_some(scalar)
+}
+
 /// Rewords a serde type error, such as `invalid type: string "http", expected u16`, in YAML terms. Adds an example.
-fn describe_type_error(path: &str, message: &str) -> String {
+/// `written` is the value as the source spells it.
+fn describe_type_error(path: &str, message: &str, written: Option<&str>) -> String {
     let parts = message
         .strip_prefix("invalid type: ")
         .or_else(|| message.strip_prefix("invalid value: "))
@@ -314,6 +334,9 @@ fn describe_type_error(path: &str, message: &str) -> String {
     // serde quotes a scalar after its type, as in ``integer `7` `` or `string "http"`.
     let after_quote = found.split_once(['`', '"']).map(|(_, rest)| rest);
     let value = after_quote.map(|rest| rest.trim_end_matches(['`', '"']));
+    // Parsing turns `1.10` into 1.1, which would be a different string.
+    let written = written.filter(|_| expected == "a string");
+    let value = value.map(|parsed| written.unwrap_or(parsed));
     let actual = match (found, value) {
         ("map", _) => "a mapping".to_owned(),
         ("sequence", _) => "a list".to_owned(),
@@ -457,6 +480,10 @@ mod tests {
             (
                 ", routes: [{headers: {X-A: 2}, backend: app}]",
                 "expected a quoted string, found 2. For example: X-A: \"2\"",
+            ),
+            (
+                ", routes: [{headers: {X-A: 1.10}, backend: app}]",
+                "expected a quoted string, found 1.10. For example: X-A: \"1.10\"",
             ),
             (
                 ", maxconn: many",
