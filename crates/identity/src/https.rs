@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hafleet_kit::no_proxy::lists_host;
 use http::header::{HeaderValue, USER_AGENT};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -39,6 +40,8 @@ pub struct HttpsError {
 pub struct HttpsClient {
     trust: ExternalTrust,
     proxies: Arc<Matcher>,
+    /// The value of `NO_PROXY`, for the entries that [`Matcher`] ignores, such as `*.example.com` and `host:8443`.
+    no_proxy: Arc<str>,
     direct: Pool<HttpConnector>,
     /// The pool of connections through the proxy. One pool suffices, because `HTTPS_PROXY` names only one proxy.
     proxied: Arc<OnceLock<Pool<Tunnel<HttpConnector>>>>,
@@ -47,9 +50,11 @@ pub struct HttpsClient {
 impl HttpsClient {
     /// Creates a client that verifies certificates with `trust`, and honours `HTTPS_PROXY` and `NO_PROXY`.
     pub fn new(trust: &ExternalTrust) -> Self {
+        let no_proxy = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy"));
         Self {
             trust: trust.clone(),
             proxies: Arc::new(Matcher::from_env()),
+            no_proxy: no_proxy.unwrap_or_default().into(),
             direct: pool(trust, tcp_connector()),
             proxied: Arc::default(),
         }
@@ -78,7 +83,13 @@ impl HttpsClient {
         let mut request = request.map(Full::new);
         let headers = request.headers_mut();
         headers.insert(USER_AGENT, HeaderValue::from_static(USER_AGENT_VALUE));
-        let Some(proxy) = self.proxies.intercept(request.uri()) else {
+        let uri = request.uri();
+        let is_exempt = lists_host(
+            &self.no_proxy,
+            uri.host().unwrap_or_default(),
+            uri.port_u16(),
+        );
+        let Some(proxy) = self.proxies.intercept(uri).filter(|_| !is_exempt) else {
             return self.direct.request(request);
         };
         let proxied = self.proxied.get_or_init(|| {

@@ -6,6 +6,7 @@
 //! - [`steps`]: timing of multi-step operations, and blocking in async code.
 //! - [`file`]: atomic file operations that are safe against symlink attacks.
 //! - [`http`]: minimal HTTP probes.
+//! - [`no_proxy`]: matching of hosts against `NO_PROXY`.
 //! - [`memory`]: allocator tuning that reduces memory use.
 //! - [`display`]: formatting of text for terminals.
 //! - [`suggest`]: "did you mean" suggestions for unknown names.
@@ -26,6 +27,7 @@ pub mod file;
 pub mod http;
 mod location;
 pub mod memory;
+pub mod no_proxy;
 pub mod rate;
 pub mod steps;
 pub mod suggest;

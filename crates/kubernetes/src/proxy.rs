@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use hafleet_kit::no_proxy::lists_host;
 use http::Uri;
 use ipnet::IpNet;
 
@@ -38,26 +39,13 @@ pub(crate) fn select(
 /// Returns whether `server` is on loopback or matches an entry of `no_proxy`. Malformed entries match nothing.
 fn is_exempt(server: &Uri, no_proxy: &str) -> bool {
     let host = server.host().unwrap_or_default().to_ascii_lowercase();
-    let parse_ip = |text: &str| text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-    let ip = parse_ip(&host);
-    let port_suffix = format!(":{}", server.port_u16().unwrap_or(443));
-    let matches = |entry: &str| {
-        let name = entry.strip_suffix(&port_suffix).unwrap_or(entry);
-        match (ip, name.trim_start_matches('*')) {
-            _ if entry == "*" => true,
-            (Some(ip), _) => {
-                let network = entry.parse::<IpNet>();
-                parse_ip(name) == Some(ip) || network.is_ok_and(|network| network.contains(&ip))
-            }
-            (None, "") => false,
-            (None, subdomains) if subdomains.starts_with('.') => host.ends_with(subdomains),
-            (None, _) => host == name || host.ends_with(&format!(".{name}")),
-        }
-    };
-    let no_proxy = no_proxy.to_ascii_lowercase();
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let mut networks = no_proxy
+        .split(',')
+        .filter_map(|entry| entry.trim().parse::<IpNet>().ok());
     host == "localhost"
-        || ip.is_some_and(|ip| ip.is_loopback())
-        || no_proxy.split(',').map(str::trim).any(matches)
+        || ip.is_some_and(|ip| ip.is_loopback() || networks.any(|network| network.contains(&ip)))
+        || lists_host(no_proxy, &host, server.port_u16())
 }
 
 #[cfg(test)]
