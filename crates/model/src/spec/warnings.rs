@@ -1,6 +1,6 @@
 //! Warnings about specs that are valid, but unlikely to do what their author intends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use hafleet_haproxy_text::plain_words;
 
@@ -8,7 +8,7 @@ use super::certificate_warnings::certificate_warnings;
 use super::kubernetes::kubernetes_warnings;
 use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
-use super::{Diagnostic, Frontend, LogFormat, Route, ShareBy, Spec};
+use super::{Conditions, Diagnostic, Frontend, LogFormat, Route, ShareBy, Spec};
 
 /// Returns the warnings that can be found without contacting a fleet or running HAProxy.
 pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
@@ -93,8 +93,7 @@ fn session_warnings(spec: &Spec) -> Vec<Diagnostic> {
 
 /// Warns about routes whose `share` applies to the requests that an earlier `share` has left, instead of to all.
 fn share_warnings((frontend_index, frontend): (usize, &Frontend)) -> Vec<Diagnostic> {
-    // The earlier routes with a `share`, by their conditions other than hosts.
-    let mut earlier = BTreeMap::<_, Vec<&Route>>::new();
+    let mut earlier: Vec<(&Route, Conditions<'_>)> = Vec::new();
     let mut warnings = Vec::new();
     for (index, route) in frontend.routes.iter().enumerate() {
         // A share of 100 evidently means all remaining requests.
@@ -102,14 +101,12 @@ fn share_warnings((frontend_index, frontend): (usize, &Frontend)) -> Vec<Diagnos
             continue;
         };
         let conditions = route.conditions();
-        let key = conditions.without_hosts().to_vec();
-        let rivals = earlier.entry((key, &route.sni)).or_default();
-        let covering = rivals
+        let covering = earlier
             .iter()
-            .filter(|rival| rival.conditions().covers(&conditions));
-        let shares = covering.filter_map(|rival| rival.share);
+            .filter(|(rival, wider)| rival.sni == route.sni && wider.covers(&conditions));
+        let shares = covering.filter_map(|(rival, _)| rival.share);
         let left: f64 = shares.map(|share| 1.0 - f64::from(share) / 100.0).product();
-        rivals.push(route);
+        earlier.push((route, conditions));
         if left < 1.0 {
             let message = format!(
                 "this route gets {:.1}% of its requests, not {share}%, because earlier routes take their `share` first: \
@@ -239,16 +236,20 @@ frontends:
   - {host: b.test, share: 50, backend: app}
   - {hosts: [A.test], share: 30, backend: app}
   - {host: a.test, share: 20, backend: app}
+  - {host: b.test, path_prefix: /api, share: 10, backend: app}
   - {host: a.test, share: 100, backend: app}
 backends: [{name: app}]";
         let found = warnings(&load(text).unwrap().spec);
         let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-        assert_eq!(found.len(), 2, "{found:?}");
+        assert_eq!(found.len(), 3, "{found:?}");
         assert!(
             found[0].contains("routes[2].share: this route gets 15.0% of its requests, not 30%")
         );
         assert!(
             found[1].contains("routes[3].share: this route gets 7.0% of its requests, not 20%")
+        );
+        assert!(
+            found[2].contains("routes[4].share: this route gets 5.0% of its requests, not 10%")
         );
     }
 
