@@ -23,7 +23,9 @@ pub(crate) const MAX_FULL_MESH_NODES: usize = 32;
 /// In a large fleet, the hash gives a node on average 8 to 16 neighbours, depending on the fleet size.
 const MAX_AVERAGE_NEIGHBOURS: u64 = 16;
 /// The largest fleet in which nodes start every scheduled gossip exchange. See [`gossip_sample_rate`].
-const MAX_FULL_GOSSIP_NODES: usize = 200;
+const MAX_FULL_GOSSIP_NODES: u32 = 64;
+/// Below this fraction of the exchanges, heartbeats would spread too slowly for the failure detector.
+const MIN_GOSSIP_SAMPLE_RATE: f64 = 0.4;
 /// The number of eligible nodes with the lowest IDs that are hubs. The leader is always a hub too.
 const HUB_COUNT: usize = 3;
 
@@ -134,12 +136,10 @@ fn ring_neighbours(
 
 /// Returns the fraction of its scheduled gossip exchanges that a node starts, in a fleet of `nodes` nodes.
 ///
-/// Gossip messages grow with the fleet. Above [`MAX_FULL_GOSSIP_NODES`], a node therefore skips some exchanges, which
-/// keeps its traffic constant.
+/// Gossip messages grow with the fleet. Above [`MAX_FULL_GOSSIP_NODES`], a node therefore skips some exchanges.
 pub(crate) fn gossip_sample_rate(nodes: usize) -> f64 {
-    let nodes = u32::try_from(nodes.max(MAX_FULL_GOSSIP_NODES)).unwrap_or(u32::MAX);
-    let full = u32::try_from(MAX_FULL_GOSSIP_NODES).unwrap_or(u32::MAX);
-    f64::from(full) / f64::from(nodes)
+    let nodes = u32::try_from(nodes.max(1)).unwrap_or(u32::MAX);
+    (f64::from(MAX_FULL_GOSSIP_NODES) / f64::from(nodes)).clamp(MIN_GOSSIP_SAMPLE_RATE, 1.0)
 }
 
 /// Returns the `pair_hash` below which two nodes are neighbours, in a fleet of `nodes` nodes.

@@ -12,6 +12,9 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::limits::MAX_FRAME_LEN;
 
+/// The number of waiting messages at which a node counts as overloaded.
+const OVERLOAD_BACKLOG: usize = 2;
+
 /// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
 pub(crate) trait FrameSender: Send + Sync + 'static {
     /// Queues a frame for `to`. `is_syn` marks the first message of a gossip exchange. Any peer can respond to that
@@ -80,11 +83,17 @@ impl<C: FrameSender> Socket for GossipSocket<C> {
     /// Receives the next message. This is cancel-safe, because a message leaves the channel only when it is returned.
     ///
     /// Each call also signals that chitchat has finished processing the previous message.
+    ///
+    /// An overloaded node declines new exchanges. Their digests are outdated by then, so the replies would repeat data
+    /// that the peers already have, and would overload those too.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         self.processed.notify_one();
-        self.frames
-            .recv()
-            .await
-            .ok_or_else(|| anyhow::anyhow!("the inbox is closed"))
+        while let Some((from, message)) = self.frames.recv().await {
+            let is_syn = matches!(message, ChitchatMessage::Syn { .. });
+            if !is_syn || self.frames.len() < OVERLOAD_BACKLOG {
+                return Ok((from, message));
+            }
+        }
+        anyhow::bail!("the inbox is closed")
     }
 }
