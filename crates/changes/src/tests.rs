@@ -175,6 +175,23 @@ async fn edit_during_a_rollout_applies_to_the_candidate_and_survives_promotion()
     assert_eq!(current_spec(&changes), edited_candidate);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn candidate_is_not_promoted_after_its_rollout_has_moved_on() {
+    let (_node, changes) = start_leader().await;
+    let (rollouts, outdated) = (&changes.rollouts, start_canary(&changes).await);
+    let suspended = rollouts.store.update_rollout(
+        "another leader",
+        "suspend the wave",
+        |_| Ok(()),
+        |rollout| rollout.nodes.clear(),
+    );
+    suspended.await.unwrap();
+
+    let promoted = rollouts.advance(&outdated, Advance::AllNodes, intent());
+    assert!(matches!(promoted.await, Err(Failure::NoRollout)));
+    assert_eq!(current_spec(&changes), BASE);
+}
+
 /// Returns [`BASE`] with a sign-in provider that has the additional `settings`.
 fn with_sign_in(settings: &str) -> String {
     format!(

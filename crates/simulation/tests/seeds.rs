@@ -76,6 +76,11 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         573002346,
         "both sides of a partition had briefly reached the same seed while the fleet formed",
     ),
+    (
+        5028484,
+        "a leader in a minority promoted a candidate as the partition healed, although the majority \
+         had started another wave",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

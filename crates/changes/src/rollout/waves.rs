@@ -205,12 +205,20 @@ impl Rollouts {
     ) -> Result<WriteResult, Failure> {
         let (Some(plan), Advance::NextWave) = (&rollout.plan, target) else {
             // Either the rollout is manual and has no waves, or the caller skips the remaining waves.
+            self.confirm_unchanged(rollout, &intent.author).await?;
             return self.writer.promote(rollout, intent).await;
         };
+        let had_quorum = self.fleet.view().has_quorum();
         let NextWave::Wave(wave, nodes) = self.select_next_wave(rollout, plan).await else {
             if rollout.nodes.is_empty() {
                 // No canary has run the candidate, so it must not be promoted.
                 return Err(Failure::NoRollout);
+            }
+            self.confirm_unchanged(rollout, &intent.author).await?;
+            if !had_quorum {
+                // With so few nodes in view, the remaining waves only seemed to be empty.
+                let reason = "the quorum has only just returned".to_owned();
+                return Err(Failure::NoLeader { reason });
             }
             return self.writer.promote(rollout, intent).await;
         };
@@ -229,6 +237,23 @@ impl Rollouts {
             .store
             .update_rollout(&intent.author, &comment, verify, change);
         Ok(written.await?.into())
+    }
+
+    /// Fails if a quorum knows that `rollout` has ended or moved on, for example under another leader (invariant I17).
+    ///
+    /// A promotion's own precondition covers only the spec, so this rewrites the overrides first.
+    async fn confirm_unchanged(&self, rollout: &Rollout, author: &str) -> Result<(), Failure> {
+        let is_paused = |rollout: &Rollout| rollout.plan.as_ref().map(|plan| plan.paused.is_some());
+        let verify = |stored: &Rollout| {
+            expect_same_wave(stored, rollout)?;
+            match stored.nodes == rollout.nodes && is_paused(stored) == is_paused(rollout) {
+                true => Ok(()),
+                false => Err(Failure::NoRollout),
+            }
+        };
+        let comment = "confirm the rollout before its promotion";
+        let written = self.store.update_rollout(author, comment, verify, |_| {});
+        written.await.map(drop)
     }
 
     async fn select_next_wave(&self, rollout: &Rollout, plan: &RolloutPlan) -> NextWave {

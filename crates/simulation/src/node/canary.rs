@@ -313,14 +313,17 @@ impl NodeProcess {
                 overrides.rollout = Some(Arc::new(rollout));
                 self.write_overrides(INTERNAL_WRITE_ID, &overrides);
             }
+            NextWave::All
+                if !self.view.has_quorum() || self.rollout_state.pending_spec.is_some() => {}
+            // Rewriting the overrides first fails if another leader has changed the rollout.
             NextWave::All => {
-                self.begin_conditional_write(
-                    INTERNAL_WRITE_ID,
-                    DocumentKind::Spec,
-                    Expect::Revision(spec.revision()),
-                    candidate,
-                    WriteMode::Normal,
-                );
+                self.rollout_state.pending_spec = Some(PendingSpec {
+                    write_id: INTERNAL_WRITE_ID,
+                    body: candidate.into(),
+                    expect: Expect::Revision(spec.revision()),
+                    needs_commit: false,
+                });
+                self.write_overrides(INTERNAL_WRITE_ID, &stored);
             }
         }
     }
