@@ -81,6 +81,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         "a leader in a minority promoted a candidate as the partition healed, although the majority \
          had started another wave",
     ),
+    (
+        6032974,
+        "an isolated leader promoted a candidate, although no quorum had confirmed the rollout",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

@@ -239,7 +239,7 @@ impl Rollouts {
         Ok(written.await?.into())
     }
 
-    /// Fails if a quorum knows that `rollout` has ended or moved on, for example under another leader (invariant I17).
+    /// Fails unless a quorum confirms that `rollout` has neither ended nor moved on under another leader (invariant I17).
     ///
     /// A promotion's own precondition covers only the spec, so this rewrites the overrides first.
     async fn confirm_unchanged(&self, rollout: &Rollout, author: &str) -> Result<(), Failure> {
@@ -253,7 +253,12 @@ impl Rollouts {
         };
         let comment = "confirm the rollout before its promotion";
         let written = self.store.update_rollout(author, comment, verify, |_| {});
-        written.await.map(drop)
+        match written.await?.committed {
+            true => Ok(()),
+            false => Err(Failure::NoLeader {
+                reason: "a quorum did not confirm the rollout".to_owned(),
+            }),
+        }
     }
 
     async fn select_next_wave(&self, rollout: &Rollout, plan: &RolloutPlan) -> NextWave {

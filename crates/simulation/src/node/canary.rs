@@ -321,7 +321,7 @@ impl NodeProcess {
                     write_id: INTERNAL_WRITE_ID,
                     body: candidate.into(),
                     expect: Expect::Revision(spec.revision()),
-                    needs_commit: false,
+                    needs_commit: true,
                 });
                 self.write_overrides(INTERNAL_WRITE_ID, &stored);
             }
