@@ -225,7 +225,7 @@ async fn node_catches_up_although_the_transfer_takes_minutes() {
 
 /// An isolated node leads alone, so it dials every member. The fleet must shed those links once the network heals.
 #[tokio::test(start_paused = true)]
-#[ignore = "takes over 30 s beside other tests"]
+#[ignore = "takes up to 30 s"]
 async fn large_fleet_sheds_its_links_after_a_total_outage() {
     const SIZE: usize = 36;
     let fleet = MemoryFleet::start(SIZE, Timing::default(), MemoryNetwork::default()).await;

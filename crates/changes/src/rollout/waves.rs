@@ -239,7 +239,7 @@ impl Rollouts {
         Ok(written.await?.into())
     }
 
-    /// Fails unless a quorum confirms that `rollout` has neither ended nor moved on under another leader (invariant I17).
+    /// Fails unless a quorum confirms that no other leader has ended or changed `rollout` (invariant I17).
     ///
     /// A promotion's own precondition covers only the spec, so this rewrites the overrides first.
     async fn confirm_unchanged(&self, rollout: &Rollout, author: &str) -> Result<(), Failure> {
