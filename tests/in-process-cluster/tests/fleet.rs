@@ -230,9 +230,9 @@ async fn large_fleet_sheds_its_links_after_a_total_outage() {
     const SIZE: usize = 36;
     let fleet = MemoryFleet::start(SIZE, Timing::default(), MemoryNetwork::default()).await;
     let links = || -> usize {
-        let views = fleet.nodes().map(|node| node.view());
         let has_link = |member: &&Member| member.link.is_some();
-        let counts = views.map(|view| view.members.iter().filter(has_link).count());
+        let nodes = fleet.nodes();
+        let counts = nodes.map(|node| node.view().members.iter().filter(has_link).count());
         counts.sum()
     };
     let full_mesh = SIZE * (SIZE - 1);

@@ -120,7 +120,7 @@ impl Validator {
         }
         // Both start a process that parses the whole configuration, so run them concurrently. The check's error takes
         // precedence, because it explains an invalid configuration better.
-        let tests = async { Ok(self.run_routing_tests(rendered).await) };
+        let tests = Box::pin(async { Ok(self.run_routing_tests(rendered).await) });
         let (mut warnings, test_results) = tokio::try_join!(rendered.check(inspector), tests)?;
         let test_results = test_results?;
         warnings.extend(test_results.warnings);
