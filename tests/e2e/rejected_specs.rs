@@ -140,7 +140,7 @@ fn node_that_rejects_specs_follows_discovery_drains_blocks_and_certificates() {
 #[ignore = "needs root"]
 fn node_that_cannot_reload_for_a_certificate_follows_discovery() {
     let fleet = Fleet::builder().nodes(1).start();
-    let _servers = fleet.start_servers(9001..=9002);
+    let _servers = fleet.start_servers(9001..=9003);
     let list = ServerListFile::new(fleet.scratch());
     let discover = |port| list.write([SocketAddr::from((fleet.outside_address(), port))]);
     let directory = fleet.node(1).settings().home.join("certificates");
@@ -170,5 +170,18 @@ fn node_that_cannot_reload_for_a_certificate_follows_discovery() {
     fleet.wait_apply_status(1, |apply| apply.state() == State::Failed);
     discover(9002);
     fleet.wait_routes_to_names(&[1], &["s9002"]);
+
+    // A restarted agent, like an upgraded one, cannot render the configuration that HAProxy runs.
+    fleet.kill_agent(1);
+    fleet.node(1).start_agent();
+    for port in [9003, 9002, 9001] {
+        discover(port);
+        fleet.wait_routes_to_names(&[1], &[&format!("s{port}")]);
+    }
     fleet.wait_apply_status(1, |apply| apply.state() == State::Failed);
+
+    fs::write(directory.join("local.pem"), certificate.pem()).unwrap();
+    discover(9003);
+    fleet.wait_apply_status(1, |apply| apply.state() == State::Applied);
+    fleet.wait_routes_to_names(&[1], &["s9003"]);
 }

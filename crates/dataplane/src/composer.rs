@@ -31,7 +31,7 @@ const MAX_REJECTED_REVISIONS: usize = 4;
 
 /// A rendered configuration and all of its inputs. The composer compares the inputs to avoid rendering again.
 pub(crate) struct ComposedConfig {
-    spec_id: RevisionId,
+    pub(crate) spec_id: RevisionId,
     secrets: Option<RevisionId>,
     endpoints: EndpointsRevision,
     /// The resolved host names and the agents' ports, which are needed to check the addresses of servers.

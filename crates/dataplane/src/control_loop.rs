@@ -252,6 +252,7 @@ impl DataPlaneLoop {
             self.restart_if_stopped().await;
             self.restore_omitted_resources().await;
             self.refresh_certificates().await;
+            self.apply_with_running_certificates().await;
             self.refresh_servers().await;
         }
 
@@ -752,8 +753,24 @@ impl DataPlaneLoop {
         error
     }
 
-    /// Updates the running HAProxy's servers if the reload for a new choice of certificates has failed.
+    /// Updates at least the running HAProxy's servers, if not even the spec that it runs can be applied.
     async fn refresh_servers(&mut self) {
+        let Some(desired) = self.composer.desired() else {
+            return;
+        };
+        let revision = desired.spec_id.revision;
+        if let Err(error) = self
+            .proxy
+            .refresh_servers(&desired.rendered, revision)
+            .await
+        {
+            let error = with_causes(&error);
+            tracing::warn!(error, "cannot update servers in the running HAProxy");
+        }
+    }
+
+    /// Applies servers, overrides and address lists if the reload for a new choice of certificates has failed.
+    async fn apply_with_running_certificates(&mut self) {
         let rendered = block_in_place(|| self.composer.render_with_applied_certificates());
         let Some((revision, rendered)) = rendered else {
             return;
@@ -770,7 +787,7 @@ impl DataPlaneLoop {
             }
             Err(error) => {
                 let error = with_causes(&error);
-                tracing::warn!(error, "cannot update servers in the running HAProxy");
+                tracing::warn!(error, "cannot apply changes with the running certificates");
             }
         }
     }

@@ -223,6 +223,22 @@ impl AppliedConfig {
         }
     }
 
+    /// Returns a copy with the admin states that `rendered` requests for the servers in this summary.
+    pub(crate) fn with_admin_states_of(&self, rendered: &RenderedConfig) -> Self {
+        let mut admin = requested_admin_states(rendered);
+        let servers = rendered.servers();
+        for server in servers.filter(|server| server.admin != AdminState::Ready) {
+            let target = ServerRef::for_server(server);
+            if self.servers.form_of(&target).is_none() {
+                admin.remove(&target.to_string());
+            }
+        }
+        Self {
+            admin,
+            ..self.clone()
+        }
+    }
+
     /// Records the removed `backends` and `servers` that await deletion. Their settings are no longer in the spec, and
     /// are copied from `previous`, the summary before the update.
     pub(crate) fn record_pending_removals<'s>(

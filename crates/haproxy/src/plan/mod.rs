@@ -30,6 +30,7 @@ pub use applied_config::{AppliedConfig, ServerForms};
 pub(crate) use backends::{backend_changes_are_valid, static_difference};
 pub use certificates::RunningCrtList;
 pub(crate) use incremental::plan_incrementally;
+pub(crate) use servers::server_steps;
 pub use step::{MapRef, ServerRef, Step};
 
 /// The oldest HAProxy version for which the planner adds and removes servers at runtime. Versions 2.4 and 2.5 have

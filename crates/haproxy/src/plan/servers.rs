@@ -44,6 +44,45 @@ pub(super) fn compare(
     Ok(())
 }
 
+/// Returns the steps that update the servers of the running backends, whatever else would need a reload. A backend is
+/// left alone if one of its new servers cannot be added.
+///
+/// The process must run the spec of `desired`, because a server's form is assumed to be unchanged.
+pub(crate) fn server_steps(
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+) -> Vec<Step> {
+    let plan_backend = |backend: &RenderedBackend| {
+        let mut builder = PlanBuilder::default();
+        for server in &backend.servers {
+            let history = ServerHistory {
+                is_unchanged: false,
+                is_in_slow_start: running.slow_starts.contains(server),
+                requested_admin: server.admin,
+            };
+            match running.servers.get(&server.backend, &server.name) {
+                Some(state) => compare_server(&mut builder, server, state, history),
+                None => add_missing_server(&mut builder, running, server, false).ok()?,
+            }
+        }
+        remove_surplus_servers(&mut builder, running, backend, |_| true).ok()?;
+        Some(builder.steps)
+    };
+    let mut builder = PlanBuilder::default();
+    for backend in desired.backends() {
+        if applied.servers.has_backend(&backend.name) {
+            builder
+                .steps
+                .extend(plan_backend(backend).unwrap_or_default());
+        }
+    }
+    for server in desired.raw_servers() {
+        compare_raw_override(&mut builder, running, applied, server);
+    }
+    builder.sorted_and_validated().unwrap_or_default().steps
+}
+
 fn compare_existing_backend(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

@@ -160,9 +160,23 @@ impl Proxy {
         applied
     }
 
-    /// Runs the commands for `steps`, and deletes the removed servers and backends that are no longer in use. If any
-    /// command takes effect asynchronously, polls HAProxy until it has reached the desired state.
+    /// Like [`Self::send_steps`]. If any command takes effect asynchronously, also polls HAProxy until it has reached the
+    /// desired state.
     pub(super) async fn run_steps(
+        &mut self,
+        current: &ActiveProcess,
+        rendered: &RenderedConfig,
+        steps: &[Step],
+    ) -> Result<(), RuntimeError> {
+        self.send_steps(current, rendered, steps).await?;
+        if steps.iter().all(Step::is_immediate) {
+            return Ok(());
+        }
+        self.wait_for_effect(current, rendered, steps).await
+    }
+
+    /// Runs the commands for `steps`, and deletes the removed servers and backends that are no longer in use.
+    pub(super) async fn send_steps(
         &mut self,
         current: &ActiveProcess,
         rendered: &RenderedConfig,
@@ -221,11 +235,7 @@ impl Proxy {
             }
         }
         self.delete_unused(&socket, &mut session, current, rendered, removed)
-            .await?;
-        if steps.iter().all(Step::is_immediate) {
-            return Ok(());
-        }
-        self.wait_for_effect(current, rendered, steps).await
+            .await
     }
 
     async fn delete_unused(
