@@ -33,8 +33,8 @@ const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 pub const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Replaces [`MIN_ANALYSIS_DURATION`] on a node without traffic.
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// An alarm is *attributable* to a change only if the regression starts within this time after the change. A later
-/// regression may be a coincidence. A canary can rule that out by retrying the change, but this monitor cannot.
+/// An alarm is *attributable* to a change only if the regression starts within this time after the change or a
+/// takeover. A later regression may be a coincidence. Only a canary can rule that out, by retrying the change.
 const MAX_ONSET_SECONDS: f64 = 5.0;
 /// The shortest period from which a node's load is derived.
 const MIN_LOAD_SECONDS: f64 = 3.0;
@@ -73,10 +73,14 @@ struct ChangeAnalysis {
     rules: AnalysisRules,
     analysis: Analysis,
     report: ChangeReport,
-    /// The node's requests per second before the change.
+    /// The node's requests per second before the change, or since a takeover.
     usual_load: u64,
-    /// Its requests during the first [`MAX_ONSET_SECONDS`] after the change, and that time, once it is over.
-    early_traffic: Option<(u64, f64)>,
+    /// The requests per second in the quietest complete period of the analysis.
+    lowest_load: u64,
+    /// The requests and seconds that had been analysed when the current period started.
+    period_start: (u64, f64),
+    /// The seconds that had been analysed when the node took over another node's clients.
+    takeover_at: Option<f64>,
     /// Whether the first interval after the change is over. That interval can mix traffic from both revisions.
     is_past_first_interval: bool,
     /// Backends that were failing just before the change and have not recovered yet. They are not analysed, because the
@@ -237,7 +241,9 @@ impl Monitor {
             analysis,
             rules,
             usual_load: report.load,
-            early_traffic: None,
+            lowest_load: u64::MAX,
+            period_start: (0, 0.0),
+            takeover_at: None,
             report,
             is_past_first_interval: false,
             failing_backends,
@@ -264,6 +270,14 @@ impl Monitor {
                     .stalled_proxies
                     .retain(|proxy| first.stalled_proxies.contains(proxy));
             }
+        }
+    }
+
+    /// Extends the analyses of watched changes, because the node has acquired a floating IP. A standby would otherwise
+    /// finish before its first client arrives, and no node would have seen the change fail.
+    pub fn record_takeover(&mut self, now: Duration) {
+        for change in self.changes.iter_mut().filter(|change| change.is_watched) {
+            change.extend(now);
         }
     }
 
@@ -468,6 +482,23 @@ impl ChangeAnalysis {
         self.report.conclusion = Some(Conclusion::inconclusive(reason));
     }
 
+    /// Restarts the timers, and keeps the evidence. An analysis that was skipped or has passed stays finished.
+    fn extend(&mut self, now: Duration) {
+        let totals = &self.analysis.totals;
+        let conclusion = self.report.conclusion.as_ref();
+        if conclusion.is_some_and(|conclusion| {
+            conclusion.verdict == Verdict::Passed || !self.is_past_first_interval
+        }) {
+            return;
+        }
+        self.started_at = now;
+        self.takeover_at = Some(totals.seconds);
+        self.period_start = (totals.frontend_total().requests, totals.seconds);
+        self.lowest_load = u64::MAX;
+        self.rules.min_duration = MIN_ANALYSIS_DURATION;
+        self.report.conclusion = None;
+    }
+
     fn observe(&mut self, now: Duration, interval: &Interval) {
         // Skip the first interval, because it mixes the traffic of the old and the new revision. Keep it if a reload
         // has reset the counters (`is_partial`), because they then cover only the new revision.
@@ -492,23 +523,25 @@ impl ChangeAnalysis {
     }
 
     /// Updates the weight of this node's report. Clients move between nodes, for example with a VIP, and a node that has
-    /// lost them must not outweigh an alarm on the node that has them now. The weight never rises with the traffic,
-    /// because a single bad client could cause that traffic.
+    /// lost them must not outweigh an alarm on the node that has them now. The weight rises with the traffic only after
+    /// a takeover, because a single bad client could cause that traffic.
     fn update_load(&mut self) {
         let totals = &self.analysis.totals;
         let (requests, seconds) = (totals.frontend_total().requests, totals.seconds);
-        if seconds >= MAX_ONSET_SECONDS {
-            self.early_traffic.get_or_insert((requests, seconds));
+        let (earlier_requests, earlier_seconds) = self.period_start;
+        let period = seconds - earlier_seconds;
+        if period >= MIN_LOAD_SECONDS {
+            let load = ((requests - earlier_requests) as f64 / period).round() as u64;
+            self.period_start = (requests, seconds);
+            self.lowest_load = self.lowest_load.min(load);
+            if self.takeover_at.is_some() {
+                self.usual_load = self.usual_load.max(load);
+            }
         }
-        let later_traffic = (self.early_traffic)
-            .map(|(early, early_seconds)| (requests - early, seconds - early_seconds))
-            .filter(|(_, seconds)| *seconds >= MIN_LOAD_SECONDS);
-        let periods = self.early_traffic.into_iter().chain(later_traffic);
-        let rates = periods.map(|(requests, seconds)| (requests as f64 / seconds).round() as u64);
         let has_alarm = self.report.alarms.iter().any(|alarm| alarm.is_attributable);
         self.report.load = match has_alarm {
             true => self.usual_load.max(1),
-            false => rates.fold(self.usual_load, u64::min),
+            false => self.usual_load.min(self.lowest_load),
         };
     }
 
@@ -549,7 +582,8 @@ impl ChangeAnalysis {
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
         let is_inherited =
             alarm.metric == Metric::Latency && self.stalled_proxies.contains(&alarm.proxy);
-        alarm.onset <= MAX_ONSET_SECONDS && !may_be_intended && !is_inherited
+        let onset = alarm.onset - self.takeover_at.unwrap_or_default();
+        onset <= MAX_ONSET_SECONDS && !may_be_intended && !is_inherited
     }
 
     fn to_traffic_alarm(&self, alarm: &Suspect) -> TrafficAlarm {

@@ -583,6 +583,40 @@ fn standby_that_takes_over_compares_its_frontends_with_those_of_the_active_node(
 }
 
 #[test]
+fn standby_that_takes_over_after_its_analysis_resumes_it() {
+    let probes: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_2xx", 1);
+    let verdict = |without_clients: Traffic, with_clients: Traffic, acquires_vip: bool| {
+        let mut nodes = [normal, without_clients].map(Node::after_a_minute_of);
+        for node in &mut nodes {
+            node.apply(frontend_change(), &[], without_clients);
+            node.monitor.set_watched(|_| true);
+        }
+        let [_, standby] = &mut nodes;
+        if acquires_vip {
+            standby.monitor.record_takeover(standby.now);
+        }
+        standby.run(30, with_clients);
+        let reports = (nodes.each_ref()).map(|node| (&node.id, node.monitor.change_report()));
+        match combine(Revision::new(Term(1), 2), &reports, |_| false) {
+            Assessment::Done(conclusion) => conclusion.verdict,
+            pending @ Assessment::Pending(_) => panic!("{pending:?}"),
+        }
+    };
+    for without_clients in [idle, probes] {
+        assert_eq!(
+            verdict(without_clients, errors::<60>, true),
+            Verdict::Failed
+        );
+        assert_eq!(verdict(without_clients, normal, true), Verdict::Passed);
+        // Without the VIP, the requests may be those of a scanner.
+        assert_eq!(
+            verdict(without_clients, errors::<60>, false),
+            Verdict::Inconclusive
+        );
+    }
+}
+
+#[test]
 fn failed_change_does_not_become_the_baseline_of_the_next() {
     let mut node = Node::after_a_minute_of(normal);
     for _ in 0..3 {

@@ -53,7 +53,7 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, allowed_holders: &[usize]) ->
 
 /// Checks that the nodes `numbers` agree on the failover order of `address`: each node has a different VRRP priority,
 /// and the node with the highest priority is the only holder. Returns that node's number.
-fn check_failover_order(
+pub(crate) fn check_failover_order(
     fleet: &Fleet,
     address: IpAddr,
     numbers: &[usize],

@@ -13,6 +13,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use hafleet_changes::scope;
+use hafleet_cluster::View;
+use hafleet_controllers::virtual_ip::status::floating_ip_statuses;
 use hafleet_kit::{block_in_place, file};
 use hafleet_model::report::{
     ApplyState, BackendPerformance, ChangeReport, DegradedBackend, NodeReport, TrafficFailures,
@@ -67,6 +69,8 @@ pub(crate) struct TrafficTracker {
     running: Option<RunningRevision>,
     /// The digest of the candidate spec that HAProxy last ran as a canary.
     last_candidate: Option<Digest>,
+    /// The floating IPs that this node held at the last sample.
+    floating_ips: BTreeSet<String>,
     last_published: Option<(Instant, TrafficReport)>,
 }
 
@@ -90,6 +94,7 @@ impl TrafficTracker {
             baseline_writer: None,
             running: None,
             last_candidate: None,
+            floating_ips: BTreeSet::new(),
             last_published: None,
         }
     }
@@ -153,6 +158,7 @@ impl TrafficTracker {
             }
             self.track_revision(revision, report);
         }
+        self.track_floating_ips(&view);
         let sample = block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
         let sample = sample
             .with_ejections(masked)
@@ -186,6 +192,23 @@ impl TrafficTracker {
             watches.any(|watch| report.covers_successor_of(watch.parent))
                 || last_wave.is_some_and(|revision| report.covers(revision))
         });
+    }
+
+    /// Notifies the monitor if this node has acquired a floating IP.
+    fn track_floating_ips(&mut self, view: &View) {
+        let held = floating_ip_statuses(&self.fleet, view)
+            .into_iter()
+            .filter(|status| {
+                let mut holders = status.holders.iter();
+                holders.any(|holder| holder.node_id == self.fleet.node.as_str())
+            });
+        let held: BTreeSet<_> = held.map(|status| status.address).collect();
+        if !held.is_subset(&self.floating_ips) {
+            // An analysis that has only just begun is not marked as watched yet.
+            self.track_watches();
+            self.monitor.lock().record_takeover(self.started.elapsed());
+        }
+        self.floating_ips = held;
     }
 
     /// Returns the revision before the oldest change that the leader still assesses.
