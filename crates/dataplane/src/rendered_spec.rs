@@ -264,6 +264,7 @@ impl Renderer {
             enforces_tests: false,
             tested_parts: Vec::new(),
             affected_parts: Vec::new(),
+            uses_cached_check: false,
             loaded,
             spec,
             rendered,
@@ -308,6 +309,8 @@ pub struct RenderedSpec {
     pub tested_parts: Vec<Arc<LoadedPart>>,
     /// The other parts whose tests a change of the admin's spec may break. Their failures are only warnings.
     pub affected_parts: Vec<Arc<LoadedPart>>,
+    /// Whether [`Self::check`] skips HAProxy if the configuration is known to be valid.
+    pub uses_cached_check: bool,
     loaded: Arc<LoadedSpec>,
     /// The spec, merged with discovered servers and services.
     pub spec: Spec,
@@ -344,6 +347,11 @@ impl RenderedSpec {
     /// Validates the configuration with HAProxy and returns all warnings. If HAProxy rejects the configuration but
     /// accepts it without the discovered endpoints, the rejection is only a warning.
     pub async fn check(&self, inspector: &Inspector) -> Result<Vec<Diagnostic>, Failure> {
+        if self.uses_cached_check
+            && let Some(warnings) = self.cached_warnings(inspector)
+        {
+            return Ok(warnings);
+        }
         let mut warnings = self.warnings.clone();
         let permission = self.permission;
         let result = inspector.check_for(&self.rendered, permission).await;

@@ -78,11 +78,12 @@ impl Validator {
         // Reject the spec if any agent lacks a capability that the spec needs.
         self.fleet.require_for_spec(text)?;
         stopwatch.start("check with HAProxy");
-        // Skip the HAProxy check if its result is already known, unless routing tests must run. The known result is
-        // for this node's configuration, so it does not cover a template's lines for other nodes.
-        let needs_check = rendered.enforces_tests || depends_on_node(&rendered.spec);
-        let cached = rendered.cached_warnings(&self.renderer.inspector);
-        let warnings = match cached.filter(|_| !needs_check) {
+        // Skip the HAProxy check if its result is already known. That result is for this node's configuration, so it
+        // covers neither a template's lines for other nodes nor the routing tests.
+        rendered.uses_cached_check = !depends_on_node(&rendered.spec);
+        let cached = (rendered.uses_cached_check && !rendered.enforces_tests)
+            .then(|| rendered.cached_warnings(&self.renderer.inspector));
+        let warnings = match cached.flatten() {
             Some(warnings) => warnings,
             None => {
                 let permit = None;
