@@ -8,9 +8,10 @@
 mod cells;
 mod totals;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use csv::Writer;
+use hashbrown::HashMap;
 
 use cells::Cells;
 pub use totals::{RESPONSE_COLUMNS, TrafficTotals, count_errors};
@@ -128,7 +129,8 @@ fn index_columns(header: &Cells) -> HashMap<Box<str>, usize> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statistics {
     header: Cells,
-    /// Maps column names to indexes. HAProxy has about 200 columns, so a linear search would be slow.
+    /// Maps column names to indexes. HAProxy has about 200 columns, and every poll looks up dozens per row, so even
+    /// the standard hasher is too slow.
     columns: HashMap<Box<str>, usize>,
     /// The index of each of [`KEY_COLUMNS`].
     key_indexes: [usize; 3],
