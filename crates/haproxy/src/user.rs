@@ -206,11 +206,14 @@ pub(crate) fn specifies_user(body: &str) -> bool {
 
 /// Returns the reason why `body` needs root privileges at runtime, if it does.
 fn needs_root(body: &str) -> Option<String> {
+    // Only a routing keyword can matter after a line's third word, and splitting long rules is slow.
+    let may_route = (PRIVILEGED_ROUTING_KEYWORDS.iter()).any(|keyword| body.contains(keyword));
+    let max_words = if may_route { usize::MAX } else { 3 };
     let mut words = Vec::new();
     body.lines().find_map(|line| {
         let line = line.split('#').next().unwrap_or("");
         words.clear();
-        words.extend(line.split_ascii_whitespace());
+        words.extend(line.split_ascii_whitespace().take(max_words));
         let reason = match words.as_slice() {
             ["lua-load" | "lua-load-per-thread", ..] => "Lua may read and write files",
             ["external-check" | "insecure-fork-wanted", ..] | ["option", "external-check", ..] => {

@@ -124,11 +124,13 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
                 .add("    tcp-request content reject if { var(sess.hafleet_refused_by) -m found }");
         }
         for (line_index, line) in &self.section.lines {
+            if self.context.server_states == ServerStates::AllInService && is_maintenance_line(line)
+            {
+                continue;
+            }
             let words = plain_words(line);
             self.inspect_line(*line_index, &words);
-            let is_ignored = self.context.server_states == ServerStates::AllInService
-                && is_maintenance_line(line);
-            if !is_ignored && !is_dropped(line, &words) {
+            if !is_dropped(line, &words) {
                 self.rewrite_line(*line_index, line, &words);
             }
         }

@@ -19,8 +19,8 @@ use super::condition::HOST_SAMPLE;
 use super::lines::{Line, Lines};
 use super::routes::RenderedMap;
 
-const TARGETS: &str = "hafleet.maintenance";
-const NETWORKS: &str = "hafleet.maintenance-networks";
+pub(super) const TARGETS: &str = "hafleet.maintenance";
+pub(super) const NETWORKS: &str = "hafleet.maintenance-networks";
 
 /// Returns whether `line` implements maintenance.
 pub fn is_maintenance_line(line: &str) -> bool {
@@ -36,7 +36,7 @@ pub(super) fn write_rules(lines: &mut Lines, path: &str) {
         lines.since(start).text().to_owned()
     });
     for rule in RULES.lines() {
-        lines.line(path, rule.trim_start()).end();
+        lines.prebuilt(path, rule);
     }
 }
 
