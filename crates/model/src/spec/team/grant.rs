@@ -80,10 +80,7 @@ fn header_errors(spec: &Spec, team: &Team, part: &Part) -> Vec<Diagnostic> {
         .filter(|frontend| frontend.name == team.frontend);
     let binds = frontends.flat_map(|frontend| &frontend.binds);
     let client_headers = binds.filter_map(|bind| bind.tls.as_ref()?.client_header.as_deref());
-    let vouched: Vec<_> = client_headers
-        .chain(FORWARDED_HEADERS)
-        .map(canonical)
-        .collect();
+    let vouched: Vec<_> = client_headers.chain(FORWARDED_HEADERS).collect();
     let mut errors = Vec::new();
     for (path, policy) in part.policies() {
         for (field, headers, vouched) in [
@@ -95,8 +92,9 @@ fn header_errors(spec: &Spec, team: &Team, part: &Part) -> Vec<Diagnostic> {
             ("response_headers", policy.response_headers, &[]),
         ] {
             let is_reserved = |name: &&String| {
-                vouched.contains(&canonical(name))
-                    || FRAMING_HEADERS.contains(&canonical(name).as_str())
+                let name = canonical(name);
+                vouched.iter().any(|header| canonical(header) == name)
+                    || FRAMING_HEADERS.contains(&name.as_str())
             };
             errors.extend(headers.names().filter(is_reserved).map(|name| {
                 let message = format!(
