@@ -153,9 +153,16 @@ fn node_that_cannot_reload_for_a_certificate_follows_discovery() {
     }
     discover(9001);
     let bind = "binds: [{address: node, port: 8443, tls: {certificates: [www.pem, local.pem]}}, ";
+    let deny_list = fleet.scratch().file("deny.lst", "192.0.2.1\n");
+    let fields = format!(
+        "access: [{{deny_file: {}}}]\n    {bind}",
+        deny_list.display()
+    );
     fleet.apply_and_wait(
         1,
-        &list.spec(&["shrink_confirm: 1"]).replace("binds: [", bind),
+        &list
+            .spec(&["shrink_confirm: 1"])
+            .replace("binds: [", &fields),
     );
     fleet.wait_routes_to_names(&[1], &["s9001"]);
 
@@ -174,10 +181,23 @@ fn node_that_cannot_reload_for_a_certificate_follows_discovery() {
     // A restarted agent, like an upgraded one, cannot render the configuration that HAProxy runs.
     fleet.kill_agent(1);
     fleet.node(1).start_agent();
-    for port in [9003, 9002, 9001] {
+    let denied = fleet.add_external_host(1);
+    fs::write(&deny_list, "192.0.2.1\n10.77.0.201\n").unwrap();
+    for port in [9003, 9001] {
         discover(port);
         fleet.wait_routes_to_names(&[1], &[&format!("s{port}")]);
     }
+    for (action, error) in [("start", Some(RequestError::Status(503))), ("end", None)] {
+        let command = ["maintenance", action, "--backend", "app"];
+        fleet.client().run(&command).expect_code(0);
+        wait_until("the node follows maintenance", FLEET_TIMEOUT, || {
+            fleet.http_get(1).err() == error
+        });
+    }
+    wait_until("the listed client is denied", FLEET_TIMEOUT, || {
+        let response = http_get_from(&denied, fleet.node(1).traffic_address(), RESPONSE_TIMEOUT);
+        response.err() == Some(RequestError::Status(403))
+    });
     fleet.wait_apply_status(1, |apply| apply.state() == State::Failed);
 
     fs::write(directory.join("local.pem"), certificate.pem()).unwrap();

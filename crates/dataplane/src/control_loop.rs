@@ -253,7 +253,7 @@ impl DataPlaneLoop {
             self.restore_omitted_resources().await;
             self.refresh_certificates().await;
             self.apply_with_running_certificates().await;
-            self.refresh_servers().await;
+            self.refresh_state().await;
         }
 
         // Reuse a recent health check, so that a burst of changes causes no more checks than the timer would.
@@ -753,23 +753,19 @@ impl DataPlaneLoop {
         error
     }
 
-    /// Updates at least the running HAProxy's servers, if not even the spec that it runs can be applied.
-    async fn refresh_servers(&mut self) {
+    /// Updates HAProxy's servers, maintenance and lists if not even the spec that it runs can be applied.
+    async fn refresh_state(&mut self) {
         let Some(desired) = self.composer.desired() else {
             return;
         };
         let revision = desired.spec_id.revision;
-        if let Err(error) = self
-            .proxy
-            .refresh_servers(&desired.rendered, revision)
-            .await
-        {
+        if let Err(error) = self.proxy.refresh_state(&desired.rendered, revision).await {
             let error = with_causes(&error);
-            tracing::warn!(error, "cannot update servers in the running HAProxy");
+            tracing::warn!(error, "cannot update the running HAProxy");
         }
     }
 
-    /// Applies servers, overrides and address lists if the reload for a new choice of certificates has failed.
+    /// Applies and saves everything else if the reload for a new choice of certificates has failed.
     async fn apply_with_running_certificates(&mut self) {
         let rendered = block_in_place(|| self.composer.render_with_applied_certificates());
         let Some((revision, rendered)) = rendered else {

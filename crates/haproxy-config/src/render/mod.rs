@@ -110,6 +110,9 @@ use route_actions::TaggedRoutes;
 use spec_files::FileRegistry;
 use sticky_counters::Allocation;
 
+/// The generated maps whose entries follow the overrides and the servers in service, rather than the spec's rules.
+pub const STATE_MAPS: [&str; 3] = [maintenance::NETWORKS, maintenance::TARGETS, FAIL_OPEN_MAP];
+
 /// Returns the servers that a configuration text defines, in order.
 pub fn servers_in_text(text: &str) -> Vec<RawServer> {
     let no_origins = &[];

@@ -66,7 +66,13 @@ pub(crate) fn plan_incrementally(
             let (id, entries) = (map_ids.get(&map.name)?.clone(), map.entries.clone());
             Some((map.name.clone(), RunningMap { id, entries }))
         });
-        maps::compare(&mut builder, &running_maps.collect(), desired, is_unchanged).ok()?;
+        maps::compare(
+            &mut builder,
+            &running_maps.collect(),
+            desired.maps(),
+            is_unchanged,
+        )
+        .ok()?;
     }
     // The backends that are left in `old_backends` are no longer desired.
     for (name, removed) in old_backends {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::step::MapRef;
 use super::{PlanBuilder, RunningMap, Step};
-use crate::render::{RenderedConfig, RenderedMap};
+use crate::render::RenderedMap;
 
 /// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required.
 /// `is_unchanged` means that the configuration has not changed. Any difference is then *drift*, a change made outside
@@ -15,11 +15,11 @@ use crate::render::{RenderedConfig, RenderedMap};
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &BTreeMap<String, RunningMap>,
-    desired: &RenderedConfig,
+    desired: &[RenderedMap],
     is_unchanged: bool,
 ) -> Result<(), String> {
     let mut removals = Vec::new();
-    for map in desired.maps() {
+    for map in desired {
         let Some(loaded) = running.get(&map.name) else {
             return Err(format!("HAProxy has not loaded map {}", map.name));
         };

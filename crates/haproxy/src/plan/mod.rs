@@ -22,7 +22,7 @@ use std::sync::Arc;
 use hafleet_model::report::ApplyMethod;
 
 use crate::binary::Version;
-use crate::render::{RenderedConfig, RenderedSpecFile};
+use crate::render::{RenderedConfig, RenderedSpecFile, STATE_MAPS};
 use crate::runtime::{AdminState, MapEntry, MapId, ServersState};
 use crate::slow_start::SlowStarts;
 
@@ -30,7 +30,6 @@ pub use applied_config::{AppliedConfig, ServerForms};
 pub(crate) use backends::{backend_changes_are_valid, static_difference};
 pub use certificates::RunningCrtList;
 pub(crate) use incremental::plan_incrementally;
-pub(crate) use servers::server_steps;
 pub use step::{MapRef, ServerRef, Step};
 
 /// The oldest HAProxy version for which the planner adds and removes servers at runtime. Versions 2.4 and 2.5 have
@@ -312,7 +311,7 @@ fn collect_steps(
     limits::compare(&mut builder, running, desired, is_unchanged)?;
     servers::compare(&mut builder, running, applied, desired)?;
     raw_servers::compare(&mut builder, running, applied, desired)?;
-    maps::compare(&mut builder, &running.maps, desired, is_unchanged)?;
+    maps::compare(&mut builder, &running.maps, desired.maps(), is_unchanged)?;
     backends::remove(&mut builder, running, applied, desired);
     files::compare(
         &mut builder,
@@ -322,6 +321,26 @@ fn collect_steps(
     );
     certificates::compare(&mut builder, running, applied, desired)?;
     builder.sorted_and_validated()
+}
+
+/// Returns the steps that update the servers and the maintenance of a process that runs the spec of `desired`, whatever
+/// else would need a reload.
+pub(crate) fn refresh_steps(
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+) -> Vec<Step> {
+    let mut builder = PlanBuilder::default();
+    servers::refresh(&mut builder, running, applied, desired);
+    // The other maps must match the running rules, which another agent version may have rendered.
+    let state_maps = desired
+        .maps()
+        .iter()
+        .filter(|map| STATE_MAPS.contains(&map.name.as_str()));
+    let state_maps: Vec<_> = state_maps.cloned().collect();
+    // A process that lacks these maps still gets its servers.
+    let _ = maps::compare(&mut builder, &running.maps, &state_maps, false);
+    builder.sorted_and_validated().unwrap_or_default().steps
 }
 
 /// Builds [`Plan::reason`] for a runtime plan, by listing what `steps` change.

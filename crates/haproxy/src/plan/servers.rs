@@ -44,15 +44,15 @@ pub(super) fn compare(
     Ok(())
 }
 
-/// Returns the steps that update the servers of the running backends, whatever else would need a reload. A backend is
-/// left alone if one of its new servers cannot be added.
+/// Like [`compare`], but never requires a reload. A backend is left alone if one of its new servers cannot be added.
 ///
 /// The process must run the spec of `desired`, because a server's form is assumed to be unchanged.
-pub(crate) fn server_steps(
+pub(super) fn refresh(
+    builder: &mut PlanBuilder,
     running: &RuntimeState,
     applied: &AppliedConfig,
     desired: &RenderedConfig,
-) -> Vec<Step> {
+) {
     let plan_backend = |backend: &RenderedBackend| {
         let mut builder = PlanBuilder::default();
         for server in &backend.servers {
@@ -69,7 +69,6 @@ pub(crate) fn server_steps(
         remove_surplus_servers(&mut builder, running, backend, |_| true).ok()?;
         Some(builder.steps)
     };
-    let mut builder = PlanBuilder::default();
     for backend in desired.backends() {
         if applied.servers.has_backend(&backend.name) {
             builder
@@ -78,9 +77,8 @@ pub(crate) fn server_steps(
         }
     }
     for server in desired.raw_servers() {
-        compare_raw_override(&mut builder, running, applied, server);
+        compare_raw_override(builder, running, applied, server);
     }
-    builder.sorted_and_validated().unwrap_or_default().steps
 }
 
 fn compare_existing_backend(

@@ -19,6 +19,7 @@ use hafleet_model::spec::Network;
 use hafleet_model::with_causes;
 
 use super::Proxy;
+use super::adopt::ActiveProcess;
 use crate::patterns::{Entry, EntryOrder, PatternEdit, PatternUsage, entries};
 use crate::plan::{Plan, Step};
 use crate::process::ProcessId;
@@ -82,10 +83,9 @@ impl Proxy {
             let applied = current.applied.as_ref();
             let applied_digest =
                 applied.and_then(|applied| applied.attachment_digests.get(file.name()));
-            let is_static = |usage: PatternUsage| !usage.is_written_by_traffic;
             // A file that this plan changes is left for the next drift check.
             let is_unchanged = applied_digest == Some(&file.digest());
-            is_unchanged && file.usage().is_some_and(is_static)
+            is_unchanged && is_static(file)
         });
         let files_to_check: Vec<_> = files_to_check.collect();
         let is_in_spec = |name: &str| rendered.file_names().any(|other| other == name);
@@ -112,6 +112,28 @@ impl Proxy {
             true => plan,
             false => plan.with_steps(steps, "reverting drift: file entries"),
         })
+    }
+
+    /// Replaces the loaded entries of each file that differs from `rendered`, without consulting the applied state.
+    pub(super) async fn replace_outdated_files(
+        &mut self,
+        current: &ActiveProcess,
+        rendered: &RenderedConfig,
+    ) -> Result<(), RuntimeError> {
+        let socket = RuntimeSocket::new(&current.socket).with_max_reply(MAX_DUMP_BYTES);
+        let (process, loaded) = (current.process, socket.loaded_patterns().await?);
+        // An earlier read may have been compared with another text.
+        self.file_reads.0.clear();
+        for file in rendered.spec_files().iter().filter(|file| is_static(file)) {
+            if self
+                .check_drift_and_record_read(&socket, process, &loaded, file)
+                .await
+            {
+                let edit = PatternEdit::Replace(file.text().clone());
+                self.edit_file(&socket, process, file.name(), &edit).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Applies `edit` to a file that HAProxy has loaded. `name` is either the name of a file in the spec, or the
@@ -206,6 +228,12 @@ impl Proxy {
         }
         has_drifted
     }
+}
+
+/// Returns whether `file` is a map or list that only the agent modifies.
+fn is_static(file: &RenderedSpecFile) -> bool {
+    file.usage()
+        .is_some_and(|usage| !usage.is_written_by_traffic)
 }
 
 /// Returns whether `dump`, the output of `show map` or `show acl`, gives the same lookup results as `text`.

@@ -1,24 +1,25 @@
-//! Keeps the servers and certificates of the running process current while a configuration cannot be applied.
+//! Keeps the running process's servers, lists and certificates current while a configuration cannot be applied.
 
 use std::sync::Arc;
 
 use hafleet_model::Revision;
 
 use super::adopt::ActiveProcess;
-use super::{ApplyError, PlanError, Proxy};
+use super::{ApplyError, PlanError, Proxy, runtime_state};
 use crate::plan::{self, AppliedConfig, RuntimeState};
 use crate::render::RenderedConfig;
 use crate::runtime::RuntimeSocket;
 
 impl Proxy {
-    /// Gives the running process the servers of `rendered`, if the last apply failed although the process already runs
-    /// `revision`. For example, an upgraded agent renders other rules, and a file that the reload needs is missing.
+    /// Gives the running process the servers, maintenance and lists of `rendered`, if the last apply failed although the
+    /// process already runs `revision`. For example, an upgraded agent renders other rules, and a file that the reload
+    /// needs is missing.
     ///
-    /// `haproxy.cfg` keeps its servers, so call this again after a restart.
+    /// HAProxy's files stay unchanged, so call this again after a restart.
     ///
     /// # Errors
     /// Fails if HAProxy does not respond or rejects a command, or if the applied state cannot be written.
-    pub async fn refresh_servers(
+    pub async fn refresh_state(
         &mut self,
         rendered: &RenderedConfig,
         revision: Revision,
@@ -34,14 +35,18 @@ impl Proxy {
             return Ok(());
         };
         let socket = RuntimeSocket::new(&current.socket);
+        let maps = runtime_state::maps(&socket, rendered, self.inspector.files()).await;
         let running = RuntimeState {
+            maps: maps.map_err(PlanError::from)?,
             servers: socket.servers_state().await.map_err(PlanError::from)?,
             slow_starts: current.slow_starts.clone(),
             ..RuntimeState::unqueried(self.binary().version, None)
         };
-        let steps = plan::server_steps(&running, applied, rendered);
+        let steps = plan::refresh_steps(&running, applied, rendered);
         let sent = self.send_steps(&current, rendered, &steps).await;
         sent.map_err(PlanError::from)?;
+        let replaced = self.replace_outdated_files(&current, rendered).await;
+        replaced.map_err(PlanError::from)?;
         // Without this record, a restarted agent would take its own drains for manual ones, and keep them.
         let updated = applied.with_admin_states_of(rendered);
         if updated == **applied {

@@ -157,7 +157,7 @@ fn session_limit(row: Row<'_>) -> Option<u32> {
     row.field("slim")?.parse().ok()
 }
 
-async fn maps(
+pub(super) async fn maps(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,
     files: &Files,
