@@ -76,6 +76,7 @@ fn cancelled_change_is_reverted_and_later_writes_are_kept() {
 }
 
 mod long {
+    use std::net::Ipv4Addr;
     use std::time::{Duration, Instant};
 
     use hafleet_tests::load::{Load, LoadPlan};
@@ -86,19 +87,45 @@ mod long {
     use crate::EXIT_TIMED_OUT;
     use crate::vips::check_failover_order;
 
+    const VIP: Ipv4Addr = FREE_ADDRESSES[0];
+
+    fn with_vip(backend_fields: &str) -> String {
+        spec("", backend_fields).replace("address: node, ", "")
+            + &format!("addresses: [{{ip: {VIP}}}]\n")
+    }
+
+    fn wait_for_holder(fleet: &Fleet) -> usize {
+        wait_for("the VIP has a holder", FLEET_TIMEOUT, || {
+            check_failover_order(fleet, VIP.into(), &fleet.node_numbers())
+        })
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn watch_waits_for_the_agent_of_the_vips_holder() {
+        let fleet = start_fleet(3, &with_vip(""));
+        let _supervisors = [1, 2, 3].map(|number| fleet.start_vrrp(number));
+        let holder = wait_for_holder(&fleet);
+        let _load = start_load(&fleet, &[holder]);
+        fleet.kill_agent(holder);
+        fleet.wait_leader_among(&fleet.all_except(&[holder]));
+        apply_and_cancel(&fleet, &with_vip(FAIL_WITH_503));
+        // The idle standbys finish their analyses meanwhile.
+        repeat_for(Instant::now(), Duration::from_secs(15), || {
+            assert_eq!(fleet.holders_of(VIP.into()), [holder]);
+        });
+
+        fleet.node(holder).start_agent();
+        wait_until_clients_fail(&fleet, holder);
+        wait_until_all_nodes_serve(&fleet);
+    }
+
     #[test]
     #[ignore = "needs root"]
     fn standby_that_gets_the_vip_late_reverts_the_change() {
-        let vip = FREE_ADDRESSES[0];
-        let with_vip = |fields| {
-            spec("", fields).replace("address: node, ", "")
-                + &format!("addresses: [{{ip: {vip}}}]\n")
-        };
         let fleet = start_fleet(2, &with_vip(""));
         let _supervisors = [1, 2].map(|number| fleet.start_vrrp(number));
-        let holder = wait_for("the VIP has a holder", FLEET_TIMEOUT, || {
-            check_failover_order(&fleet, vip.into(), &[1, 2])
-        });
+        let holder = wait_for_holder(&fleet);
         let standby = fleet.all_except(&[holder])[0];
         // The holder has a history, but no client reaches it after the change.
         start_load(&fleet, &[holder]).stop();
@@ -106,15 +133,15 @@ mod long {
         wait_until_clients_fail(&fleet, standby);
         // An idle node analyses a change for 3 s, and the holder for 10 s.
         repeat_for(Instant::now(), Duration::from_secs(5), || {
-            assert_eq!(fleet.holders_of(vip.into()), [holder]);
+            assert_eq!(fleet.holders_of(VIP.into()), [holder]);
         });
 
         let drain = ["node", "drain", fleet.node(holder).id()];
         fleet.client().run(&drain).expect_code(0);
         wait_until("the VIP moves", FLEET_TIMEOUT, || {
-            fleet.holders_of(vip.into()) == [standby]
+            fleet.holders_of(VIP.into()) == [standby]
         });
-        let targets = vec![(vip, 8080).into()];
+        let targets = vec![(VIP, 8080).into()];
         let _load = Load::start(fleet.outside(), LoadPlan { targets, rate: 60 });
         wait_until_all_nodes_serve(&fleet);
     }

@@ -372,21 +372,35 @@ pub(crate) fn combine_analyses(
         .filter(|member| !member.liveness.is_live());
     let mut unfinished = silent.map(|member| &member.report).filter(|report| {
         let analysis = report.analysis_for(revision);
-        analysis.is_some_and(|analysis| {
-            analysis.covers(revision) && analysis.load > 0 && analysis.conclusion.is_none()
-        })
+        match analysis.filter(|analysis| analysis.covers(revision)) {
+            Some(analysis) if analysis.conclusion.is_some() => false,
+            Some(analysis) if analysis.load > 0 => true,
+            _ => may_hold_vip(view, report),
+        }
     });
     match (combine(revision, &live, is_exempt), unfinished.next()) {
         (Assessment::Done(conclusion), Some(report))
             if conclusion.verdict == Verdict::Inconclusive =>
         {
             Assessment::Pending(format!(
-                "{} has stopped responding during its analysis",
+                "{} has clients, but its agent has stopped responding",
                 report.id
             ))
         }
         (assessment, _) => assessment,
     }
+}
+
+/// Returns whether a silent node last reported holding a VIP that still exists, and that no live node has taken over.
+fn may_hold_vip(view: &View, silent: &NodeReport) -> bool {
+    let mut held = silent.vips.iter().filter(|(_, owned)| owned.is_some());
+    held.any(|(address, _)| {
+        let standbys = view
+            .live()
+            .filter_map(|member| member.report.vips.get(address));
+        let mut standbys = standbys.peekable();
+        standbys.peek().is_some() && standbys.all(Option::is_none)
+    })
 }
 
 /// Returns a failure if a node has rejected `revision`, and `None` once all nodes run it or a later revision.
