@@ -21,8 +21,8 @@ use super::{
     read_stored, run, start_load, stop_load, switch_agents, wait_vip_holder, with_vip,
 };
 
-const PART_PORT: u16 = 9001;
-const HOSTS: [&str; 2] = ["www.example.com", "shop.example.com"];
+pub(super) const PART_PORT: u16 = 9001;
+pub(super) const HOSTS: [&str; 2] = ["www.example.com", "shop.example.com"];
 /// An `agent.toml` section that 0.3.0 rejects.
 const NEW_AGENT_SECTION: &str = "[kubernetes.blue]\nkubeconfig = \"/dev/null\"";
 const ADMISSIONS: (&str, &str) = ("pki list", "/admissions");
@@ -44,7 +44,7 @@ fn acme_issuer(acme: &AcmeFleet) -> String {
 }
 
 /// Returns [`base_spec`] with a team, a sign-in provider and `traffic_capture`.
-fn new_spec(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, marker: &str) -> String {
+pub(super) fn new_spec(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, marker: &str) -> String {
     let files = format!("files:\n  {CA_FILE}: {:?}\n", oidc_issuer.ca_pem());
     let team = format!(
         "{{name: shop, frontend: web, hosts: [shop.test, shop.example.com], networks: [{}/32], members: [shop-ci], issuers: [{}]}}",
@@ -58,7 +58,7 @@ fn new_spec(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, marker: &str) -> String 
 }
 
 /// Stores each kind of data that 0.4.0 added. Also starts a rollout whose candidate uses new fields.
-fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) {
+pub(super) fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) {
     let fleet = &acme.fleet;
     let run_ok = |arguments: &str| {
         let arguments: Vec<_> = arguments.split(' ').collect();

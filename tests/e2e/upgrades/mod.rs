@@ -2,6 +2,7 @@
 //!
 //! Only `make upgrade-test` runs these tests. A test is skipped if the previous release lacks the feature under test.
 
+mod all_features;
 mod downgrade;
 mod in_progress;
 mod parts;
