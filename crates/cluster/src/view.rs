@@ -276,6 +276,9 @@ impl View {
     /// - A majority of the fleet *opposes* the member. A live node opposes the member if the node has no fleet ID. If
     ///   the most common fleet ID is not the member's, the live nodes with that ID also oppose the member.
     /// - Some live node without a fleet ID has a spec. The member's documents could overwrite that spec.
+    ///
+    /// A dead node's report may predate the ID. Such a node therefore opposes the member only if the ID was generated
+    /// by fewer nodes than have a spec without an ID, which suggests another fleet.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.fleet_id;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {
@@ -288,7 +291,7 @@ impl View {
             Some((most_common_id, count)) if Some(most_common_id) != member_fleet_id => count,
             _ => 0,
         };
-        let opposing_count = live_without_id().count() + rival_count;
+        let mut opposing_count = live_without_id().count() + rival_count;
 
         let has_spec = |other: &Member| {
             other
@@ -296,6 +299,14 @@ impl View {
                 .stored_revisions
                 .contains_key(&DocumentKind::Spec)
         };
+        let at_risk = || {
+            self.counted()
+                .filter(|other| other.report.fleet_id.is_none() && has_spec(other))
+        };
+        // IDs are ordered by the size of the fleet that generated them.
+        if member_fleet_id < Some(FleetId::generate(at_risk().count(), 0)) {
+            opposing_count += at_risk().filter(|other| !other.liveness.is_live()).count();
+        }
         opposing_count * 2 > self.known_count() && live_without_id().any(has_spec)
     }
 

@@ -85,6 +85,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         6032974,
         "an isolated leader promoted a candidate, although no quorum had confirmed the rollout",
     ),
+    (
+        104060896,
+        "a fleet without an ID lost a member, and then accepted the spec of a machine from another fleet",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {
