@@ -89,6 +89,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         104060896,
         "a fleet without an ID lost a member, and then accepted the spec of a machine from another fleet",
     ),
+    (
+        105006359,
+        "the simulator did not restart a node that lost power as the faults ended",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

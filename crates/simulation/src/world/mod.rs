@@ -467,6 +467,10 @@ impl<'p> World<'p> {
         if self.machines[node].has_lost_power() {
             self.log(|| format!("n{node} loses power during a write"));
             self.lose_power(node);
+            // The write may have failed just before the faults ended, while the node still counted as running.
+            if self.now() >= self.plan.faults_end_at {
+                self.schedule_after(RESTART_DELAY, Event::Start { node });
+            }
             return Ok(());
         }
         let now = self.now();
