@@ -1,15 +1,17 @@
 //! Tests that DNS records list the nodes in service, even during failures. Also tests that the fleet never modifies
 //! records that it does not own.
 
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
 use hafleet_api::v1::dns_node::Standing;
+use hafleet_tests::aws::ForwardingMode;
 use hafleet_tests::certificate::TestCertificate;
 use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, DnsFleet, Route53Fixture, ZONE};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::terminal::Terminal;
-use hafleet_tests::wait_for;
+use hafleet_tests::{repeat_for, wait_for};
 use rustix::process::Signal;
 
 use crate::{ANSWER_NO, EXIT_REFUSED, EXIT_TIMED_OUT, NO_EXTRA_RECORD_FIELDS};
@@ -75,24 +77,57 @@ fn records_track_the_nodes_in_service() {
     assert!(plan.stdout.contains("no changes"), "{plan}");
 }
 
-#[test]
-#[ignore = "needs root"]
-fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
+fn start_with_drain_on_stop() -> DnsFleet {
     let dns_fleet = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
         let name = "HAFLEET_AGENT_DRAIN_ON_STOP".to_owned();
         settings
             .environment
             .insert(name, format!("{}s", FLEET_TIMEOUT.as_secs()));
     });
-    let fleet = &dns_fleet.fleet;
     dns_fleet.publish(NO_EXTRA_RECORD_FIELDS);
-    dns_fleet.wait_published(&fleet.node_numbers());
+    dns_fleet.wait_published(&dns_fleet.fleet.node_numbers());
+    dns_fleet
+}
 
+#[test]
+#[ignore = "needs root"]
+fn drain_on_stop_waits_for_a_write_that_adds_the_node() {
+    let dns_fleet = start_with_drain_on_stop();
+    let fleet = &dns_fleet.fleet;
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
+    let node = fleet.node(follower);
+    node.terminate_agent();
+    dns_fleet.wait_dns_list(leader, |list| {
+        dns_state(list, node.id()) == Standing::Doubtful
+    });
+
+    dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
+    fleet.restart_agent(follower);
+    dns_fleet.wait_batch_held(leader);
+    thread::scope(|scope| {
+        let stop = scope.spawn(|| node.terminate_agent());
+        repeat_for(Instant::now(), Duration::from_secs(1), || {
+            assert!(!stop.is_finished(), "the agent exited during the write");
+        });
+        dns_fleet.set_mode(leader, ForwardingMode::Forward);
+    });
+    dns_fleet.wait_published(&dns_fleet.others(follower));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
+    let dns_fleet = start_with_drain_on_stop();
+    let fleet = &dns_fleet.fleet;
     for number in [fleet.wait_follower(), fleet.wait_leader()] {
         let others = dns_fleet.others(number);
         fleet.node(number).terminate_agent();
-        let is_removed = dns_fleet.addresses().len() == 2;
-        assert!(is_removed, "the agent exited before its node had left DNS");
+        let addresses = dns_fleet.addresses();
+        assert_eq!(
+            addresses.len(),
+            2,
+            "node {number} exited while DNS had {addresses:?}"
+        );
         dns_fleet.wait_published(&others);
         // The leader probes the node and finds that HAProxy still serves. The node must stay out of DNS anyway.
         let (leader, id) = (fleet.wait_leader_among(&others), fleet.node(number).id());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hafleet_api::v1;
+use hafleet_api::v1::dns_node::Standing;
 use hafleet_state::{Fleet, Peer};
 
 use super::requests::DnsHandle;
@@ -34,11 +35,14 @@ impl Withdrawal {
         }
     }
 
-    /// Returns whether the spec has DNS records, and a live peer can take over this node's clients.
+    /// Returns whether DNS records can list this node, and a live peer can take over its clients.
     fn can_withdraw(&self) -> bool {
-        let spec = self.fleet.specs.newest();
+        let (spec, view) = (self.fleet.specs.newest(), self.fleet.view());
         spec.is_some_and(|loaded| !loaded.spec.dns.records.is_empty())
-            && self.fleet.view().live_peers().next().is_some()
+            && view
+                .local_member()
+                .is_some_and(|local| !local.report.is_witness)
+            && view.live_peers().next().is_some()
     }
 
     /// Returns the leader's DNS status, or `None` if there is no leader or it does not respond.
@@ -55,13 +59,15 @@ impl Withdrawal {
 
 /// Returns whether `node` has left all records, or must stay in them because no other node is in service (I8).
 fn is_withdrawal_finished(status: &v1::ListDnsResponse, node: &str) -> bool {
-    // A leader that has just been elected knows neither the nodes nor the records yet.
+    // The status describes the last finished round. Until it shows the drain, a round in progress may still add the node.
+    let is_drain = |entry: &v1::DnsNode| entry.id == node && entry.standing() == Standing::Draining;
+    // A leader that has just been elected does not know the records yet.
     let is_unread = |name: &v1::DnsName| name.read_at.is_none() && name.changed_at.is_none();
-    if status.nodes.is_empty() || status.names.iter().any(is_unread) {
+    if !status.nodes.iter().any(is_drain) || status.names.iter().any(is_unread) {
         return false;
     }
     let is_published = |name: &v1::DnsName| name.nodes.iter().any(|id| id == node);
-    let is_in_service = |other: &v1::DnsNode| other.standing() == v1::dns_node::Standing::InService;
+    let is_in_service = |other: &v1::DnsNode| other.standing() == Standing::InService;
     let has_left_all_records = !status.names.iter().any(is_published);
     has_left_all_records || !status.nodes.iter().any(is_in_service)
 }
