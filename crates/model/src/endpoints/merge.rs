@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::Endpoints;
+use super::{Endpoint, Endpoints, STATIC_SOURCE};
 use crate::NodeId;
 
 /// The number of the latest change by each leader.
@@ -52,8 +52,7 @@ impl Endpoints {
             return false;
         }
         // Agents before 0.5.0 write no records, so there is no way to tell what is newer. Their revision wins.
-        let has_only_lists = self.sources.is_empty() && !self.backends.is_empty();
-        if has_only_lists {
+        if self.is_by_older_agent() {
             self.seen.merge(&lost.seen);
             return true;
         }
@@ -83,5 +82,16 @@ impl Endpoints {
             self.backends.entry(backend).or_insert(servers);
         }
         true
+    }
+
+    /// Returns whether these endpoints have discovered backends, but name no sources. A current leader has no records
+    /// either before its first response, but it names the sources of every list except copies of static servers.
+    fn is_by_older_agent(&self) -> bool {
+        let is_discovered = |servers: &Vec<Endpoint>| {
+            servers.is_empty() || servers.iter().any(|server| server.source != STATIC_SOURCE)
+        };
+        self.sources.is_empty()
+            && self.backend_sources.is_empty()
+            && self.backends.values().any(is_discovered)
     }
 }

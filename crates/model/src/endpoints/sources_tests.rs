@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use super::*;
+use crate::endpoints::STATIC_SOURCE;
 use crate::spec;
 
 /// Returns a spec with one backend, which has a file source for each letter of `paths`.
@@ -180,4 +181,26 @@ fn revision_of_an_older_agent_is_not_overridden_by_a_lost_one() {
     assert_eq!(names(&older, "app", "a"), "s2");
     let upgraded = write(&older, "lb2", 0, "a", &[2]);
     assert_eq!(names(&merged(&upgraded, &[&lost]), "app", "a"), "s2");
+}
+
+#[test]
+fn leader_without_any_response_does_not_empty_a_backend() {
+    let lost = first_write(&[1]);
+    let waiting = Endpoints {
+        backends: [("app".to_owned(), Vec::new())].into(),
+        backend_sources: lost.backend_sources.clone(),
+        ..Endpoints::default()
+    };
+    let copy = Endpoint {
+        source: STATIC_SOURCE.into(),
+        ..server(2)
+    };
+    let switching = Endpoints {
+        backends: [("other".to_owned(), vec![copy])].into(),
+        ..Endpoints::default()
+    };
+    for winner in [waiting, switching] {
+        let winner = Endpoints::parse(&winner.body()).unwrap();
+        assert_eq!(names(&merged(&winner, &[&lost]), "app", "a"), "s1");
+    }
 }
