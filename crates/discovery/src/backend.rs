@@ -74,10 +74,10 @@ impl BackendEvaluator {
         }
         let unready_count = self.pods.apply(&context, &mut listings, evaluation);
 
-        // Sources may overlap, and the first one determines a server's settings. So wait for each first response.
+        // Sources may overlap, so no server is changed or removed before each source's first attempt has finished.
         let is_pending = |listing: &Listing<'_>| listing.knowledge == Knowledge::Pending;
         let (servers, deferred) = if !context.in_use.is_empty() && listings.iter().any(is_pending) {
-            (context.in_use.clone(), None)
+            (with_additions(&context.in_use, &listings), None)
         } else {
             self.select_servers(&context, &listings, evaluation)
         };
@@ -262,6 +262,14 @@ impl BackendEvaluator {
             .update(context, removed.collect(), &staying, evaluation);
         also_keep(deferred, kept, DeferralReason::NoOtherServer)
     }
+}
+
+/// Returns the servers that are `in_use`, and the listed servers whose names and addresses are free.
+fn with_additions(in_use: &[Endpoint], listings: &[Listing<'_>]) -> Vec<Endpoint> {
+    let names: BTreeSet<_> = in_use.iter().map(|server| &server.name).collect();
+    let listed = listings.iter().flat_map(|listing| &listing.servers);
+    let added = listed.filter(|server| !names.contains(&server.name));
+    deduplicate(in_use.iter().chain(added).cloned())
 }
 
 /// Returns whether the backend has servers that can take over from those of the sources that the spec has removed.

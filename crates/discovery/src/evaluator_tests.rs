@@ -217,6 +217,15 @@ fn failing_source_that_had_no_servers_does_not_block_other_sources() {
     assert_eq!(leader.evaluate(), ("s1 s3".into(), waiting));
 }
 
+#[test]
+fn new_source_does_not_delay_the_new_servers_of_other_sources() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1], &[2]);
+    leader.spec = spec::load(&SPEC.replace("/two", "/three")).unwrap().spec;
+    leader.receive_file("/one", ok_response(&[1, 4]));
+    assert_eq!(leader.evaluate_servers(), "s1 s2 s4");
+}
+
 const CLUSTERS_SPEC: &str = "
 version: 1
 backends:

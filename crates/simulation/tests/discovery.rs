@@ -84,6 +84,14 @@ fn servers_are_kept_under_random_faults() {
 }
 
 #[test]
+fn servers_are_kept_while_a_source_has_not_responded_yet() {
+    for seed in [106_001_382, 106_001_983, 106_002_818] {
+        let report = run_traced(&Plan::from_seed(seed).with_discovery());
+        assert_eq!(report.violation, None, "seed {seed}");
+    }
+}
+
+#[test]
 fn discovery_is_deterministic() {
     for seed in [1, 4] {
         let plan = Plan::from_seed(seed).with_discovery();
