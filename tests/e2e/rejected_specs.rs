@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use hafleet_api::v1::apply_status::State;
 use hafleet_tests::certificate::{TestCertificate, served_common_name};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::request::{RESPONSE_TIMEOUT, RequestError, http_get_from};
 use hafleet_tests::server_list::ServerListFile;
-use hafleet_tests::{Fleet, wait_until};
+use hafleet_tests::{Fleet, repeat_for, short_or_full, wait_until};
 
 fn generate_certificate(fleet: &Fleet, name: &str) -> TestCertificate {
     TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1")
@@ -182,7 +183,6 @@ fn node_that_cannot_reload_for_a_certificate_follows_discovery() {
     fleet.kill_agent(1);
     fleet.node(1).start_agent();
     let denied = fleet.add_external_host(1);
-    fs::write(&deny_list, "192.0.2.1\n10.77.0.201\n").unwrap();
     for port in [9003, 9001] {
         discover(port);
         fleet.wait_routes_to_names(&[1], &[&format!("s{port}")]);
@@ -194,10 +194,19 @@ fn node_that_cannot_reload_for_a_certificate_follows_discovery() {
             fleet.http_get(1).err() == error
         });
     }
-    wait_until("the listed client is denied", FLEET_TIMEOUT, || {
-        let response = http_get_from(&denied, fleet.node(1).traffic_address(), RESPONSE_TIMEOUT);
-        response.err() == Some(RequestError::Status(403))
-    });
+    // After 50 s, the next retry of the reload is almost a minute away.
+    let backoff = short_or_full(Duration::ZERO, Duration::from_secs(50));
+    repeat_for(Instant::now(), backoff, || {});
+    fs::write(&deny_list, "192.0.2.1\n10.77.0.201\n").unwrap();
+    wait_until(
+        "the listed client is denied",
+        Duration::from_secs(30),
+        || {
+            let response =
+                http_get_from(&denied, fleet.node(1).traffic_address(), RESPONSE_TIMEOUT);
+            response.err() == Some(RequestError::Status(403))
+        },
+    );
     fleet.wait_apply_status(1, |apply| apply.state() == State::Failed);
 
     fs::write(directory.join("local.pem"), certificate.pem()).unwrap();

@@ -137,6 +137,14 @@ impl Composer {
         self.desired.as_ref()
     }
 
+    /// Returns whether a node-local address list has changed since [`Composer::desired`] was rendered.
+    pub(crate) fn has_outdated_lists(&self) -> bool {
+        let composed = self.desired.as_ref().zip(self.spec.as_ref());
+        composed.is_some_and(|(desired, loaded)| {
+            desired.lists != self.renderer.lists.current(&loaded.spec)
+        })
+    }
+
     /// Returns when the next override expires, as of the last [`Composer::compose`].
     pub(crate) fn next_expiry(&self) -> Option<Instant> {
         self.active_overrides.next_expiry

@@ -849,6 +849,7 @@ impl Reconcile for DataPlaneLoop {
             () = self.shared_limits.changed() => false,
             Ok(()) = self.reload_requests.changed() => false,
             () = wait_until(self.composer.next_expiry()) => false,
+            () = lists_changed(&self.composer) => false,
             Some(()) = exited => true,
             Ok(()) = self.hang.changed() => true,
             () = serving_changed(self.proxy.inspector(), self.was_serving) => true,
@@ -890,6 +891,16 @@ async fn serving_changed(haproxy: Inspector, was_serving: bool) {
     loop {
         tokio::time::sleep(2 * SCHEDULE.interval).await;
         if haproxy.is_serving().await != was_serving {
+            return;
+        }
+    }
+}
+
+/// Waits until a node-local address list changes. Like [`serving_changed`], this polls only while the timer does not run.
+async fn lists_changed(composer: &Composer) {
+    loop {
+        tokio::time::sleep(2 * SCHEDULE.interval).await;
+        if block_in_place(|| composer.has_outdated_lists()) {
             return;
         }
     }
