@@ -67,7 +67,7 @@ pub(super) fn refresh(
             }
         }
         remove_surplus_servers(&mut builder, running, backend, |_| true).ok()?;
-        Some(builder.steps)
+        Some(builder.sorted_and_validated().ok()?.steps)
     };
     for backend in desired.backends() {
         if applied.servers.has_backend(&backend.name) {

@@ -46,13 +46,13 @@ impl Proxy {
         let sent = self.send_steps(&current, rendered, &steps).await;
         sent.map_err(PlanError::from)?;
         let replaced = self.replace_outdated_files(&current, rendered).await;
-        replaced.map_err(PlanError::from)?;
         // Without this record, a restarted agent would take its own drains for manual ones, and keep them.
         let updated = applied.with_admin_states_of(rendered);
-        if updated == **applied {
-            return Ok(());
+        if updated != **applied {
+            self.record_refresh(current, revision, updated)?;
         }
-        self.record_refresh(current, revision, updated)
+        replaced.map_err(PlanError::from)?;
+        Ok(())
     }
 
     /// Replaces the fleet's certificates in the running process with their newest versions, and returns their names.
