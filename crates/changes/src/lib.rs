@@ -38,7 +38,7 @@ pub use apply::Changes;
 pub use commit::edits::EMPTY_SPEC;
 pub use edit::template::replace_template;
 pub use restore::ValidatedBackup;
-pub use rollout::analysis::scope;
+pub use rollout::analysis::{fetch_peer_baseline, scope};
 pub use rollout::controller::{RolloutController, WatchController};
 pub use rollout::outcomes::RolloutOutcomes;
 pub use rollout::status::rollout_message;

@@ -142,6 +142,19 @@ impl Baseline {
         self.proxies.get(proxy).copied().unwrap_or_default()
     }
 
+    /// Returns the requests that the frontends served per second in the recent period.
+    pub(crate) fn request_rate(&self) -> f64 {
+        let frontends = self.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
+        frontends.map(|(_, proxy)| proxy.rate).sum()
+    }
+
+    /// Replaces this baseline with `inherited`, that of a node whose clients have moved here, if most requests are theirs.
+    pub(crate) fn inherit(&mut self, inherited: &Self) {
+        if inherited.request_rate() > 2.0 * self.request_rate() {
+            self.clone_from(inherited);
+        }
+    }
+
     /// Sets the recent period to `period`. Rates use a length of at least one second, to avoid dividing by zero.
     pub(crate) fn set_recent(&mut self, period: &Interval) {
         for proxy in period.proxies.keys() {

@@ -36,6 +36,8 @@ const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
 /// An alarm is *attributable* to a change only if the regression starts within this time after the change or a
 /// takeover. A later regression may be a coincidence. Only a canary can rule that out, by retrying the change.
 const MAX_ONSET_SECONDS: f64 = 5.0;
+/// After a takeover, a node needs this long to record a baseline of its own.
+const INHERITANCE_DURATION: Duration = Duration::from_secs(10);
 /// The shortest period from which a node's load is derived.
 const MIN_LOAD_SECONDS: f64 = 3.0;
 /// An incident records a change as its cause if it begins within this time after a change that affects its proxy.
@@ -106,6 +108,8 @@ pub struct Monitor {
     record_from: Duration,
     /// The usual failure ratio of the frontends on other nodes, until this node has traffic.
     usual_elsewhere: Option<Ratio>,
+    /// The time of a recent takeover, and the baseline of the node that had the clients before.
+    inherited: Option<(Duration, Baseline)>,
 }
 
 impl Monitor {
@@ -183,13 +187,12 @@ impl Monitor {
         scope: Option<Scope>,
         stop_at: StopAt,
     ) {
-        let baseline = self.baseline();
-        let frontends = baseline
-            .proxies
-            .iter()
-            .filter(|(proxy, _)| proxy.is_frontend);
+        let mut baseline = self.baseline();
+        if let Some((_, inherited)) = &self.inherited {
+            baseline.inherit(inherited);
+        }
         let request_rate = match baseline.seconds > 0.0 {
-            true => frontends.map(|(_, proxy)| proxy.rate).sum::<f64>(),
+            true => baseline.request_rate(),
             // The agent has just started, so the node may well have traffic.
             false => 1.0,
         };
@@ -275,16 +278,21 @@ impl Monitor {
 
     /// Extends the analyses of watched changes, because the node has acquired a floating IP. A standby would otherwise
     /// finish before its first client arrives, and no node would have seen the change fail.
-    pub fn record_takeover(&mut self, now: Duration) {
+    ///
+    /// `inherited` is the baseline of the previous holder, and may be empty.
+    pub fn record_takeover(&mut self, now: Duration, inherited: Baseline) {
         for change in self.changes.iter_mut().filter(|change| change.is_watched) {
+            change.analysis.baseline.inherit(&inherited);
             change.extend(now);
         }
+        self.inherited = Some((now, inherited));
     }
 
     /// Processes a sample. `now` is its time on a monotonic clock, and `now_ms` is the same time on the wall clock.
     /// `is_canary` means that the node runs a candidate instead of the fleet's spec.
     pub fn observe(&mut self, now: Duration, now_ms: i64, sample: Sample, is_canary: bool) {
         self.forget_removed_proxies(&sample);
+        (self.inherited).take_if(|(since, _)| now.saturating_sub(*since) > INHERITANCE_DURATION);
         let Some(interval) = self.sampler.advance(now, sample) else {
             return;
         };

@@ -593,7 +593,9 @@ fn standby_that_takes_over_after_its_analysis_resumes_it() {
         }
         let [_, standby] = &mut nodes;
         if acquires_vip {
-            standby.monitor.record_takeover(standby.now);
+            standby
+                .monitor
+                .record_takeover(standby.now, Baseline::default());
         }
         standby.run(30, with_clients);
         let reports = (nodes.each_ref()).map(|node| (&node.id, node.monitor.change_report()));
@@ -613,6 +615,35 @@ fn standby_that_takes_over_after_its_analysis_resumes_it() {
             verdict(without_clients, errors::<60>, false),
             Verdict::Inconclusive
         );
+    }
+}
+
+#[test]
+fn standby_that_takes_over_uses_the_baseline_of_the_previous_holder() {
+    let has_failed = |before: Traffic, after: Traffic, is_takeover_first: bool| {
+        let baseline = Node::after_a_minute_of(before).monitor.baseline();
+        let mut standby = Node::after_a_minute_of(idle);
+        if is_takeover_first {
+            standby.monitor.record_takeover(standby.now, baseline);
+            standby.apply(frontend_change(), &[], after);
+        } else {
+            standby.apply(frontend_change(), &[], idle);
+            standby.monitor.set_watched(|_| true);
+            standby.monitor.record_takeover(standby.now, baseline);
+            standby.run(30, after);
+        }
+        let reports = [(&standby.id, standby.monitor.change_report())];
+        let assessment = combine(Revision::new(Term(1), 2), &reports, |_| false);
+        matches!(assessment, Assessment::Done(conclusion) if conclusion.verdict == Verdict::Failed)
+    };
+    for is_takeover_first in [false, true] {
+        assert!(!has_failed(normal, normal, is_takeover_first));
+        for bad in [denied as Traffic, errors::<20>] {
+            assert!(has_failed(normal, bad, is_takeover_first));
+            // Such responses are no regression if they are usual, or if nothing is known about these clients.
+            assert!(!has_failed(bad, bad, is_takeover_first));
+            assert!(!has_failed(idle, bad, is_takeover_first));
+        }
     }
 }
 

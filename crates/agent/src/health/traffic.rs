@@ -5,6 +5,7 @@
 //! from the gossiped results of all nodes.
 
 mod problems;
+mod takeover;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,8 +14,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use hafleet_changes::scope;
-use hafleet_cluster::View;
-use hafleet_controllers::virtual_ip::status::floating_ip_statuses;
 use hafleet_kit::{block_in_place, file};
 use hafleet_model::report::{
     ApplyState, BackendPerformance, ChangeReport, DegradedBackend, NodeReport, TrafficFailures,
@@ -28,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use problems::detect_problems;
+use takeover::TakeoverTracker;
 
 /// The minimum interval between two gossiped reports that differ only in their counters.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -69,8 +69,7 @@ pub(crate) struct TrafficTracker {
     running: Option<RunningRevision>,
     /// The digest of the candidate spec that HAProxy last ran as a canary.
     last_candidate: Option<Digest>,
-    /// The floating IPs that this node held at the last sample.
-    floating_ips: BTreeSet<String>,
+    takeovers: TakeoverTracker,
     last_published: Option<(Instant, TrafficReport)>,
 }
 
@@ -94,7 +93,7 @@ impl TrafficTracker {
             baseline_writer: None,
             running: None,
             last_candidate: None,
-            floating_ips: BTreeSet::new(),
+            takeovers: TakeoverTracker::default(),
             last_published: None,
         }
     }
@@ -158,7 +157,11 @@ impl TrafficTracker {
             }
             self.track_revision(revision, report);
         }
-        self.track_floating_ips(&view);
+        if let Some(baseline) = self.takeovers.observe(&self.fleet, &view) {
+            // An analysis that has only just begun is not marked as watched yet.
+            self.track_watches();
+            (self.monitor.lock()).record_takeover(self.started.elapsed(), baseline);
+        }
         let sample = block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
         let sample = sample
             .with_ejections(masked)
@@ -192,23 +195,6 @@ impl TrafficTracker {
             watches.any(|watch| report.covers_successor_of(watch.parent))
                 || last_wave.is_some_and(|revision| report.covers(revision))
         });
-    }
-
-    /// Notifies the monitor if this node has acquired a floating IP.
-    fn track_floating_ips(&mut self, view: &View) {
-        let held = floating_ip_statuses(&self.fleet, view)
-            .into_iter()
-            .filter(|status| {
-                let mut holders = status.holders.iter();
-                holders.any(|holder| holder.node_id == self.fleet.node.as_str())
-            });
-        let held: BTreeSet<_> = held.map(|status| status.address).collect();
-        if !held.is_subset(&self.floating_ips) {
-            // An analysis that has only just begun is not marked as watched yet.
-            self.track_watches();
-            self.monitor.lock().record_takeover(self.started.elapsed());
-        }
-        self.floating_ips = held;
     }
 
     /// Returns the revision before the oldest change that the leader still assesses.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hafleet_cluster::Cluster;
 use hafleet_dataplane::SpecOrigin;
 use hafleet_haproxy::elb;
 use hafleet_kit::block_in_place;
@@ -50,20 +51,7 @@ impl Rollouts {
         if *node == self.fleet.node {
             return Some(self.statistics.baseline());
         }
-        let request = PartialResultRequest {
-            baseline: true,
-            ..PartialResultRequest::default()
-        };
-        let response = Peer::new(&self.fleet.cluster, node)
-            .ok()?
-            .partial_result(&request, BASELINE_TIMEOUT);
-        let response = tokio::time::timeout(BASELINE_TIMEOUT, response)
-            .await
-            .ok()?
-            .ok()?;
-        Some(block_in_place(|| {
-            Baseline::from_json(&response.message.baseline)
-        }))
+        fetch_peer_baseline(&self.fleet.cluster, node).await
     }
 
     /// Returns the nodes that can be canaries for `spec`. A node's `coverage` scores how much of the change its traffic
@@ -117,6 +105,24 @@ impl Rollouts {
         }
         BTreeSet::new()
     }
+}
+
+/// Fetches the traffic baseline of `node`. Returns `None` if the node does not respond in time.
+pub async fn fetch_peer_baseline(cluster: &Cluster, node: &NodeId) -> Option<Baseline> {
+    let request = PartialResultRequest {
+        baseline: true,
+        ..PartialResultRequest::default()
+    };
+    let response = Peer::new(cluster, node)
+        .ok()?
+        .partial_result(&request, BASELINE_TIMEOUT);
+    let response = tokio::time::timeout(BASELINE_TIMEOUT, response)
+        .await
+        .ok()?
+        .ok()?;
+    Some(block_in_place(|| {
+        Baseline::from_json(&response.message.baseline)
+    }))
 }
 
 /// Returns the proxies that a change from `before` to `after` affects, including the proxies that are generated for
