@@ -82,6 +82,7 @@ mod long {
     use hafleet_tests::load::{Load, LoadPlan};
     use hafleet_tests::vip::FREE_ADDRESSES;
     use hafleet_tests::{repeat_for, wait_for};
+    use rustix::process::Signal;
 
     use super::*;
     use crate::EXIT_TIMED_OUT;
@@ -118,6 +119,53 @@ mod long {
         fleet.node(holder).start_agent();
         wait_until_clients_fail(&fleet, holder);
         wait_until_all_nodes_serve(&fleet);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn watch_that_expires_without_the_agent_of_the_vips_holder_is_no_success() {
+        let fleet = start_fleet(3, &with_vip(""));
+        let _supervisors = [1, 2, 3].map(|number| fleet.start_vrrp(number));
+        let holder = wait_for_holder(&fleet);
+        fleet.kill_agent(holder);
+        fleet.wait_leader_among(&fleet.all_except(&[holder]));
+        let file = fleet.scratch().file("bad.yaml", &with_vip(FAIL_WITH_503));
+        let apply = [
+            "apply",
+            file.to_str().unwrap(),
+            "--wait=10s",
+            "--rollback-on-failure",
+        ];
+        let output = fleet.client().run(&apply);
+        output.expect_failure(EXIT_TIMED_OUT, &[&format!("the clients of {VIP}")]);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn standby_reverts_a_denial_by_the_baseline_of_a_lost_holder() {
+        let fleet = start_fleet(3, &with_vip(""));
+        let _supervisors = [1, 2, 3].map(|number| fleet.start_vrrp(number));
+        let holder = wait_for_holder(&fleet);
+        let standbys = fleet.all_except(&[holder]);
+        let load = start_load(&fleet, &[holder]);
+        // The standbys fetch the holder's baseline every 15 to 20 s.
+        repeat_for(Instant::now(), Duration::from_secs(25), || {});
+        fleet.kill_agent(holder);
+        fleet.wait_leader_among(&standbys);
+        load.stop();
+        let denying = "name: web, raw: ['http-request deny'],";
+        apply_and_cancel(&fleet, &with_vip("").replace("name: web,", denying));
+        wait_until_clients_fail(&fleet, standbys[0]);
+
+        let targets = vec![(VIP, 8080).into()];
+        let _load = Load::start(fleet.outside(), LoadPlan { targets, rate: 60 });
+        fleet
+            .node(holder)
+            .wait_single_haproxy()
+            .signal(Signal::KILL);
+        wait_until("the change is reverted", FLEET_TIMEOUT, || {
+            fleet.http_get(standbys[0]).is_ok()
+        });
     }
 
     #[test]

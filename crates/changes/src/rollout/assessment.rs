@@ -375,7 +375,7 @@ pub(crate) fn combine_analyses(
         match analysis.filter(|analysis| analysis.covers(revision)) {
             Some(analysis) if analysis.conclusion.is_some() => false,
             Some(analysis) if analysis.load > 0 => true,
-            _ => may_hold_vip(view, report),
+            _ => may_hold_vip(view, report) || holds_elastic_ip(view, report),
         }
     });
     match (combine(revision, &live, is_exempt), unfinished.next()) {
@@ -401,6 +401,13 @@ fn may_hold_vip(view: &View, silent: &NodeReport) -> bool {
         let mut standbys = standbys.peekable();
         standbys.peek().is_some() && standbys.all(Option::is_none)
     })
+}
+
+fn holds_elastic_ip(view: &View, node: &NodeReport) -> bool {
+    let mut placements = view
+        .live()
+        .flat_map(|member| member.report.elastic_ips.values());
+    placements.any(|placement| placement.node.as_ref() == Some(&node.id))
 }
 
 /// Returns a failure if a node has rejected `revision`, and `None` once all nodes run it or a later revision.

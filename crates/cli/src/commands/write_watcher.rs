@@ -197,6 +197,14 @@ pub(super) async fn report(
             if write.require_pass {
                 return Err(Failure::new(Exit::Unreachable, text));
             }
+            let status = fetch_status(client).await.unwrap_or_default();
+            if let Some(address) = unobserved_address(&status) {
+                let message = format!(
+                    "{text}\nthe change stays, but no running agent sees the clients of {address}; \
+                     test that address, and see `hafleet status`"
+                );
+                return Err(Failure::new(Exit::Unreachable, message));
+            }
             print::note(&format!("{text} (warning)"));
             return Ok(());
         }
@@ -213,6 +221,18 @@ pub(super) async fn report(
         }
     };
     Err(Failure::new(Exit::Failed, message))
+}
+
+/// Returns a floating IP that may be held by a node whose agent is down. The other nodes then lack traffic for a verdict,
+/// however many clients the fleet has.
+fn unobserved_address(status: &v1::FleetStatus) -> Option<&str> {
+    let balancers = status.nodes.iter().filter(|node| !node.witness);
+    let (live, silent): (Vec<_>, Vec<_>) =
+        balancers.partition(|node| node.liveness() == v1::node_status::Liveness::Live);
+    let is_live = |holder: &v1::AddressHolder| live.iter().any(|node| node.id == holder.node_id);
+    let mut addresses = status.addresses.iter();
+    let unobserved = addresses.find(|entry| !entry.holders.iter().any(is_live))?;
+    (!silent.is_empty()).then_some(&unobserved.address)
 }
 
 /// Returns whether clients have recovered, according to the traffic analysis of the reverting `revision`.
