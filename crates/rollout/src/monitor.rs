@@ -490,13 +490,10 @@ impl ChangeAnalysis {
         self.report.conclusion = Some(Conclusion::inconclusive(reason));
     }
 
-    /// Restarts the timers, and keeps the evidence. An analysis that was skipped or has passed stays finished.
+    /// Restarts the timers, and keeps the evidence. An analysis that was skipped stays finished.
     fn extend(&mut self, now: Duration) {
         let totals = &self.analysis.totals;
-        let conclusion = self.report.conclusion.as_ref();
-        if conclusion.is_some_and(|conclusion| {
-            conclusion.verdict == Verdict::Passed || !self.is_past_first_interval
-        }) {
+        if !self.is_running() && !self.is_past_first_interval {
             return;
         }
         self.started_at = now;

@@ -648,6 +648,16 @@ fn standby_that_takes_over_uses_the_baseline_of_the_previous_holder() {
 }
 
 #[test]
+fn node_that_has_passed_also_analyses_the_clients_that_it_takes_over() {
+    let mut node = Node::after_a_minute_of(normal);
+    node.apply(frontend_change(), &[], normal);
+    node.monitor.set_watched(|_| true);
+    node.monitor.record_takeover(node.now, Baseline::default());
+    node.run(10, errors::<50>);
+    assert!(node.monitor.change_report().unwrap().alarms[0].is_attributable);
+}
+
+#[test]
 fn failed_change_does_not_become_the_baseline_of_the_next() {
     let mut node = Node::after_a_minute_of(normal);
     for _ in 0..3 {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use hafleet_changes::fetch_peer_baseline;
 use hafleet_cluster::View;
 use hafleet_controllers::virtual_ip::status::floating_ip_statuses;
-use hafleet_model::NodeId;
+use hafleet_model::{Digest, NodeId};
 use hafleet_rollout::Baseline;
 use hafleet_state::Fleet;
 use parking_lot::Mutex;
@@ -28,6 +28,8 @@ pub(super) struct TakeoverTracker {
     /// The holders' baselines and the times of their arrival, by the addresses whose traffic they describe.
     baselines: Arc<Mutex<BTreeMap<Addresses, (Instant, Baseline)>>>,
     fetched_at: Option<Instant>,
+    /// The newest watched change at that time.
+    fetched_for: Option<Digest>,
 }
 
 impl TakeoverTracker {
@@ -49,10 +51,14 @@ impl TakeoverTracker {
     }
 
     fn fetch_if_due(&mut self, fleet: &Fleet, holders: BTreeMap<NodeId, Addresses>) {
-        if (self.fetched_at).is_some_and(|at| at.elapsed() < BASELINE_SAVE_INTERVAL) {
+        // A new watch needs current baselines, so that failures from just before the change do not count against it.
+        let overrides = fleet.overrides.newest().value;
+        let watched = overrides.watches.active.last().map(|watch| watch.digest);
+        let is_recent = (self.fetched_at).is_some_and(|at| at.elapsed() < BASELINE_SAVE_INTERVAL);
+        if is_recent && watched == self.fetched_for {
             return;
         }
-        self.fetched_at = Some(Instant::now());
+        (self.fetched_at, self.fetched_for) = (Some(Instant::now()), watched);
         for (holder, addresses) in holders.into_iter().take(MAX_HOLDERS) {
             let (cluster, baselines) = (fleet.cluster.clone(), Arc::clone(&self.baselines));
             tokio::spawn(async move {
