@@ -4,6 +4,7 @@
 //! traffic analyses find a regression. Later revisions do not end the assessment unless they overwrite the whole change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use hafleet_model::report::{ApplyState, Capability, DataPlaneHealth, NodeReport}
 use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::{Backend, LoadedSpec};
 use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
-use hafleet_model::{Endpoints, Revision, Spec};
+use hafleet_model::{Endpoints, NodeId, Revision, Spec};
 use hafleet_rollout::{Assessment, Outage, OutageCheck, Scope, combine};
 use hafleet_state::Fleet;
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ use crate::commit::revert::{Change, overwritten_outcome};
 
 /// How long the sources of a changed backend may take to list a server.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a node that has acquired a floating IP may take to resume its analysis. It polls HAProxy every 5 s.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(7);
 const MAX_CACHED_CHECKS: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +70,9 @@ struct ChangeCheck {
     is_overwritten: bool,
     /// The backends of the parts that teams have changed since. A team's mistake must not revert another change.
     later_backends: BTreeSet<String>,
+    /// Every placement of a floating IP that has been seen, and when the last new one appeared.
+    placements: BTreeSet<(IpAddr, NodeId)>,
+    takeover_at: Option<Instant>,
 }
 
 impl ChangeCheck {
@@ -113,6 +119,8 @@ impl ChangeCheck {
             compared_with: revision,
             is_overwritten: false,
             later_backends: BTreeSet::new(),
+            placements: placements(&fleet.view()).collect(),
+            takeover_at: None,
         })
     }
 
@@ -176,6 +184,17 @@ impl ChangeCheck {
                 "the changed sources of backend {backend} list no servers; see `hafleet source list`"
             ))),
         })
+    }
+
+    /// Postpones the verdict after a takeover, because the new holder may still report its analysis as finished.
+    fn assess_takeovers(&mut self, view: &View) -> Option<Assessment> {
+        for placement in placements(view) {
+            if self.placements.insert(placement) {
+                self.takeover_at = Some(Instant::now());
+            }
+        }
+        (self.takeover_at?.elapsed() < TAKEOVER_TIMEOUT)
+            .then(|| Assessment::Pending("clients have just moved to another node".to_owned()))
     }
 
     fn assess_traffic(
@@ -275,6 +294,7 @@ impl Rollouts {
         assessments.push(health);
         if depth != Depth::Health {
             assessments.extend(check.assess_sources(fleet, accept));
+            assessments.extend(check.assess_takeovers(&view));
             assessments.push(check.assess_traffic(fleet, revision, accept));
         }
 
@@ -364,31 +384,34 @@ pub(crate) fn combine_analyses(
     let live: Vec<_> = live
         .map(|report| (&report.id, report.analysis_for(revision)))
         .collect();
-    // HAProxy keeps serving without its agent. If the other nodes lack the traffic for a verdict, wait for a silent node
-    // that has clients and has not finished its analysis.
+    let assessment = combine(revision, &live, is_exempt);
+    let verdict = match &assessment {
+        Assessment::Done(conclusion) if conclusion.verdict != Verdict::Failed => conclusion.verdict,
+        _ => return assessment,
+    };
+    // HAProxy keeps serving without its agent, so wait for a silent node that has clients and has not finished its
+    // analysis. A pass on other nodes makes up for it, except for a floating IP, whose clients may use other services.
     let silent = view
         .members
         .iter()
         .filter(|member| !member.liveness.is_live());
-    let mut unfinished = silent.map(|member| &member.report).filter(|report| {
+    let unfinished = silent.map(|member| &member.report).find(|report| {
         let analysis = report.analysis_for(revision);
         match analysis.filter(|analysis| analysis.covers(revision)) {
             Some(analysis) if analysis.conclusion.is_some() => false,
-            Some(analysis) if analysis.load > 0 => true,
-            _ => may_hold_vip(view, report) || holds_elastic_ip(view, report),
+            Some(analysis) if analysis.load > 0 && verdict != Verdict::Passed => true,
+            _ => {
+                may_hold_vip(view, report)
+                    || placements(view).any(|(_, holder)| holder == report.id)
+            }
         }
     });
-    match (combine(revision, &live, is_exempt), unfinished.next()) {
-        (Assessment::Done(conclusion), Some(report))
-            if conclusion.verdict == Verdict::Inconclusive =>
-        {
-            Assessment::Pending(format!(
-                "{} has clients, but its agent has stopped responding",
-                report.id
-            ))
-        }
-        (assessment, _) => assessment,
-    }
+    unfinished.map_or(assessment, |report| {
+        Assessment::Pending(format!(
+            "{} has clients, but its agent has stopped responding",
+            report.id
+        ))
+    })
 }
 
 /// Returns whether a silent node last reported holding a VIP that still exists, and that no live node has taken over.
@@ -403,11 +426,16 @@ fn may_hold_vip(view: &View, silent: &NodeReport) -> bool {
     })
 }
 
-fn holds_elastic_ip(view: &View, node: &NodeReport) -> bool {
-    let mut placements = view
-        .live()
-        .flat_map(|member| member.report.elastic_ips.values());
-    placements.any(|placement| placement.node.as_ref() == Some(&node.id))
+/// Returns each floating IP with its holder, according to the live nodes. The holder of an Elastic IP may be silent.
+fn placements(view: &View) -> impl Iterator<Item = (IpAddr, NodeId)> {
+    view.live().flat_map(|member| {
+        let report = &*member.report;
+        let vips = report.vips.iter().filter(|(_, owned)| owned.is_some());
+        let elastic_ips = (report.elastic_ips.iter())
+            .filter_map(|(address, placement)| Some(((*address).into(), placement.node.clone()?)));
+        vips.map(|(address, _)| (*address, report.id.clone()))
+            .chain(elastic_ips)
+    })
 }
 
 /// Returns a failure if a node has rejected `revision`, and `None` once all nodes run it or a later revision.

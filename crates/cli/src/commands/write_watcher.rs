@@ -197,8 +197,7 @@ pub(super) async fn report(
             if write.require_pass {
                 return Err(Failure::new(Exit::Unreachable, text));
             }
-            let status = fetch_status(client).await.unwrap_or_default();
-            if let Some(address) = unobserved_address(&status) {
+            if let Some(address) = unobserved_address(&fetch_status(client).await?) {
                 let message = format!(
                     "{text}\nthe change stays, but no running agent sees the clients of {address}; \
                      test that address, and see `hafleet status`"
