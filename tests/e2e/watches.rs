@@ -79,6 +79,9 @@ mod long {
     use std::net::Ipv4Addr;
     use std::time::{Duration, Instant};
 
+    use hafleet_api::v1;
+    use hafleet_model::Revision;
+    use hafleet_tests::disk;
     use hafleet_tests::load::{Load, LoadPlan};
     use hafleet_tests::vip::FREE_ADDRESSES;
     use hafleet_tests::{repeat_for, wait_for};
@@ -127,13 +130,17 @@ mod long {
         let fleet = start_fleet(3, &with_vip(""));
         let _supervisors = [1, 2, 3].map(|number| fleet.start_vrrp(number));
         let holder = wait_for_holder(&fleet);
+        let others = fleet.all_except(&[holder]);
+        let _load = start_load(&fleet, &others);
         fleet.kill_agent(holder);
-        fleet.wait_leader_among(&fleet.all_except(&[holder]));
-        let file = fleet.scratch().file("bad.yaml", &with_vip(FAIL_WITH_503));
+        fleet.wait_leader_among(&others);
+        // The change passes on the other nodes.
+        let changed = with_vip("balance: leastconn");
+        let file = fleet.scratch().file("changed.yaml", &changed);
         let apply = [
             "apply",
             file.to_str().unwrap(),
-            "--wait=10s",
+            "--wait=20s",
             "--rollback-on-failure",
         ];
         let output = fleet.client().run(&apply);
@@ -165,6 +172,42 @@ mod long {
             .signal(Signal::KILL);
         wait_until("the change is reverted", FLEET_TIMEOUT, || {
             fleet.http_get(standbys[0]).is_ok()
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn promotion_that_no_quorum_stores_is_retried_slowly() {
+        if !disk::supports_loop_devices() {
+            return;
+        }
+        let fleet = Fleet::builder().nodes(2).breakable_disks().start();
+        let policy = "rollout: {waves: [1, 100%], settle: 8s}\n";
+        fleet.apply_and_wait(1, &(spec("", "") + policy));
+        // The only node with traffic becomes the canary.
+        let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
+        let _load = start_load(&fleet, &[leader]);
+        let changed = spec("maxconn: 900", "") + policy;
+        fleet.client().apply(&changed, &[]).expect_code(0);
+        wait_for_wave(&fleet, 1);
+        disk::abort_file_system(&fleet.node(follower).settings().data_dir());
+
+        let writes = || {
+            let output = fleet
+                .client_for(leader)
+                .run(&["overrides", "--output", "json"]);
+            let overrides: v1::ListOverridesResponse = output.expect_code(0).json();
+            let revision: Revision = overrides.revision.unwrap().revision.parse().unwrap();
+            revision.sequence
+        };
+        wait_until("the leader retries", FLEET_TIMEOUT, || writes() > 4);
+        let (started_at, before) = (Instant::now(), writes());
+        repeat_for(started_at, Duration::from_secs(5), || {
+            let count = writes() - before;
+            assert!(
+                count <= started_at.elapsed().as_secs() + 2,
+                "{count} writes"
+            );
         });
     }
 

@@ -93,6 +93,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         105006359,
         "the simulator did not restart a node that lost power as the faults ended",
     ),
+    (
+        108065199,
+        "a leader retried a promotion without a delay, and its writes displaced the whole history",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

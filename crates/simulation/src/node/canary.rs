@@ -23,6 +23,8 @@ use crate::rollouts::RolloutCommand;
 
 /// How long a finished rollout stays in the overrides.
 const CLEANUP_DELAY: Millis = 3_000;
+/// The poll interval of a real leader, which delays the retry of a failed promotion.
+const PROMOTION_RETRY_DELAY: Millis = 1_000;
 
 /// How long the leader observes each wave before it advances.
 pub(crate) const OBSERVATION_PERIOD: Millis = 2_000;
@@ -40,6 +42,7 @@ pub(super) struct RolloutState {
     /// When this node first saw that the rollout had finished.
     ended_at: Option<Millis>,
     observed_wave: Option<ObservedWave>,
+    promotion_retry_at: Millis,
 }
 
 /// The wave that this node is observing as the leader.
@@ -314,9 +317,12 @@ impl NodeProcess {
                 self.write_overrides(INTERNAL_WRITE_ID, &overrides);
             }
             NextWave::All
-                if !self.view.has_quorum() || self.rollout_state.pending_spec.is_some() => {}
+                if !self.view.has_quorum()
+                    || self.rollout_state.pending_spec.is_some()
+                    || now < self.rollout_state.promotion_retry_at => {}
             // Rewriting the overrides first fails if another leader has changed the rollout.
             NextWave::All => {
+                self.rollout_state.promotion_retry_at = now + PROMOTION_RETRY_DELAY;
                 self.rollout_state.pending_spec = Some(PendingSpec {
                     write_id: INTERNAL_WRITE_ID,
                     body: candidate.into(),

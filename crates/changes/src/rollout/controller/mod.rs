@@ -334,6 +334,13 @@ fn has_same_candidate_and_nodes(stored: &Rollout, expected: &Rollout) -> bool {
     stored.submitted_digest == expected.submitted_digest && has_same_nodes
 }
 
+/// Returns when to retry a failed round. That round may have written the overrides, which must not start the retry:
+/// the leader would otherwise write in a tight loop while no quorum stores its writes.
+fn schedule_retry(overrides: &mut watch::Receiver<Option<Arc<Document>>>) -> Instant {
+    overrides.mark_unchanged();
+    Instant::now() + poll::INTERVAL
+}
+
 impl LeaderTask for RolloutController {
     /// `trial` is the former term for a rollout. The name stays, because users' log filters and metric queries use it.
     const NAME: &'static str = "trial";
@@ -360,6 +367,9 @@ impl LeaderTask for RolloutController {
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
         let result = self.poll_wave().await;
+        if result.is_err() {
+            self.next_poll = Some(schedule_retry(&mut self.overrides));
+        }
         self.record_outcome();
         self.publish_status();
         match result {

@@ -12,7 +12,7 @@ use hafleet_state::{LeaderTask, Outcome, now_ms, wait_until};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::poll;
+use super::{poll, schedule_retry};
 use crate::commit::revert::Change;
 use crate::commit::spec_headers;
 use crate::rollout::Rollouts;
@@ -176,7 +176,11 @@ impl LeaderTask for WatchController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        match self.poll_watches().await {
+        let result = self.poll_watches().await;
+        if result.is_err() {
+            self.next_poll = Some(schedule_retry(&mut self.overrides));
+        }
+        match result {
             Ok(()) => Outcome::Done,
             Err(Failure::NoLeader { .. }) => Outcome::Idle("another node has become the leader"),
             Err(error) => Outcome::Failed(with_causes(&error)),
