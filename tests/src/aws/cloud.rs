@@ -138,10 +138,16 @@ impl MockAws {
             parameters.push((format!("{tag}.Key"), (*name).to_owned()));
             parameters.push((format!("{tag}.Value"), (*value).to_owned()));
         }
-        first_element_text(
-            &self.call_with_owned_parameters(region, "ec2", &parameters),
-            "instanceId",
-        )
+        loop {
+            let response = self.call_with_owned_parameters(region, "ec2", &parameters);
+            let id = first_element_text(&response, "instanceId");
+            // moto draws the address at random, and no server can listen in the subnet of a test fleet.
+            if !response.contains("<privateIpAddress>10.77.0.") {
+                return id;
+            }
+            let terminate = [("Action", "TerminateInstances"), ("InstanceId.1", &id)];
+            self.moto.call(region, "ec2", &terminate);
+        }
     }
 
     /// Launches an instance with the private IP `address`, and returns the instance ID.
