@@ -97,6 +97,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         108065199,
         "a leader retried a promotion without a delay, and its writes displaced the whole history",
     ),
+    (
+        109041407,
+        "a failed write had reached the disk, but the history was reloaded from redb's cache",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

@@ -332,12 +332,17 @@ impl Store {
         &self,
         body: impl Fn(&WriteTransaction, &Path) -> Result<T, TransactionError>,
     ) -> Result<T, StoreError> {
-        self.with_database(|database| {
+        let result = self.with_database(|database| {
             let transaction = database.begin_write()?;
             let result = body(&transaction, &self.path)?;
             transaction.commit()?;
             Ok(result)
-        })
+        });
+        if matches!(result, Err(StoreError::Transaction { .. })) {
+            // The write may have reached the disk, but redb would serve the old state from its cache until it is reopened.
+            drop(self.database.write().take());
+        }
+        result
     }
 
     /// Runs `body` on the database.
@@ -349,8 +354,8 @@ impl Store {
         body: impl Fn(&Database) -> Result<T, TransactionError>,
     ) -> Result<T, StoreError> {
         let first_result = {
-            // `database` is `None` if an earlier call failed to reopen it. Treat that as `Poisoned`, so that the code
-            // below tries to reopen it again.
+            // `database` is `None` after a failed write or reopening. Treat that as `Poisoned`, so that the code below
+            // tries to reopen it.
             let database = self.database.read();
             database
                 .as_ref()
