@@ -1,11 +1,12 @@
 //! Network, address and disk faults on a node's host: the fleet works around them, reports them and loses no traffic.
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use hafleet_api::v1::haproxy_status::Health;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::load::{Load, LoadPlan};
-use hafleet_tests::{Fleet, disk, wait_for};
+use hafleet_tests::{Fleet, disk, repeat_for, wait_for, wait_until};
 
 fn wait_problem_reported(fleet: &Fleet, number: usize, problem_id: &str) {
     wait_for_problem(fleet, number, problem_id, true);
@@ -181,4 +182,23 @@ fn leader_with_a_full_disk_is_replaced_while_a_follower_keeps_restarting() {
         fleet.restart_agent(restarting);
         check_leader_replaced(&fleet, observer, leader)
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn agent_without_descriptors_does_not_report_haproxy_as_down() {
+    let fleet = Fleet::builder().nodes(2).start();
+    fleet.apply_and_wait(1, &crate::rollout_verdicts::spec("", ""));
+    let is_up = || {
+        let mut nodes = fleet.status_of(1).unwrap().nodes.into_iter();
+        let node = nodes.find(|node| node.id == fleet.node(2).id()).unwrap();
+        node.haproxy
+            .is_some_and(|haproxy| haproxy.health() == Health::Up)
+    };
+    wait_until("HAProxy is up", FLEET_TIMEOUT, is_up);
+    let pid = fleet.node(2).agent_process().pid.to_string();
+    let limit = ["--pid", &pid, "--nofile=3:"];
+    fleet.outside().output(Command::new("prlimit").args(limit));
+    repeat_for(Instant::now(), Duration::from_secs(5), || assert!(is_up()));
+    fleet.http_get(2).unwrap();
 }

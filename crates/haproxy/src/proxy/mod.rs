@@ -333,6 +333,7 @@ impl Proxy {
                 self.poll_unresolved_servers(&current);
                 self.report_versions(&mut report, info.version).await;
             }
+            Err(error) if error.is_agents_fault() => report.health = DataPlaneHealth::Up,
             Err(error) => {
                 tracing::warn!(error = %with_causes(&error), "HAProxy is not serving");
                 report.health = DataPlaneHealth::Down;

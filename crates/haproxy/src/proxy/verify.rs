@@ -31,6 +31,14 @@ pub enum VerifyError {
     ListenerClosed { pid: u32, address: SocketAddr },
 }
 
+impl VerifyError {
+    /// Returns whether the agent lacked a file descriptor for the check. That is no reason to take clients from HAProxy.
+    pub(super) fn is_agents_fault(&self) -> bool {
+        matches!(self, Self::Unresponsive { source: RuntimeError::Unreachable { source, .. }, .. }
+            if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()))
+    }
+}
+
 /// Returns the listening sockets of `process`, which has just started serving. The configured `listeners` are the
 /// fallback if the process cannot be inspected.
 pub(super) fn listening_sockets(
@@ -76,7 +84,8 @@ impl Inspector {
         };
         check_serving(current.process, &current.socket, &current.sockets)
             .await
-            .is_ok()
+            .err()
+            .is_none_or(|error| error.is_agents_fault())
     }
 }
 
