@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 
 use super::commands::Command;
 use super::exceptions::Exception;
+use super::node_faults::NodeFault;
 use super::plan::{Feature, choose};
 use super::record::{Scope, SpanKind};
 use super::servers::ServerState;
@@ -170,10 +171,13 @@ fn break_sources(world: &World, malfunction: Malfunction, hits_all: bool, length
 
 /// Returns whether another event starts an HAProxy or creates a backend, which then knows no earlier addresses.
 fn must_resolve_host_names(world: &World) -> bool {
-    let starts_haproxy = world
-        .plan
-        .node_faults()
-        .any(|fault| fault.exception() == Some(Exception::NodeStops));
+    let starts_haproxy = world.plan.node_faults().any(|fault| {
+        // The agent replaces an HAProxy that hangs.
+        matches!(
+            fault,
+            NodeFault::SuspendedHaproxy | NodeFault::HangDuringReload
+        ) || fault.exception() == Some(Exception::NodeStops)
+    });
     let mut commands = world.plan.commands();
     starts_haproxy
         || commands.any(|command| {
