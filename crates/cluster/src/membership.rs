@@ -354,6 +354,14 @@ impl Membership {
                 && !peer.report.is_new
                 && !removed.contains(id)
         };
+        // Only live peers can make this node switch fleets, but the last reports of dead peers suffice to defer.
+        let fleet_id = self.documents.fleet_id();
+        let mut rivals = (observations.iter()).filter(|(_, peer)| peer.report.fleet_id != fleet_id);
+        if rivals.any(can_lead)
+            && let FleetIdDecision::Switch(_) = self.decide_fleet_id(observations, 0, |_| true)
+        {
+            return Some(UNFIT_OTHER_FLEET);
+        }
         let is_new = !self.roster.is_established();
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
     }
@@ -367,7 +375,8 @@ impl Membership {
         observations: &BTreeMap<NodeId, PeerObservation>,
         unreached_seed_count: usize,
     ) {
-        let decision = self.decide_fleet_id(observations, unreached_seed_count);
+        let is_live = |peer: &PeerObservation| peer.liveness().is_live();
+        let decision = self.decide_fleet_id(observations, unreached_seed_count, is_live);
         let now = self.clock.now();
         match decision {
             FleetIdDecision::Keep => self.pending_switch = None,
@@ -414,11 +423,12 @@ impl Membership {
         }
     }
 
-    /// Compares the local fleet ID and spec with those of the live peers.
+    /// Compares the local fleet ID and spec with those of the peers that `is_voter` selects.
     fn decide_fleet_id(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         unreached_seed_count: usize,
+        is_voter: fn(&PeerObservation) -> bool,
     ) -> FleetIdDecision {
         let removed = self.removed.nodes();
         // Removed nodes normally do not count. The exception follows a partition in which each side removed the other
@@ -435,8 +445,8 @@ impl Membership {
         };
 
         let counted = || observations.iter().filter(is_counted);
-        let live = counted().filter(|(_, peer)| peer.is_current && peer.liveness().is_live());
-        let peers: Vec<_> = live
+        let voters = counted().filter(|(_, peer)| peer.is_current && is_voter(peer));
+        let peers: Vec<_> = voters
             .map(|(_, peer)| NodeFleetState {
                 committed_id: peer.report.fleet_id,
                 spec: peer

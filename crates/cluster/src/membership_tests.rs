@@ -1,4 +1,4 @@
-//! Tests of three rules in [`Membership`]:
+//! Tests of the rules in [`Membership`], including these:
 //!
 //! - While an established node can lead, a new node is ineligible until the leader *admits* it as a member.
 //! - A term far above those of the other nodes is *implausible*. It is treated as forged unless a majority reports it.
@@ -127,6 +127,29 @@ fn new_node_is_ineligible_until_admitted() {
     assert!(!update.facts.report.is_new);
     assert_eq!(update.facts.report.unfit_reason, None);
     assert!(update.view.has_quorum() && update.view.unreached_seeds.is_empty());
+}
+
+#[test]
+fn foreign_node_is_ineligible_although_most_of_the_fleet_is_dead() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut membership, documents) = start(&directory);
+    let own_id = Some(FleetId::generate(1, 0));
+    documents.set_fleet_id(own_id).unwrap();
+    let mut inputs = inputs_with(&[]);
+    for (name, last_octet, is_alive) in [("a", 2, true), ("b", 3, false), ("c", 4, false)] {
+        let mut facts = peer_facts(name, last_octet, is_alive.then_some(Term(3)));
+        Arc::make_mut(&mut facts.report).fleet_id = Some(FleetId::generate(3, 0));
+        facts.admitted.insert(id("me"));
+        inputs.gossip.add(GossipNode {
+            facts: Arc::new(facts),
+            is_alive,
+            has_recent_heartbeat: is_alive,
+            is_expiring: false,
+        });
+    }
+    let report = membership.refresh(&inputs).facts.report;
+    assert_eq!(report.unfit_reason.as_deref(), Some(UNFIT_OTHER_FLEET));
+    assert!(membership.pending_switch.is_none());
 }
 
 #[test]

@@ -182,7 +182,7 @@ impl Components {
             timeout: config.timing.stall_threshold,
             wake: Arc::clone(&self.wake_driver),
         };
-        let server = self.build_peer_server(&config, &inbox, &membership);
+        let server = self.build_peer_server(&config, &inbox, &membership, view.clone());
 
         let driver = Driver {
             local_id: config.node_id,
@@ -315,6 +315,7 @@ impl Components {
         config: &ClusterConfig,
         inbox: &Inbox,
         membership: &Arc<parking_lot::Mutex<Membership>>,
+        view: watch::Receiver<Arc<View>>,
     ) -> PeerServer {
         let service = PeerService {
             documents: Arc::clone(&self.documents),
@@ -323,6 +324,7 @@ impl Components {
             pushes: Arc::clone(&self.pushes),
             key_provider: config.key_provider.clone(),
             membership: Arc::clone(membership),
+            view,
         };
         PeerServer::new(service)
             .max_decoding_message_size(MAX_MESSAGE_LEN)

@@ -101,6 +101,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         109041407,
         "a failed write had reached the disk, but the history was reloaded from redb's cache",
     ),
+    (
+        110015386,
+        "a machine from another fleet was elected, and pushed its spec to nodes without a fleet ID",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

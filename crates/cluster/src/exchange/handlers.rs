@@ -9,6 +9,7 @@ use hafleet_model::{Digest, Document, DocumentKind, FleetId, NodeId, RevisionId,
 use crate::documents::{AdoptError, AdoptOutcome, Documents, fleet_ids_differ};
 use crate::store::StoreError;
 use crate::terms::is_far_above;
+use crate::view::View;
 
 /// The reason why a node rejects a peer's request.
 #[derive(Debug, thiserror::Error)]
@@ -23,6 +24,8 @@ pub enum HandlerError {
     RevocationCheckPending,
     #[error("this agent stalled and is refreshing its view of the fleet")]
     Stalled,
+    #[error("the leader's fleet identity differs from the majority's")]
+    ForeignLeader,
     /// The request is malformed or implausible.
     #[error("{0}")]
     Invalid(String),
@@ -59,6 +62,22 @@ pub struct Leader<'l> {
     pub id: &'l NodeId,
     pub term: Term,
     pub fleet_id: Option<FleetId>,
+}
+
+/// Rejects a leader that appears to belong to another fleet, while this node has no fleet ID that [`store`] could compare.
+///
+/// # Errors
+/// Fails for such a leader. The view may be outdated, so the caller must not keep the revision as a conflict.
+pub fn check_leader(
+    documents: &Documents,
+    view: &View,
+    leader: &NodeId,
+) -> Result<(), HandlerError> {
+    let is_foreign = |member| view.is_foreign(None, member);
+    match documents.effective_fleet_id().is_none() && view.member(leader).is_some_and(is_foreign) {
+        true => Err(HandlerError::ForeignLeader),
+        false => Ok(()),
+    }
 }
 
 /// Stores a revision pushed by `leader`. A revision from another fleet becomes a conflict.

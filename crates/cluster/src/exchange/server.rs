@@ -17,6 +17,7 @@ use std::time::Duration;
 use hafleet_identity::Caller;
 use hafleet_model::{Attachments, Digest, DocumentKind, Header, NodeId, RevisionId};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -31,6 +32,7 @@ use crate::proto;
 use crate::proto::peer_server::Peer;
 use crate::proto::store_part::Content;
 use crate::storage::offload;
+use crate::view::View;
 use crate::write::PushQueue;
 
 /// The maximum length of the key ID and of the public key in a `share_key` request, in bytes.
@@ -54,6 +56,7 @@ pub struct PeerService {
     pub(crate) pushes: Arc<PushQueue>,
     pub(crate) key_provider: Option<Arc<dyn KeyProvider>>,
     pub(crate) membership: Arc<Mutex<Membership>>,
+    pub(crate) view: watch::Receiver<Arc<View>>,
 }
 
 #[tonic::async_trait]
@@ -305,7 +308,9 @@ impl PeerService {
         let document = wire::document(request.document).map_err(invalid_message)?;
         let ancestry = wire::revision_ids(&request.ancestry).map_err(invalid_message)?;
         let fleet_id = wire::fleet_id(&request.origin).map_err(invalid_message)?;
+        let view = Arc::clone(&self.view.borrow());
         let stored = self.run_handler(move |documents| {
+            handlers::check_leader(documents, &view, &leader_id)?;
             let mut received = Attachments::default();
             for text in attachments {
                 received.add(text);
@@ -384,9 +389,9 @@ impl PeerService {
             .map_err(|handler_error| match handler_error {
                 HandlerError::LaterTerm(term) => wire::later_term_status(term),
                 HandlerError::NotFound => Status::not_found(handler_error.to_string()),
-                HandlerError::RevocationCheckPending | HandlerError::Stalled => {
-                    Status::unavailable(handler_error.to_string())
-                }
+                HandlerError::RevocationCheckPending
+                | HandlerError::Stalled
+                | HandlerError::ForeignLeader => Status::unavailable(handler_error.to_string()),
                 HandlerError::Invalid(reason) => {
                     tracing::warn!(reason, "peer sent an invalid message");
                     Status::invalid_argument(reason)

@@ -552,7 +552,8 @@ impl NodeProcess {
                     term,
                     fleet_id,
                 };
-                let stored = handlers::store(&self.documents, leader, document, &ancestry);
+                let stored = handlers::check_leader(&self.documents, &self.view, &caller)
+                    .and_then(|()| handlers::store(&self.documents, leader, document, &ancestry));
                 self.log(|| format!("received {kind} {revision_id} from n{from}: {stored:?}"));
                 self.effects.push(Effect::DocumentsChanged);
                 self.effects.push(Effect::Refresh);
