@@ -15,6 +15,8 @@ pub(crate) struct SeedStatus {
     pub(crate) unreached_seeds: Vec<String>,
     /// Set unless a majority of the seeds is live. While it is set, this node has no quorum.
     pub(crate) seed_shortfall: Option<SeedShortfall>,
+    /// See [`View::founding_seeds`](crate::View::founding_seeds).
+    pub(crate) founding_seeds: Vec<Vec<NodeId>>,
 }
 
 impl SeedStatus {
@@ -23,14 +25,7 @@ impl SeedStatus {
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,
     ) -> Self {
-        // Prefer the node that responded at the seed's address, because that node may advertise a different address.
-        let observation_at = |address: SocketAddr| {
-            let link = inputs.links.get(&address);
-            let peer = link.and_then(|link| link.peer.as_ref());
-            let mut peers = observations.values();
-            peer.and_then(|peer| observations.get(peer))
-                .or_else(|| peers.find(|observation| observation.report.address == address))
-        };
+        let observation_at = |address| peer_at(observations, inputs, address);
         let is_local = |address: SocketAddr| inputs.local_addresses.contains(&address);
         let is_reached = |address| is_local(address) || observation_at(address).is_some();
         let is_live = |address| {
@@ -47,8 +42,40 @@ impl SeedStatus {
         Self {
             unreached_seeds: inputs.seeds.unmatched(is_reached),
             seed_shortfall: lacks_majority.then_some(SeedShortfall { unreachable, total }),
+            founding_seeds: Vec::new(),
         }
     }
+}
+
+/// Returns the known nodes at each seed. This node counts as a seed even if it is not listed.
+pub(crate) fn nodes_by_seed(
+    local_id: &NodeId,
+    observations: &BTreeMap<NodeId, PeerObservation>,
+    inputs: &MembershipInputs,
+) -> Vec<Vec<NodeId>> {
+    let node_at = |address: &SocketAddr| match inputs.local_addresses.contains(address) {
+        true => Some(local_id.clone()),
+        false => peer_at(observations, inputs, *address).map(|peer| peer.report.id.clone()),
+    };
+    let nodes_at = |addresses: &[SocketAddr]| addresses.iter().filter_map(node_at).collect();
+    let mut seeds: Vec<Vec<_>> = inputs.seeds.iter().map(nodes_at).collect();
+    if !seeds.iter().any(|nodes| nodes.contains(local_id)) {
+        seeds.push(vec![local_id.clone()]);
+    }
+    seeds
+}
+
+/// Returns the node that responded at `address`, which may advertise another address, or else a node that advertises it.
+fn peer_at<'a>(
+    observations: &'a BTreeMap<NodeId, PeerObservation>,
+    inputs: &MembershipInputs,
+    address: SocketAddr,
+) -> Option<&'a PeerObservation> {
+    let link = inputs.links.get(&address);
+    let peer = link.and_then(|link| link.peer.as_ref());
+    let mut peers = observations.values();
+    peer.and_then(|peer| observations.get(peer))
+        .or_else(|| peers.find(|observation| observation.report.address == address))
 }
 
 #[cfg(test)]

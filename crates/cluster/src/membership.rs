@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_model::{DocumentKind, FleetId, NodeId, Term};
 
-use crate::bootstrap::SeedStatus;
+use crate::bootstrap::{SeedStatus, nodes_by_seed};
 use crate::clock::Clock;
 use crate::config::{RemovedNodesParser, Timing};
 use crate::documents::Documents;
@@ -585,12 +585,13 @@ impl Membership {
 
     /// Returns the seed status of an established node. The status is empty unless the node has just founded a fleet.
     ///
-    /// Until the founding is confirmed, the node has a quorum only while a majority of its seeds is live. This guards
+    /// Until the founding is confirmed, each of the node's quorums must include most of its seeds. This guards
     /// against a partition during the founding: both sides may briefly count the same seed as live, and each side may
     /// then found a fleet. The founding is confirmed in either of these cases:
     ///
-    /// - `confirmation_delay` has passed, and a majority of the seeds is live.
-    /// - This node stores a document that a user wrote. The endpoints do not count, because discovery writes them.
+    /// - A majority of the seeds is live after `confirmation_delay`, or when this node receives a user's change from
+    ///   a leader. The endpoints do not count, because discovery writes them.
+    /// - The fleet has committed a spec, or has removed a node, which may be a lost seed.
     fn confirm_founding(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -602,17 +603,20 @@ impl Membership {
         let seed_shortfall = SeedStatus::evaluate(observations, inputs).seed_shortfall;
         let has_delay_passed =
             self.clock.now().saturating_duration_since(founded_at) >= self.confirmation_delay;
-        let has_user_documents = self
-            .documents
-            .heads()
-            .iter()
-            .any(|(kind, _)| !kind.is_observed());
-        if has_user_documents || (has_delay_passed && seed_shortfall.is_none()) {
+        let has_received_change = self.leadership.claim().is_none()
+            && self
+                .documents
+                .heads()
+                .iter()
+                .any(|(kind, _)| !kind.is_observed());
+        let is_running = self.documents.fleet_id().is_some() || !self.removed.nodes().is_empty();
+        if is_running || (seed_shortfall.is_none() && (has_received_change || has_delay_passed)) {
             self.founded_at = None;
             return SeedStatus::default();
         }
         SeedStatus {
             seed_shortfall,
+            founding_seeds: nodes_by_seed(&self.local_id, observations, inputs),
             ..SeedStatus::default()
         }
     }
@@ -809,6 +813,7 @@ impl Membership {
             members,
             unreached_seeds: seed_status.unreached_seeds,
             seed_shortfall: seed_status.seed_shortfall,
+            founding_seeds: seed_status.founding_seeds,
             leadership,
         }
     }

@@ -31,6 +31,7 @@ fn view(peers: &[&str], unreached_seeds: &[&str]) -> View {
         members: [&["new"], peers].concat().iter().map(member).collect(),
         unreached_seeds: unreached_seeds.iter().map(ToString::to_string).collect(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus::from_role(&undecided, &id("new"), hafleet_model::Term(0)),
     }
 }

@@ -47,6 +47,11 @@ impl ResolvedSeeds {
         self.seeds.values().flatten().copied()
     }
 
+    /// Returns the addresses of each seed.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[SocketAddr]> {
+        self.seeds.values().map(Vec::as_slice)
+    }
+
     pub(crate) fn all_match(&self, predicate: impl Fn(SocketAddr) -> bool) -> bool {
         let mut seeds = self.seeds.values();
         seeds.all(|resolved| resolved.iter().any(|address| predicate(*address)))

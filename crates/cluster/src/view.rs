@@ -141,6 +141,8 @@ pub struct View {
     pub unreached_seeds: Vec<String>,
     /// Set if this node is new and too few of its seeds are live.
     pub seed_shortfall: Option<SeedShortfall>,
+    /// The nodes at each seed. Empty unless this node has just founded a fleet.
+    pub founding_seeds: Vec<Vec<NodeId>>,
     pub leadership: LeadershipStatus,
 }
 
@@ -196,7 +198,7 @@ impl View {
 
     /// Returns whether the selected members form a quorum. All of these conditions must hold:
     ///
-    /// 1. There is no [`SeedShortfall`].
+    /// 1. There is no [`SeedShortfall`], and the selected members represent most of the [`Self::founding_seeds`].
     /// 2. The selected members are a majority of all members.
     /// 3. They include a majority of the admitted members, or exactly half of them with the *tie-breaker*, which is the
     ///    admitted member with the lowest ID.
@@ -209,10 +211,19 @@ impl View {
         let has_enough_admitted = match (selected_admitted * 2).cmp(&admitted) {
             Ordering::Greater => true,
             // A fleet that is still forming has no admitted members.
-            Ordering::Equal => self.tie_breaker().is_none_or(is_selected),
+            Ordering::Equal => self.tie_breaker().is_none_or(&is_selected),
             Ordering::Less => false,
         };
-        self.seed_shortfall.is_none() && selected * 2 > self.known_count() && has_enough_admitted
+        self.has_enough_seeds(is_selected)
+            && selected * 2 > self.known_count()
+            && has_enough_admitted
+    }
+
+    fn has_enough_seeds(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
+        let seeds = &self.founding_seeds;
+        let is_selected_id = |id: &NodeId| self.member(id).is_some_and(&is_selected);
+        let selected = seeds.iter().filter(|ids| ids.iter().any(is_selected_id));
+        self.seed_shortfall.is_none() && (seeds.is_empty() || selected.count() * 2 > seeds.len())
     }
 
     /// Returns the admitted members. A dead member counts as admitted even if its last report says that it is new,
@@ -661,6 +672,7 @@ mod tests {
             ],
             unreached_seeds: Vec::new(),
             seed_shortfall: None,
+            founding_seeds: Vec::new(),
             leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &id("a"), Term(1)),
         };
         assert_eq!((view.known_count(), view.live_count()), (2, 2));
@@ -685,6 +697,7 @@ mod tests {
             members: members.collect(),
             unreached_seeds: Vec::new(),
             seed_shortfall: None,
+            founding_seeds: Vec::new(),
             leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &local_id, Term(1)),
         }
     }

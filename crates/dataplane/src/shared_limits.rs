@@ -164,6 +164,7 @@ mod tests {
             members: (1..=4).map(|number| member(number, adjust)).collect(),
             unreached_seeds: vec!["n5".to_owned()],
             seed_shortfall: None,
+            founding_seeds: Vec::new(),
             leadership: LeadershipStatus {
                 role: Role::Undecided {
                     reason: "it has just started",

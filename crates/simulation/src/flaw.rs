@@ -162,6 +162,7 @@ impl FlawInjector {
         view.members.retain(|member| member.liveness.is_live());
         view.unreached_seeds.clear();
         view.seed_shortfall = None;
+        view.founding_seeds.clear();
         Arc::new(view)
     }
 

@@ -105,6 +105,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         110015386,
         "a machine from another fleet was elected, and pushed its spec to nodes without a fleet ID",
     ),
+    (
+        109040254,
+        "a leader that had lost most seeds confirmed its founding with its own uncommitted write",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

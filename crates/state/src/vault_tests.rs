@@ -67,6 +67,7 @@ impl Fixture {
             members: self.vaults.iter().map(member).collect(),
             unreached_seeds: Vec::new(),
             seed_shortfall: None,
+            founding_seeds: Vec::new(),
             leadership: LeadershipStatus {
                 role: Role::Leader(Term(1)),
                 leader: Some(self.vaults[0].0.clone()),

@@ -203,6 +203,7 @@ pub(crate) fn view_of(
         members: members.collect::<Option<_>>()?,
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role,
             leader: leader_term.and(id(index)),

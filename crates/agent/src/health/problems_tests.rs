@@ -68,6 +68,7 @@ fn fleet() -> (View, Header) {
         members: (1..=3).map(member).collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(4)),
             leader: Some(leader),

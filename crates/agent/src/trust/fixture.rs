@@ -28,6 +28,7 @@ pub(super) fn view_of_peers(count: usize, fill: impl Fn(usize, &mut NodeReport))
         members: members.collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Undecided { reason: "a test" },
             leader: None,

@@ -35,6 +35,7 @@ fn view(local_id: &str, peers: &[&str]) -> View {
         members: peers.chain([member(local_id, true)]).collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &id(local_id), Term(1)),
     }
 }

@@ -39,6 +39,7 @@ fn view() -> Arc<View> {
         members: members.into(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Follower(id("e"), Term(4)),
             leader: Some(id("e")),

@@ -52,6 +52,7 @@ fn fleet_view(names: &[&str], term: Term) -> Arc<View> {
         members: names.iter().map(member).collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus::from_role(&Role::Leader(term), &local_id(), term),
     })
 }

@@ -55,6 +55,7 @@ fn leader_state(others: Vec<Member>) -> ServiceState {
         members: others.into_iter().chain([leader]).collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(3)),
             leader: None,

@@ -80,6 +80,7 @@ fn view_of(edit_local: fn(&mut NodeReport), edit_peer: fn(&mut NodeReport)) -> V
         members: members.into(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(1)),
             leader: NodeId::new("a").ok(),

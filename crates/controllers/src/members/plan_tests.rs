@@ -64,6 +64,7 @@ fn view_of(members: Vec<Member>) -> View {
         members,
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: hafleet_cluster::Role::Leader(Term(1)),
             leader: Some(id("a")),
@@ -175,6 +176,7 @@ fn dead_instances_lists_only_dead_nodes_on_ec2() {
         members,
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: hafleet_cluster::Role::Leader(Term(1)),
             leader: None,

@@ -35,6 +35,7 @@ fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
         members: (1..=count).map(member).collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
+        founding_seeds: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(4)),
             leader: None,
