@@ -11,7 +11,7 @@ use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::process::Process;
 use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::terminal::Terminal;
-use hafleet_tests::{Fleet, wait_for};
+use hafleet_tests::{Fleet, wait_for, wait_until};
 
 use crate::{ANSWER_NO, EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
@@ -406,7 +406,12 @@ fn switching_to_a_new_source_is_hitless() {
     let empty = empty.to_str().expect("a UTF-8 path");
     let applied = fleet.client().run(&["apply", empty, "--wait", "60s"]);
     let applied = applied.expect_code(EXIT_FAILED);
-    applied.expect_stderr(&["app has no server up", "The backend has no servers"]);
+    applied.expect_stderr(&["app has no server up"]);
+    // The removed servers remain until their connections have closed.
+    wait_until("status names the cause", FLEET_TIMEOUT, || {
+        let status = fleet.client().run(&["status"]);
+        status.stdout.contains("The backend has no servers")
+    });
 }
 
 #[test]

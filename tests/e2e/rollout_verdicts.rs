@@ -142,9 +142,11 @@ fn tcp_connections_without_a_response_fail_the_canary() {
     };
     fleet.apply_and_wait(1, &tcp_spec(""));
     let _load = start_load(&fleet, &[1]);
+    // `application` stands for a server outside HAProxy, so its own counters must not raise the alarm.
+    let arguments = [WAIT_ARGS, ["--accept", "application"]].concat();
     let applied = fleet
         .client()
-        .apply(&tcp_spec("send-proxy"), &WAIT_ARGS)
+        .apply(&tcp_spec("send-proxy"), &arguments)
         .expect_code(EXIT_FAILED);
     applied.expect_stderr(&["closed without a response at backend app"]);
 }
