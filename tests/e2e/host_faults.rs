@@ -7,6 +7,7 @@ use hafleet_api::v1::haproxy_status::Health;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::{Fleet, disk, repeat_for, wait_for, wait_until};
+use rustix::process::Signal;
 
 fn wait_problem_reported(fleet: &Fleet, number: usize, problem_id: &str) {
     wait_for_problem(fleet, number, problem_id, true);
@@ -186,19 +187,29 @@ fn leader_with_a_full_disk_is_replaced_while_a_follower_keeps_restarting() {
 
 #[test]
 #[ignore = "needs root"]
-fn agent_without_descriptors_does_not_report_haproxy_as_down() {
-    let fleet = Fleet::builder().nodes(2).start();
+fn agent_without_descriptors_reports_the_last_known_health_of_haproxy() {
+    let fleet = Fleet::builder().settings(crate::keep_hung_haproxy).start();
     fleet.apply_and_wait(1, &crate::rollout_verdicts::spec("", ""));
-    let is_up = || {
+    let is_up = |number| {
         let mut nodes = fleet.status_of(1).unwrap().nodes.into_iter();
-        let node = nodes.find(|node| node.id == fleet.node(2).id()).unwrap();
+        let node = nodes
+            .find(|node| node.id == fleet.node(number).id())
+            .unwrap();
         node.haproxy
             .is_some_and(|haproxy| haproxy.health() == Health::Up)
     };
-    wait_until("HAProxy is up", FLEET_TIMEOUT, is_up);
-    let pid = fleet.node(2).agent_process().pid.to_string();
-    let limit = ["--pid", &pid, "--nofile=3:"];
-    fleet.outside().output(Command::new("prlimit").args(limit));
-    repeat_for(Instant::now(), Duration::from_secs(5), || assert!(is_up()));
+    fleet.node(3).wait_single_haproxy().signal(Signal::STOP);
+    let is_accurate = || is_up(2) && !is_up(3);
+    wait_until("the hang is reported", FLEET_TIMEOUT, is_accurate);
+    for number in [2, 3] {
+        let pid = fleet.node(number).agent_process().pid.to_string();
+        let limit = ["--pid", &pid, "--nofile=3:"];
+        fleet.outside().output(Command::new("prlimit").args(limit));
+    }
+    repeat_for(Instant::now(), Duration::from_secs(12), || {
+        assert!(is_accurate())
+    });
     fleet.http_get(2).unwrap();
+    // A later hang would go unnoticed, so the agents must not appear healthy.
+    wait_problem_reported(&fleet, 1, "disk-fails");
 }

@@ -88,6 +88,8 @@ pub(super) struct Shared {
     last_backend_index: AtomicUsize,
     /// The configuration that was last applied, and the process that received it.
     pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
+    /// The active process, if it has failed its last conclusive check.
+    pub(super) failing: Mutex<Option<ProcessId>>,
 }
 
 /// The last rendered configuration and its inputs. The cache exists because a leader renders each spec twice: first to
@@ -139,6 +141,7 @@ impl Inspector {
             last_backend_index: AtomicUsize::default(),
             last_render: Mutex::default(),
             last_applied: Mutex::default(),
+            failing: Mutex::default(),
         };
         Self {
             shared: Arc::new(shared),

@@ -325,15 +325,13 @@ impl Proxy {
             return report;
         }
         report.pid = Some(current.process.pid);
-        let serving_check =
-            verify::check_serving(current.process, &current.socket, &current.sockets);
-        match serving_check.await {
-            Ok(info) => {
+        match self.inspector.check_active(&current).await {
+            Ok(Some(info)) => {
                 report.health = DataPlaneHealth::Up;
                 self.poll_unresolved_servers(&current);
                 self.report_versions(&mut report, info.version).await;
             }
-            Err(error) if error.is_agents_fault() => report.health = DataPlaneHealth::Up,
+            Ok(None) => report.health = DataPlaneHealth::Up,
             Err(error) => {
                 tracing::warn!(error = %with_causes(&error), "HAProxy is not serving");
                 report.health = DataPlaneHealth::Down;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Inspector;
+use super::adopt::ActiveProcess;
 use crate::process::{ListeningSocket, ProcessId, first_closed, listening_or_expected};
 use crate::render::Listener;
 use crate::runtime::{Info, RuntimeError, RuntimeSocket};
@@ -32,8 +33,8 @@ pub enum VerifyError {
 }
 
 impl VerifyError {
-    /// Returns whether the agent lacked a file descriptor for the check. That is no reason to take clients from HAProxy.
-    pub(super) fn is_agents_fault(&self) -> bool {
+    /// Returns whether the agent lacked a file descriptor for the check.
+    fn is_inconclusive(&self) -> bool {
         matches!(self, Self::Unresponsive { source: RuntimeError::Unreachable { source, .. }, .. }
             if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()))
     }
@@ -53,7 +54,7 @@ pub(super) fn listening_sockets(
 }
 
 /// Checks once that `process` responds on its runtime `socket`, and that the `listening` sockets are still open.
-pub(super) async fn check_serving(
+async fn check_serving(
     process: ProcessId,
     socket: &Path,
     listening: &[ListeningSocket],
@@ -82,10 +83,23 @@ impl Inspector {
         let Some(current) = self.live_process() else {
             return false;
         };
-        check_serving(current.process, &current.socket, &current.sockets)
-            .await
-            .err()
-            .is_none_or(|error| error.is_agents_fault())
+        self.check_active(&current).await.is_ok()
+    }
+
+    /// Checks that `active` serves. If the check is inconclusive, the previous result stands, without the [`Info`].
+    pub(super) async fn check_active(
+        &self,
+        active: &ActiveProcess,
+    ) -> Result<Option<Info>, VerifyError> {
+        let result = check_serving(active.process, &active.socket, &active.sockets).await;
+        let mut failing = self.shared.failing.lock();
+        match result {
+            Err(error) if error.is_inconclusive() && *failing != Some(active.process) => Ok(None),
+            _ => {
+                *failing = result.is_err().then_some(active.process);
+                result.map(Some)
+            }
+        }
     }
 }
 

@@ -137,6 +137,7 @@ impl Monitor {
                     true => StallReason::Stopped,
                     false => StallReason::Unresponsive,
                 };
+                *self.inspector.shared.failing.lock() = Some(process);
                 let pid = process.pid;
                 hang = Some(Hang { pid, reason });
             }
