@@ -11,7 +11,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -412,6 +412,19 @@ impl View {
 
     pub fn live_peers(&self) -> impl Iterator<Item = &Member> {
         self.live().filter(|member| !member.is_self)
+    }
+
+    /// Returns each floating IP with its holder, according to the live nodes. The holder of an Elastic IP may be dead.
+    pub fn floating_ips(&self) -> impl Iterator<Item = (IpAddr, NodeId)> {
+        self.live().flat_map(|member| {
+            let report = &*member.report;
+            let vips = report.vips.iter().filter(|(_, owned)| owned.is_some());
+            let elastic_ips = (report.elastic_ips.iter()).filter_map(|(address, placement)| {
+                Some(((*address).into(), placement.node.clone()?))
+            });
+            vips.map(|(address, _)| (*address, report.id.clone()))
+                .chain(elastic_ips)
+        })
     }
 }
 

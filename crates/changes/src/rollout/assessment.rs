@@ -119,7 +119,7 @@ impl ChangeCheck {
             compared_with: revision,
             is_overwritten: false,
             later_backends: BTreeSet::new(),
-            placements: placements(&fleet.view()).collect(),
+            placements: fleet.view().floating_ips().collect(),
             takeover_at: None,
         })
     }
@@ -188,7 +188,7 @@ impl ChangeCheck {
 
     /// Postpones the verdict after a takeover, because the new holder may still report its analysis as finished.
     fn assess_takeovers(&mut self, view: &View) -> Option<Assessment> {
-        for placement in placements(view) {
+        for placement in view.floating_ips() {
             if self.placements.insert(placement) {
                 self.takeover_at = Some(Instant::now());
             }
@@ -402,7 +402,7 @@ pub(crate) fn combine_analyses(
             Some(analysis) if analysis.load > 0 && verdict != Verdict::Passed => true,
             _ => {
                 may_hold_vip(view, report)
-                    || placements(view).any(|(_, holder)| holder == report.id)
+                    || view.floating_ips().any(|(_, holder)| holder == report.id)
             }
         }
     });
@@ -423,18 +423,6 @@ fn may_hold_vip(view: &View, silent: &NodeReport) -> bool {
             .filter_map(|member| member.report.vips.get(address));
         let mut standbys = standbys.peekable();
         standbys.peek().is_some() && standbys.all(Option::is_none)
-    })
-}
-
-/// Returns each floating IP with its holder, according to the live nodes. The holder of an Elastic IP may be silent.
-fn placements(view: &View) -> impl Iterator<Item = (IpAddr, NodeId)> {
-    view.live().flat_map(|member| {
-        let report = &*member.report;
-        let vips = report.vips.iter().filter(|(_, owned)| owned.is_some());
-        let elastic_ips = (report.elastic_ips.iter())
-            .filter_map(|(address, placement)| Some(((*address).into(), placement.node.clone()?)));
-        vips.map(|(address, _)| (*address, report.id.clone()))
-            .chain(elastic_ips)
     })
 }
 

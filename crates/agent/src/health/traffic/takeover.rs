@@ -4,11 +4,11 @@
 //! copy is made in advance, because the holder may be gone by the time of the takeover.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use hafleet_changes::fetch_peer_baseline;
 use hafleet_cluster::View;
-use hafleet_controllers::virtual_ip::status::floating_ip_statuses;
 use hafleet_model::{Digest, NodeId};
 use hafleet_rollout::Baseline;
 use hafleet_state::Fleet;
@@ -20,7 +20,7 @@ use super::{BASELINE_SAVE_INTERVAL, MAX_BASELINE_AGE};
 /// Limits the queries in a fleet with many floating IPs.
 const MAX_HOLDERS: usize = 4;
 
-type Addresses = BTreeSet<String>;
+type Addresses = BTreeSet<IpAddr>;
 
 #[derive(Default)]
 pub(super) struct TakeoverTracker {
@@ -36,7 +36,10 @@ impl TakeoverTracker {
     /// If this node has acquired an address since the last call, returns the baseline of its new clients. That baseline
     /// is empty if it is unknown.
     pub(super) fn observe(&mut self, fleet: &Fleet, view: &View) -> Option<Baseline> {
-        let mut holders = addresses_by_holder(fleet, view);
+        let mut holders = BTreeMap::<_, Addresses>::new();
+        for (address, holder) in view.floating_ips() {
+            holders.entry(holder).or_default().insert(address);
+        }
         let held = holders.remove(&fleet.node).unwrap_or_default();
         let previous = std::mem::replace(&mut self.held, held);
         if self.held.is_empty() && !holders.is_empty() {
@@ -70,18 +73,4 @@ impl TakeoverTracker {
             });
         }
     }
-}
-
-fn addresses_by_holder(fleet: &Fleet, view: &View) -> BTreeMap<NodeId, Addresses> {
-    let mut holders = BTreeMap::<_, Addresses>::new();
-    for status in floating_ip_statuses(fleet, view) {
-        let ids = status.holders.iter();
-        for id in ids.filter_map(|holder| holder.node_id.parse().ok()) {
-            holders
-                .entry(id)
-                .or_default()
-                .insert(status.address.clone());
-        }
-    }
-    holders
 }
