@@ -207,9 +207,16 @@ fn agent_without_descriptors_reports_the_last_known_health_of_haproxy() {
         fleet.outside().output(Command::new("prlimit").args(limit));
     }
     repeat_for(Instant::now(), Duration::from_secs(12), || {
-        assert!(is_accurate())
+        assert!(is_accurate());
     });
     fleet.http_get(2).unwrap();
     // A later hang would go unnoticed, so the agents must not appear healthy.
-    wait_problem_reported(&fleet, 1, "disk-fails");
+    wait_for("status reports the cause", FLEET_TIMEOUT, || {
+        let problems = fleet.status_of(1)?.problems;
+        let is_reported = problems.iter().any(|problem| {
+            problem.node_ids == [fleet.node(2).id()]
+                && problem.cause.contains("Too many open files")
+        });
+        is_reported.then_some(()).ok_or(format!("{problems:?}"))
+    });
 }
