@@ -204,6 +204,7 @@ impl Cluster {
             report.is_settling = before.is_settling;
             report.is_new = before.is_new;
             report.fleet_id = before.fleet_id;
+            report.fleet_rank = before.fleet_rank;
             report.supports_fleet_ids = before.supports_fleet_ids;
             report.supports_intermediate_ca = before.supports_intermediate_ca;
             report.supports_files = before.supports_files;

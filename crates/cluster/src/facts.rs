@@ -46,6 +46,7 @@ const SETTLING: &str = "settling";
 const NEW: &str = "new";
 const STOPPING: &str = "stopping";
 const FLEET_ID: &str = "origin";
+const FLEET_RANK: &str = "rank";
 const CLAIM: &str = "claim";
 const APPLY: &str = "apply";
 const LOCAL_CONFIGURATION: &str = "own_configuration";
@@ -156,6 +157,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         is_new: false,
         is_stopping: false,
         fleet_id: None,
+        fleet_rank: None,
         supports_fleet_ids: false,
         supports_intermediate_ca: false,
         supports_files: false,
@@ -301,6 +303,9 @@ fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, 
     if report.supports_rollouts {
         values.insert(CANARY.to_owned(), json(&report.canary));
     }
+    if let Some(rank) = &report.fleet_rank {
+        values.insert(FLEET_RANK.to_owned(), json(rank));
+    }
     if let Some(access) = &report.resource_access {
         values.insert(RESOURCE_ACCESS.to_owned(), json(access));
     }
@@ -376,6 +381,7 @@ pub(crate) fn from_gossip<'a>(
                 report.supports_fleet_ids = true;
                 report.fleet_id = parse_optional(key, value)?;
             }
+            FLEET_RANK => report.fleet_rank = from_json(key, value).ok(),
             SEALING_KEY => report.sealing_key = parse_optional_text(key, value)?,
             UNFIT_REASON => report.unfit_reason = parse_optional_text(key, value)?,
             RESOURCE_ACCESS => report.resource_access = Some(from_json(key, value)?),

@@ -47,6 +47,7 @@ fn full_facts() -> Facts {
         is_stopping: true,
         resource_access: Some(BTreeMap::from([("0123456789abcdef".to_owned(), false)])),
         fleet_id: Some(FleetId::generate(3, 9)),
+        fleet_rank: Some(hafleet_model::FleetRank::Joining),
         supports_fleet_ids: true,
         supports_intermediate_ca: true,
         supports_files: true,

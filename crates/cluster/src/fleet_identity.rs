@@ -5,15 +5,16 @@
 //!
 //! Fleets meet if, for example, a node first runs standalone and then joins other nodes. The fleet with a majority of
 //! the nodes wins. The other nodes *switch*: they keep their own documents only as conflicts, and fetch the winning
-//! fleet's documents. If all nodes are live and no fleet has a majority, the highest ID wins as an arbitrary tie-break.
+//! fleet's documents. If no fleet has a majority, the highest [`FleetRank`] wins, and then the highest ID.
 
-use hafleet_model::{FleetId, RevisionId};
+use hafleet_model::{FleetId, FleetRank, RevisionId};
 
 /// The fields of a node's report that identify its fleet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeFleetState {
     /// The fleet ID, once the node knows that a quorum has stored it.
     pub(crate) committed_id: Option<FleetId>,
+    pub(crate) rank: Option<FleetRank>,
     /// The node's newest spec.
     pub(crate) spec: Option<RevisionId>,
 }
@@ -92,14 +93,24 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             return FleetIdDecision::Switch(None);
         }
 
-        // No fleet has a majority. The highest ID wins, but only if every node is live and has a committed ID.
-        let are_all_committed = self.peers.iter().all(|peer| peer.committed_id.is_some());
-        if !self.are_all_live() || !are_all_committed {
+        self.break_tie(local_fleet_id)
+    }
+
+    /// Decides between fleets of which none has a majority. Every live node must have a committed ID.
+    fn break_tie(&self, local_fleet_id: FleetId) -> FleetIdDecision {
+        let nodes = || self.peers.iter().chain([&self.local]);
+        if nodes().any(|node| node.committed_id.is_none()) {
             return FleetIdDecision::Keep;
         }
-        match self.highest_peer_fleet_id() {
-            Some(highest) if highest > local_fleet_id => FleetIdDecision::Switch(Some(highest)),
-            _ => FleetIdDecision::Keep,
+        // Older agents compare only IDs. If the nodes applied different rules, both fleets could switch.
+        let are_all_ranked = nodes().all(|node| node.rank.is_some());
+        let claims = nodes().map(|node| (node.rank.filter(|_| are_all_ranked), node.committed_id));
+        let (rank, winner) = claims.max().unwrap_or_default();
+        // Dead members could change the result, unless this node is alone in its fleet.
+        let is_alone = rank == Some(FleetRank::Shared) && self.local.rank < rank;
+        match winner != Some(local_fleet_id) && (self.are_all_live() || is_alone) {
+            true => FleetIdDecision::Switch(winner),
+            false => FleetIdDecision::Keep,
         }
     }
 
@@ -164,10 +175,6 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         if !self.are_all_live() || has_local_majority {
             return None;
         }
-        self.highest_peer_fleet_id()
-    }
-
-    fn highest_peer_fleet_id(&self) -> Option<FleetId> {
         self.peers.iter().filter_map(|peer| peer.committed_id).max()
     }
 }
@@ -191,7 +198,11 @@ mod tests {
     }
 
     fn node(committed_id: Option<FleetId>, spec: Option<RevisionId>) -> NodeFleetState {
-        NodeFleetState { committed_id, spec }
+        NodeFleetState {
+            committed_id,
+            rank: None,
+            spec,
+        }
     }
 
     /// Returns the decision of the node `local`, whose past specs are `history`. `peers` lists only the live peers, but
@@ -248,6 +259,38 @@ mod tests {
             FleetIdDecision::Keep,
             "two nodes are down"
         );
+    }
+
+    #[test]
+    fn higher_rank_wins_a_tie_unless_an_agent_is_too_old() {
+        use FleetRank::{Joining, Shared, Standalone};
+        let (lower_id, higher_id) = two_fleet_ids();
+        for (lower_rank, higher_rank, member_count, winner) in [
+            (Some(Shared), Some(Standalone), 2, Some(lower_id)),
+            (Some(Standalone), Some(Joining), 2, Some(lower_id)),
+            (Some(Shared), None, 2, Some(higher_id)),
+            (None, Some(Joining), 2, Some(higher_id)),
+            // One member is dead.
+            (Some(Shared), Some(Joining), 3, Some(lower_id)),
+            (Some(Shared), Some(Shared), 3, None),
+        ] {
+            let ranked = |id, rank| NodeFleetState {
+                rank,
+                ..node(Some(id), spec(1, 1))
+            };
+            let (lower, higher) = (ranked(lower_id, lower_rank), ranked(higher_id, higher_rank));
+            for (local, peer) in [(lower, higher), (higher, lower)] {
+                let expected = match winner == peer.committed_id {
+                    true => FleetIdDecision::Switch(winner),
+                    false => FleetIdDecision::Keep,
+                };
+                assert_eq!(
+                    decide(local, &[], &[peer], member_count),
+                    expected,
+                    "{local:?}, {peer:?}"
+                );
+            }
+        }
     }
 
     #[test]

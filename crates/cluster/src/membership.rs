@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hafleet_model::{DocumentKind, FleetId, NodeId, Term};
+use hafleet_model::{DocumentKind, FleetId, FleetRank, NodeId, Term};
 
 use crate::bootstrap::{SeedStatus, nodes_by_seed};
 use crate::clock::Clock;
@@ -108,6 +108,7 @@ pub struct Membership {
     /// The reason why this node should let a peer lead instead, if any.
     deferral_reason: Option<&'static str>,
     pending_switch: Option<PendingFleetSwitch>,
+    fleet_rank: FleetRank,
     throttle: LogThrottle,
 }
 
@@ -157,6 +158,7 @@ impl Membership {
             store_error: None,
             deferral_reason: None,
             pending_switch: None,
+            fleet_rank: FleetRank::Shared,
             throttle: LogThrottle::default(),
         })
     }
@@ -202,6 +204,7 @@ impl Membership {
         // Decide whether this node may lead, and make the highest term durable before the election step.
         let seed_status = self.evaluate_seeds_and_establish(&observations, inputs);
         let has_implausible_term = self.filter_implausible_terms(&mut observations);
+        self.fleet_rank = self.rank_fleet(&observations, inputs);
         self.reconcile_fleet_id(&observations, seed_status.unreached_seeds.len());
         self.deferral_reason = self.find_deferral_reason(&observations, has_implausible_term);
         let highest = self.sync_highest_term(&observations);
@@ -366,6 +369,26 @@ impl Membership {
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
     }
 
+    /// Returns this node's rank. The fleet ID does not suffice, because a fleet may have grown since generating it.
+    fn rank_fleet(
+        &self,
+        observations: &BTreeMap<NodeId, PeerObservation>,
+        inputs: &MembershipInputs,
+    ) -> FleetRank {
+        let is_alone = self.documents.fleet_id().is_some_and(|fleet_id| {
+            let mut peers = observations.values();
+            fleet_id < FleetId::generate(2, 0)
+                && self.removed.nodes().is_empty()
+                && peers.all(|peer| peer.report.fleet_id != Some(fleet_id))
+        });
+        let is_local = |address| inputs.local_addresses.contains(&address);
+        match is_alone {
+            false => FleetRank::Shared,
+            true if inputs.seeds.addresses().all(is_local) => FleetRank::Standalone,
+            true => FleetRank::Joining,
+        }
+    }
+
     /// Reconciles this node's fleet ID with those of its peers. A node without an ID can *adopt* the peers' ID. A node
     /// from a different fleet can *switch*: it replaces its documents with those of the peers' fleet.
     ///
@@ -449,6 +472,7 @@ impl Membership {
         let peers: Vec<_> = voters
             .map(|(_, peer)| NodeFleetState {
                 committed_id: peer.report.fleet_id,
+                rank: peer.report.fleet_rank,
                 spec: peer
                     .report
                     .stored_revisions
@@ -460,6 +484,7 @@ impl Membership {
         let inputs = FleetIdInputs {
             local: NodeFleetState {
                 committed_id: self.documents.fleet_id(),
+                rank: Some(self.fleet_rank),
                 spec: spec.map(|spec| spec.revision_id()),
             },
             spec_fleet_id: self.documents.effective_fleet_id(),
@@ -774,6 +799,7 @@ impl Membership {
         report.is_settling = self.leadership.is_settling(self.clock.now());
         report.is_new = !self.roster.is_established();
         report.fleet_id = self.documents.fleet_id();
+        report.fleet_rank = Some(self.fleet_rank);
         report.supports_fleet_ids = true;
         report.supports_intermediate_ca = true;
         report.supports_files = true;

@@ -153,6 +153,24 @@ fn foreign_node_is_ineligible_although_most_of_the_fleet_is_dead() {
 }
 
 #[test]
+fn rank_of_a_standalone_node_depends_on_its_seeds_and_members() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut membership, documents) = start(&directory);
+    let fleet_id = Some(FleetId::generate(1, 0));
+    documents.set_fleet_id(fleet_id).unwrap();
+    let mut rank = |inputs| membership.refresh(&inputs).facts.report.fleet_rank.unwrap();
+    assert_eq!(rank(MembershipInputs::default()), FleetRank::Standalone);
+    let mut peer = peer_facts("a", 2, None);
+    assert_eq!(rank(inputs_with(&[peer.clone()])), FleetRank::Joining);
+    Arc::make_mut(&mut peer.report).fleet_id = fleet_id;
+    assert_eq!(rank(inputs_with(&[peer])), FleetRank::Shared);
+
+    drop((membership, documents));
+    let restarted = start(&directory).0.refresh(&inputs_with(&[]));
+    assert_eq!(restarted.facts.report.fleet_rank, Some(FleetRank::Shared));
+}
+
+#[test]
 fn new_node_is_eligible_if_all_nodes_are_new() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, _) = start(&directory);

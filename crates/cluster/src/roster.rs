@@ -276,6 +276,7 @@ impl Roster {
             let is_up_to_date = self.stored_members.get(id).is_some_and(|known| {
                 known.report.address == observation.report.address
                     && known.report.generation == observation.report.generation
+                    && known.report.fleet_id == observation.report.fleet_id
                     && !is_old(known.last_seen_ms, LAST_SEEN_PERSIST_INTERVAL)
             });
             if !is_up_to_date {

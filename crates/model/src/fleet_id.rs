@@ -29,6 +29,20 @@ impl FleetId {
     }
 }
 
+/// A node's claim to keep its documents if it meets another fleet, and neither has a majority. The higher rank wins.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum FleetRank {
+    /// The node is the only one with its fleet ID, and its seeds name other nodes.
+    Joining,
+    /// The node is the only one with its fleet ID.
+    Standalone,
+    /// The fleet has or had other members.
+    Shared,
+}
+
 impl fmt::Display for FleetId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)

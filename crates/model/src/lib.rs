@@ -47,7 +47,7 @@ pub use blocks::Blocklist;
 pub use document::{BodyError, Document, DocumentKind, Header, format_version};
 pub use endpoints::Endpoints;
 pub use error_chain::with_causes;
-pub use fleet_id::FleetId;
+pub use fleet_id::{FleetId, FleetRank};
 pub use name::{FleetName, NameError, NodeId};
 pub use overrides::Overrides;
 pub use revision::{Digest, Revision, RevisionId, Term};

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::ParseValueError;
 use crate::document::DocumentKind;
 use crate::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
-use crate::fleet_id::FleetId;
+use crate::fleet_id::{FleetId, FleetRank};
 use crate::name::NodeId;
 use crate::revision::{Digest, Revision, RevisionId, Term};
 use crate::spec::NodeAddress;
@@ -81,6 +81,9 @@ pub struct NodeReport {
     /// The ID of the fleet whose documents the node holds; `None` until a quorum has stored that ID.
     #[serde(rename = "origin", default)]
     pub fleet_id: Option<FleetId>,
+    /// `None` for agents before 0.5.0.
+    #[serde(skip)]
+    pub fleet_rank: Option<FleetRank>,
     #[serde(rename = "knows_origins", default)]
     pub supports_fleet_ids: bool,
     #[serde(rename = "knows_issuers", default)]
