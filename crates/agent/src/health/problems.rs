@@ -241,7 +241,10 @@ impl<'a> HealthSnapshot<'a> {
         problems.extend(unreadable_spec_problem(self.view));
         problems.extend(self.leader_eligibility_problem());
         problems.extend(self.version_skew_problem());
-        problems.extend(self.conflict_problem());
+        problems.extend(
+            self.mixed_fleets_problem()
+                .or_else(|| self.conflict_problem()),
+        );
         problems
     }
 
@@ -348,6 +351,26 @@ impl<'a> HealthSnapshot<'a> {
                     "Agents run different versions".to_owned(),
                 )
             }
+        })
+    }
+
+    fn mixed_fleets_problem(&self) -> Option<Problem> {
+        let local = &self.view.local_member()?.report;
+        let fleet_id = local.fleet_id?;
+        let reports = self.live_members().map(|member| &member.report);
+        let foreign = reports.filter(|report| report.fleet_id.is_some_and(|id| id != fleet_id));
+        let nodes: Vec<_> = foreign.map(|report| report.id.to_string()).collect();
+        let symptom = format!(
+            "The spec on {} is from a different fleet than on {}",
+            format_names(&nodes),
+            local.id
+        );
+        (!nodes.is_empty()).then(|| Problem {
+            nodes,
+            cause: "Fleets merge within seconds if all nodes are live or one fleet has a majority"
+                .to_owned(),
+            remedy: "start the missing nodes, or stop the agents with the unwanted spec".to_owned(),
+            ..problem("conflict", Level::Warning, symptom)
         })
     }
 

@@ -946,3 +946,17 @@ fn stale_server_overrides_are_grouped_by_backend() {
         "s1, s2 of site have been out of service for 3 days, with no expiry"
     );
 }
+
+#[test]
+fn live_node_of_another_fleet_is_a_conflict() {
+    let (mut view, spec) = fleet();
+    for (member, size) in view.members.iter_mut().zip([2, 2, 1]) {
+        Arc::make_mut(&mut member.report).fleet_id =
+            Some(hafleet_model::FleetId::generate(size, 0));
+    }
+    let symptom = "The spec on lb3 is from a different fleet than on lb1";
+    assert_eq!(
+        ids_and_symptoms(&view, &spec),
+        [("conflict".into(), symptom.into())]
+    );
+}
