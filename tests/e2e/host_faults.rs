@@ -211,12 +211,7 @@ fn agent_without_descriptors_reports_the_last_known_health_of_haproxy() {
     });
     fleet.http_get(2).unwrap();
     // A later hang would go unnoticed, so the agents must not appear healthy.
-    wait_for("status reports the cause", FLEET_TIMEOUT, || {
-        let problems = fleet.status_of(1)?.problems;
-        let is_reported = problems.iter().any(|problem| {
-            problem.node_ids == [fleet.node(2).id()]
-                && problem.cause.contains("Too many open files")
-        });
-        is_reported.then_some(()).ok_or(format!("{problems:?}"))
-    });
+    wait_problem_reported(&fleet, 1, "descriptors-exhausted");
+    fleet.node(2).wait_single_haproxy().signal(Signal::KILL);
+    wait_until("the crash is reported", FLEET_TIMEOUT, || !is_up(2));
 }

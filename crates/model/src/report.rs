@@ -269,6 +269,9 @@ pub enum NodeCondition {
     /// The gossip digest has little room for further nodes or restarts.
     #[serde(rename = "digest")]
     GossipDigestFull,
+    /// The agent cannot open files or sockets, so the rest of its report is outdated.
+    #[serde(rename = "descriptors")]
+    DescriptorsExhausted,
     /// A condition that only a newer agent version knows.
     #[serde(other)]
     Other,

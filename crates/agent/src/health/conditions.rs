@@ -238,6 +238,12 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     truncate_text(detail),
                     "`df -h` and `dmesg` on the node",
                 ),
+                NodeCondition::DescriptorsExhausted => (
+                    "descriptors-exhausted",
+                    format!("The agent on {id} cannot monitor or change HAProxy"),
+                    truncate_text(detail),
+                    "raise LimitNOFILE= in the agent's unit, and restart the agent",
+                ),
                 NodeCondition::AddressLost => {
                     lost_address_prefixes.push(format!("{id} at "));
                     (

@@ -115,6 +115,7 @@ impl HostMonitor {
                     .or_else(|| read_only_disk(&self.data_dir))
                     .or_else(|| full_disk(&self.data_dir)),
             ),
+            (NodeCondition::DescriptorsExhausted, exhausted_descriptors()),
             (NodeCondition::AddressLost, self.lost_address(view)),
             (NodeCondition::PeersUnreachable, unreachable_peers(view)),
             (NodeCondition::PortInUse, self.unbound_ports()),
@@ -245,6 +246,11 @@ fn read_only_disk(data_dir: &Path) -> Option<String> {
     })
 }
 
+fn exhausted_descriptors() -> Option<String> {
+    let error = std::os::unix::net::UnixDatagram::unbound().err()?;
+    Some(error.to_string())
+}
+
 /// Returns a description if the disk is full. Without this check, a full disk would go unnoticed until a write fails.
 fn full_disk(data_dir: &Path) -> Option<String> {
     let disk = block_in_place(|| rustix::fs::statvfs(data_dir)).ok()?;
@@ -282,6 +288,9 @@ fn log_new_condition(kind: NodeCondition, detail: &str) {
         }
         NodeCondition::DuplicateNodeId => {
             tracing::warn!("another machine is using this node's ID: {detail}");
+        }
+        NodeCondition::DescriptorsExhausted => {
+            tracing::warn!("cannot open a socket: {detail}");
         }
         NodeCondition::GossipDigestFull => {
             tracing::warn!("the gossip digest is {detail}: pause restarts and add no nodes");

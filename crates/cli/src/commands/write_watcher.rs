@@ -222,12 +222,18 @@ pub(super) async fn report(
     Err(Failure::new(Exit::Failed, message))
 }
 
-/// Returns a floating IP that may be held by a node whose agent is down. The other nodes then lack traffic for a verdict,
-/// however many clients the fleet has.
+/// Returns a floating IP that may be held by a node whose agent is down or cannot query HAProxy. The other nodes then
+/// lack traffic for a verdict, however many clients the fleet has.
 fn unobserved_address(status: &v1::FleetStatus) -> Option<&str> {
+    let is_observing = |node: &&v1::NodeStatus| {
+        let mut problems = status.problems.iter();
+        node.liveness() == v1::node_status::Liveness::Live
+            && !problems.any(|problem| {
+                problem.id == "descriptors-exhausted" && problem.node_ids.contains(&node.id)
+            })
+    };
     let balancers = status.nodes.iter().filter(|node| !node.witness);
-    let (live, silent): (Vec<_>, Vec<_>) =
-        balancers.partition(|node| node.liveness() == v1::node_status::Liveness::Live);
+    let (live, silent): (Vec<_>, Vec<_>) = balancers.partition(is_observing);
     let is_live = |holder: &v1::AddressHolder| live.iter().any(|node| node.id == holder.node_id);
     let mut addresses = status.addresses.iter();
     let unobserved = addresses.find(|entry| !entry.holders.iter().any(is_live))?;
@@ -366,4 +372,35 @@ pub(crate) async fn fetch_spec_text(
         revision: revision.to_owned(),
     });
     Ok(into_message(client.admin.get_spec(request).await)?.spec)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holder_without_descriptors_does_not_observe_its_address() {
+        let mut status = v1::FleetStatus {
+            nodes: vec![v1::NodeStatus {
+                id: "lb1".into(),
+                liveness: v1::node_status::Liveness::Live.into(),
+                ..Default::default()
+            }],
+            addresses: vec![v1::AddressStatus {
+                address: "192.0.2.1".into(),
+                holders: vec![v1::AddressHolder {
+                    node_id: "lb1".into(),
+                    ..Default::default()
+                }],
+            }],
+            ..Default::default()
+        };
+        assert_eq!(unobserved_address(&status), None);
+        status.problems.push(v1::Problem {
+            id: "descriptors-exhausted".into(),
+            node_ids: vec!["lb1".into()],
+            ..Default::default()
+        });
+        assert_eq!(unobserved_address(&status), Some("192.0.2.1"));
+    }
 }

@@ -45,8 +45,8 @@ impl ProcessId {
         // A pidfd becomes readable when its process exits.
         if let Some(pidfd) = self.watched_pidfd() {
             let mut descriptors = [PollFd::new(&pidfd, PollFlags::IN)];
-            if rustix::event::poll(&mut descriptors, Some(&Timespec::default())) == Ok(0) {
-                return true;
+            if let Ok(ready) = rustix::event::poll(&mut descriptors, Some(&Timespec::default())) {
+                return ready == 0;
             }
         }
         match Stat::read(self.pid) {
