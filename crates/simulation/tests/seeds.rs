@@ -109,6 +109,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         109040254,
         "a leader that had lost most seeds confirmed its founding with its own uncommitted write",
     ),
+    (
+        112009779,
+        "a simulated node with a full disk ignored the overrides that an agent follows from memory",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

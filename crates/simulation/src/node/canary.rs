@@ -82,8 +82,13 @@ fn signed_millis(now: Millis) -> i64 {
 }
 
 impl NodeProcess {
+    /// Returns the overrides that an agent would act on, even if its disk has rejected them.
     pub(crate) fn overrides(&mut self) -> Arc<Overrides> {
-        let newest = self.documents.newest(DocumentKind::Overrides);
+        let newest = self
+            .documents
+            .watch(DocumentKind::Overrides)
+            .borrow()
+            .clone();
         let revision_id = newest.as_ref().map(|newest| newest.revision_id());
         if self.rollout_state.overrides_id != revision_id {
             let overrides = newest.and_then(|newest| Overrides::parse(newest.body()).ok());
