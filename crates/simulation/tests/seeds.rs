@@ -113,6 +113,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         112009779,
         "a simulated node with a full disk ignored the overrides that an agent follows from memory",
     ),
+    (
+        114035439,
+        "a node never fetched a conflict, because its history had listed that revision by ID",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

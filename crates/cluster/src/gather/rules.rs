@@ -31,6 +31,9 @@ pub struct ConflictSync {
     /// The digest of the peer's conflicts, as gossiped when this sync started.
     digest: Digest,
     pending: VecDeque<RevisionId>,
+    /// The peer's conflicts that were still in the local history. If the history has only the ID of such a revision, it
+    /// drops that ID when the revision loses here too. The sync must then be repeated.
+    in_history: Vec<RevisionId>,
 }
 
 impl ConflictSync {
@@ -49,7 +52,9 @@ impl ConflictSync {
     /// Returns the next revision to fetch, skipping those that this node already has.
     pub fn next_revision(&mut self, documents: &Documents) -> Option<RevisionId> {
         while let Some(revision_id) = self.pending.pop_front() {
-            if !documents.is_known(self.kind, revision_id) {
+            if documents.is_in_history(self.kind, revision_id) {
+                self.in_history.push(revision_id);
+            } else if !documents.is_conflict(self.kind, revision_id) {
                 return Some(revision_id);
             }
         }
@@ -88,8 +93,8 @@ impl ConflictSync {
 #[derive(Debug)]
 pub struct GatherState {
     retry_delay: Duration,
-    /// The digest of each peer's conflicts at the last completed sync.
-    synced: HashMap<(NodeId, DocumentKind), Digest>,
+    /// The last completed sync with each peer.
+    synced: HashMap<(NodeId, DocumentKind), ConflictSync>,
     /// The earliest retry time for each peer whose sync failed.
     retry_at: HashMap<(NodeId, DocumentKind), Instant>,
 }
@@ -117,13 +122,14 @@ impl GatherState {
                 kind,
                 digest,
                 pending: VecDeque::new(),
+                in_history: Vec::new(),
             });
         }
         GatherAction::Wait(wait)
     }
 
     /// Returns `(peer, document, the peer's conflict digest)` for each sync that is needed. A sync is needed if the
-    /// peer's digest differs from the local digest and has changed since the last sync.
+    /// peer's digest differs from the local digest, and the last sync is outdated.
     fn unsynced(&self, view: &View, documents: &Documents) -> Vec<(NodeId, DocumentKind, Digest)> {
         let local_digests = documents.conflict_digests();
         let peer_digests = view.live_peers().flat_map(|member| {
@@ -131,8 +137,15 @@ impl GatherState {
             digests.map(|(kind, digest)| (member.report.id.clone(), *kind, *digest))
         });
         let differing = peer_digests.filter(|(id, kind, digest)| {
-            let is_synced = self.synced.get(&(id.clone(), *kind)) == Some(digest);
-            local_digests.get(kind) != Some(digest) && !is_synced
+            let is_known = |revision_id: &RevisionId| documents.is_known(*kind, *revision_id);
+            let is_current = |sync: &ConflictSync| {
+                sync.digest == *digest && sync.in_history.iter().all(is_known)
+            };
+            local_digests.get(kind) != Some(digest)
+                && !self
+                    .synced
+                    .get(&(id.clone(), *kind))
+                    .is_some_and(is_current)
         });
         differing.collect()
     }
@@ -143,12 +156,10 @@ impl GatherState {
         result: Result<(), GatherError>,
         now: Instant,
     ) {
-        let ConflictSync {
-            peer, kind, digest, ..
-        } = sync;
+        let (peer, kind) = (sync.peer.clone(), sync.kind);
         match result {
             Ok(()) => {
-                self.synced.insert((peer, kind), digest);
+                self.synced.insert((peer, kind), sync);
             }
             Err(error) => {
                 tracing::debug!(%kind, node = %peer, %error, "failed to fetch the peer's conflicts; will retry");
