@@ -117,6 +117,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         114035439,
         "a node never fetched a conflict, because its history had listed that revision by ID",
     ),
+    (
+        115015168,
+        "a node caught up from the leader's conflicts, and so lost the ancestors of that revision",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

@@ -290,13 +290,19 @@ fn is_connected(member: &Member) -> bool {
 /// Stores a revision that was fetched from a peer. `ancestry` must list all ancestors that the peer knows of.
 ///
 /// # Errors
-/// Fails if the revision is invalid or belongs to another fleet, or if the store fails.
+/// Fails if the revision is invalid, belongs to another fleet or is only a conflict on the peer, or if the store fails.
 pub fn adopt_fetched(
     documents: &Documents,
     document: Document,
     ancestry: &[RevisionId],
 ) -> Result<(), RepairError> {
     let (kind, revision_id) = (document.kind(), document.revision_id());
+    // A peer knows no ancestors of its conflicts. As the head, such a revision would turn the whole history into conflicts.
+    let lacks_ancestry = ancestry.is_empty() && document.header().parent.is_some();
+    let head = documents.newest(kind).map(|head| head.revision_id());
+    if lacks_ancestry && Some(revision_id) > head {
+        return Err(PeerCallError::NotFound.into());
+    }
     let is_ancestry_final = true;
     let outcome = documents
         .adopt(document, ancestry, is_ancestry_final)
