@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_cluster::WriteReceipt;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{DocumentKind, NodeId, Revision};
+use hafleet_model::{DocumentKind, NodeId, Revision, RevisionId};
 
 use crate::checker::CheckResult;
 use crate::node::NodeProcess;
@@ -27,11 +27,23 @@ const PROPAGATION_LIMIT: Millis = 10_000;
 struct ObservedRollout {
     /// The nodes that may run the candidate.
     nodes: BTreeSet<NodeId>,
-    /// The highest wave seen so far.
-    wave: usize,
-    wave_first_seen_at: Millis,
+    /// The wave in each revision of the overrides, and when that revision was first seen.
+    waves: BTreeMap<RevisionId, (usize, Millis)>,
     /// Whether the rollout is automatic. Becomes `false` when a client requests the promotion.
     is_automatic: bool,
+}
+
+impl ObservedRollout {
+    /// Returns the highest wave and its start. Ignores revisions that have lost to the overrides of `leader`.
+    fn last_wave(&self, leader: &NodeProcess) -> Option<(usize, Millis)> {
+        let (documents, kind) = (&leader.documents, DocumentKind::Overrides);
+        let head = documents.newest(kind).map(|head| head.revision_id());
+        self.waves
+            .iter()
+            .filter(|(id, _)| Some(**id) > head || documents.is_in_history(kind, **id))
+            .map(|(_, wave)| *wave)
+            .max_by_key(|(wave, seen_at)| (*wave, std::cmp::Reverse(*seen_at)))
+    }
 }
 
 /// The history of all rollouts, each identified by the ID of the write that started it.
@@ -114,7 +126,7 @@ impl RolloutChecker {
         let new_digest = after.as_ref().map(|spec| spec.revision_id().digest);
         let has_spec_text_changed = is_spec && old_digest != new_digest;
         if let (Some(before), Some(after)) = (before, after) {
-            self.check_promotion(before.body(), after.body(), now)?;
+            self.check_promotion(process, before.body(), after.body(), now)?;
         }
 
         if !receipt.committed {
@@ -158,7 +170,13 @@ impl RolloutChecker {
 
     /// Checks I17 if the change from `before` to `after` is a promotion. The new spec must keep every line of the old
     /// spec. If the rollout is automatic, its last canary wave must have run for `OBSERVATION_PERIOD`.
-    fn check_promotion(&self, before: &str, after: &str, now: Millis) -> CheckResult {
+    fn check_promotion(
+        &self,
+        leader: &NodeProcess,
+        before: &str,
+        after: &str,
+        now: Millis,
+    ) -> CheckResult {
         let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
         let added_lines = after.lines().filter(|line| !has_line(before, line));
         // A write promotes a rollout if it adds the line `try ID` to the spec.
@@ -175,30 +193,28 @@ impl RolloutChecker {
         }
         if let Some(observed) = self.rollouts.get(&rollout_id)
             && observed.is_automatic
-            && now < observed.wave_first_seen_at + OBSERVATION_PERIOD
+            && let Some((wave, started_at)) = observed.last_wave(leader)
+            && now < started_at + OBSERVATION_PERIOD
         {
-            let message = format!(
-                "rollout {rollout_id} was promoted before wave {} was observed",
-                observed.wave
-            );
+            let message =
+                format!("rollout {rollout_id} was promoted before wave {wave} was observed");
             return Err(("I17", message));
         }
         Ok(())
     }
 
-    fn record_rollout(&mut self, rollout: &Rollout, now: Millis) {
+    fn record_rollout(&mut self, process: &NodeProcess, rollout: &Rollout, now: Millis) {
         let wave = rollout.plan.as_ref().map(|plan| plan.wave);
         let observed = self.rollouts.entry(id_of_rollout(rollout));
         let observed = observed.or_insert_with(|| ObservedRollout {
             is_automatic: wave.is_some(),
-            wave: 0,
-            wave_first_seen_at: now,
             ..ObservedRollout::default()
         });
         observed.nodes.extend(rollout.nodes.iter().cloned());
-        if let Some(wave) = wave.filter(|wave| *wave > observed.wave) {
-            observed.wave = wave;
-            observed.wave_first_seen_at = now;
+        let overrides = process.documents.watch(DocumentKind::Overrides);
+        let revision_id = overrides.borrow().as_ref().map(|head| head.revision_id());
+        if let Some((revision_id, wave)) = revision_id.zip(wave) {
+            observed.waves.entry(revision_id).or_insert((wave, now));
         }
     }
 
@@ -208,7 +224,7 @@ impl RolloutChecker {
         let Some(rollout) = &overrides.rollout else {
             return Ok(());
         };
-        self.record_rollout(rollout, now);
+        self.record_rollout(process, rollout, now);
         let Some(candidate) = process.running_candidate(now) else {
             return Ok(());
         };

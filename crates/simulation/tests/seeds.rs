@@ -121,6 +121,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         115015168,
         "a node caught up from the leader's conflicts, and so lost the ancestors of that revision",
     ),
+    (
+        115042219,
+        "the checker counted a wave that only an isolated, replaced leader had stored",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {
