@@ -17,7 +17,7 @@ const DETECTING_SEEDS: &[(Flaw, u64)] = &[
     (Flaw::MajorityOfLive, 154),
     (Flaw::NewestRevisionsNotRead, 291),
     (Flaw::ConflictDropped, 12),
-    (Flaw::AncestryNotFetched, 0),
+    (Flaw::AncestryNotFetched, 3506),
     (Flaw::HistoryGapsNotFetched, 0),
     (Flaw::RevocationsNotFetched, 13),
     (Flaw::NothingRepaired, 0),
