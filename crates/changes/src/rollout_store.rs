@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
-use hafleet_cluster::{Expect, WriteError, WriteReceipt, WriteRequest};
+use hafleet_cluster::{WriteError, WriteReceipt, WriteRequest};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{Capability, DataPlaneHealth};
 use hafleet_model::rollout::{
@@ -238,7 +238,7 @@ impl RolloutStore {
         &self,
         request: &WriteRequest,
         intent: &WriteIntent,
-    ) -> Result<Option<Revision>, Failure> {
+    ) -> Result<Option<RevisionId>, Failure> {
         let (Some(options), Some(current)) = (&intent.watch, self.fleet.specs.document()) else {
             return Ok(None);
         };
@@ -247,8 +247,12 @@ impl RolloutStore {
             return Ok(None);
         }
         let parent = current.revision();
-        if let Expect::Revision(expected) = request.expect {
-            expect_spec(expected, &current)?;
+        if !request.expect.accepts(Some(current.revision_id())) {
+            return Err(write_failure(WriteError::PreconditionFailed {
+                kind: request.kind,
+                expected: request.expect,
+                found: Some(parent),
+            }));
         }
         let view = self.fleet.view();
         let reports = view.live().map(|member| &member.report);
@@ -278,7 +282,7 @@ impl RolloutStore {
         let comment = format!("watch the change after spec {parent}");
         let start = |watches: &mut Watches| watches.start(watch.clone());
         self.update_watches(&intent.author, &comment, start).await?;
-        Ok(Some(parent))
+        Ok(Some(current.revision_id()))
     }
 
     /// Applies `change` to the watches. Writes nothing if they stay the same.

@@ -92,6 +92,12 @@ fn servers_are_kept_while_a_source_has_not_responded_yet() {
 }
 
 #[test]
+fn write_is_rejected_if_another_leader_reused_its_base_revision() {
+    let report = run_traced(&Plan::from_seed(117_006_364).with_discovery());
+    assert_eq!(report.violation, None);
+}
+
+#[test]
 fn discovery_is_deterministic() {
     for seed in [1, 4] {
         let plan = Plan::from_seed(seed).with_discovery();

@@ -161,14 +161,14 @@ impl<T: Content> Replicated<T> {
     {
         for _ in 0..T::MAX_ATTEMPTS {
             let current = self.document();
-            let revision = current.as_ref().map(|current| current.revision());
+            let expect = Expect::unchanged(current.as_deref());
             let Some(draft) = change(current).await? else {
                 return Ok(None);
             };
             let request = WriteRequest {
                 kind: T::KIND,
                 body: draft.body,
-                expect: revision.map_or(Expect::Absent, Expect::Revision),
+                expect,
                 author: author.name.to_owned(),
                 comment: draft.comment,
                 force: author.force,

@@ -105,7 +105,7 @@ impl SealingLoop {
         let written = self.fleet.cluster.write(WriteRequest {
             kind: DocumentKind::Secrets,
             body: sealed.text.as_str().into(),
-            expect: Expect::Revision(current.revision()),
+            expect: Expect::Exactly(current.revision_id()),
             author: format!("{} (sealing)", self.fleet.node),
             comment: "sealed: encrypted for the fleet's nodes".to_owned(),
             force: false,

@@ -6,7 +6,7 @@ use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::{Cluster, ConfirmedRevision, Expect, Role, WriteError};
 use hafleet_model::spec::Diagnostic;
-use hafleet_model::{Document, DocumentKind, Header, NodeId, with_causes};
+use hafleet_model::{Document, DocumentKind, Header, NodeId, RevisionId, with_causes};
 use tonic::Response;
 
 use crate::traces::TraceId;
@@ -197,7 +197,11 @@ pub fn write_failure(error: WriteError) -> Failure {
             missing: missing.iter().map(ToString::to_string).collect(),
         },
         WriteError::PreconditionFailed {
-            expected: Expect::Revision(expected),
+            expected:
+                Expect::Revision(expected)
+                | Expect::Exactly(RevisionId {
+                    revision: expected, ..
+                }),
             found: current,
             ..
         } => Failure::Conflict { expected, current },

@@ -152,10 +152,8 @@ impl SpecWriter {
             let current = self.fleet.specs.document();
             let after_parts = |expected| after_part_changes(&self.fleet, expected);
             let expect = match (&current, expected.map(after_parts).transpose()?) {
-                (Some(current), revision) => {
-                    Expect::Revision(revision.unwrap_or(current.revision()))
-                }
-                (None, None) => Expect::Absent,
+                (current, None) => Expect::unchanged(current.as_deref()),
+                (Some(current), Some(revision)) => Expect::Revision(revision).narrowed_to(current),
                 (None, Some(_)) => return Err(Failure::NoSpec),
             };
 

@@ -157,8 +157,7 @@ impl SpecWriter {
         // The commit is a no-op if the text is identical and the precondition `expect` holds. If `expect` does not
         // hold, the commit must reach step 3, which reports the conflict.
         let is_unchanged = |current: &Arc<Document>| {
-            current.body() == text
-                && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
+            current.body() == text && expect.accepts(Some(current.revision_id()))
         };
         let sign_in_changes = self
             .validator
@@ -251,7 +250,7 @@ impl SpecWriter {
         } else {
             _shared = self.watch_lock.read().await;
         }
-        request.expect = watched_parent.map_or(request.expect, Expect::Revision);
+        request.expect = watched_parent.map_or(request.expect, Expect::Exactly);
         let written = self.fleet.cluster.write(request).await;
         let mut written = WriteResult::from(written.map_err(write_failure)?);
         written.is_watched = watched_parent.is_some();
@@ -284,7 +283,7 @@ impl SpecWriter {
             .rollout()
             .filter(|(stored, _)| stored.has_same_candidate(rollout))
             .ok_or(Failure::NoRollout)?;
-        let expect = Expect::Revision(base.revision());
+        let expect = Expect::Exactly(base.revision_id());
         self.commit_stored(&text, CommitCause::Replace, expect, intent)
             .await
     }

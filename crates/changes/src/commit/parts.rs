@@ -151,7 +151,7 @@ impl SpecWriter {
             skip_team_tests: change.skip_team_tests,
         };
         let spec = self.validate(&resolved.text, origin, intent).await?;
-        let expect = Expect::Revision(current.revision());
+        let expect = Expect::Exactly(current.revision_id());
         let label = PartSelection::of(change.parts.team(), changed);
         let written = self.commit(spec, CommitCause::Parts(&label), expect, intent.clone());
         Ok((written.await?, restored_from))
@@ -199,11 +199,11 @@ impl SpecWriter {
         let (_, current_parts_digest) = split_parts(current.body());
         let (_, base_parts_digest) = split_parts(base.body());
         let expected = match current_parts_digest == base_parts_digest {
-            true => current.revision(),
+            true => current.revision_id(),
             // The parts have changed. Expect the outdated revision, so that the commit fails with a conflict.
-            false => base.revision(),
+            false => base.revision_id(),
         };
-        let expect = Expect::Revision(expected);
+        let expect = Expect::Exactly(expected);
         self.commit(spec, CommitCause::Replace, expect, intent)
             .await
     }

@@ -259,7 +259,7 @@ impl SpecWriter {
             force,
         );
         let spec = self.validate(&reverted.text, origin, &intent).await?;
-        let expect = Expect::Revision(current.revision());
+        let expect = Expect::Exactly(current.revision_id());
         let written = self.commit(spec, CommitCause::Revert(&change), expect, intent);
         let written = written.await?;
         if !written.exposures.is_empty() {

@@ -52,8 +52,8 @@ impl SpecWriter {
         let expect = match precondition(&history, &options) {
             // If the fleet has teams (`parts_guard` is set), always make the write conditional. A newly elected leader
             // may fetch a revision with newer parts during its first write. The rollback must not overwrite them.
-            Expect::Any if parts_guard.is_some() => Expect::Revision(current.revision()),
-            expect => expect,
+            Expect::Any if parts_guard.is_none() => Expect::Any,
+            expect => expect.narrowed_to(&current),
         };
 
         let plan = v1::RollbackPlan::new(history, options.revision, options.scope);

@@ -10,7 +10,7 @@ mod writer;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hafleet_model::{Attachments, DocumentKind, Header, NodeId, Revision};
+use hafleet_model::{Attachments, Document, DocumentKind, Header, NodeId, Revision, RevisionId};
 
 use crate::absent_node::{self, AbsentNode};
 use crate::limits::MAX_ATTACHMENTS;
@@ -25,7 +25,35 @@ pub enum Expect {
     Any,
     /// The document must not exist yet.
     Absent,
+    /// A revision that a user named. Two leaders of one term can give it different texts.
     Revision(Revision),
+    /// Exactly this revision and text. A write that derives its body from a stored revision must use this variant.
+    Exactly(RevisionId),
+}
+
+impl Expect {
+    /// Returns the precondition that `base` is still the newest revision, or that there is still none.
+    pub fn unchanged(base: Option<&Document>) -> Self {
+        base.map_or(Self::Absent, |base| Self::Exactly(base.revision_id()))
+    }
+
+    /// Returns this precondition, narrowed to exactly `base` if it accepts `base`.
+    #[must_use]
+    pub fn narrowed_to(self, base: &Document) -> Self {
+        match self.accepts(Some(base.revision_id())) {
+            true => Self::Exactly(base.revision_id()),
+            false => self,
+        }
+    }
+
+    pub fn accepts(self, newest: Option<RevisionId>) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Absent => newest.is_none(),
+            Self::Revision(revision) => newest.is_some_and(|newest| newest.revision == revision),
+            Self::Exactly(revision_id) => newest == Some(revision_id),
+        }
+    }
 }
 
 impl std::fmt::Display for Expect {
@@ -34,6 +62,7 @@ impl std::fmt::Display for Expect {
             Self::Any => f.write_str("any revision"),
             Self::Absent => f.write_str("no revision"),
             Self::Revision(revision) => write!(f, "revision {revision}"),
+            Self::Exactly(revision_id) => write!(f, "revision {revision_id}"),
         }
     }
 }

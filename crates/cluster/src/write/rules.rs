@@ -12,7 +12,7 @@ use hafleet_model::{
     Attachments, Document, DocumentKind, FleetId, Header, NodeId, Revision, RevisionId, Term,
 };
 
-use super::{Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest};
+use super::{ReplicationStatus, WriteError, WriteReceipt, WriteRequest};
 use crate::absent_node::AbsentNode;
 use crate::documents::Documents;
 use crate::exchange::client::{PeerCallError, PushOutcome};
@@ -217,12 +217,7 @@ impl PendingWrite {
     ) -> Result<Document, WriteError> {
         let request = &self.request;
         let current = newest.map(|newest| newest.revision);
-        let is_expected = match request.expect {
-            Expect::Any => true,
-            Expect::Absent => current.is_none(),
-            Expect::Revision(revision) => current == Some(revision),
-        };
-        if !is_expected {
+        if !request.expect.accepts(newest) {
             return Err(WriteError::PreconditionFailed {
                 kind: request.kind,
                 expected: request.expect,

@@ -13,6 +13,7 @@ use crate::exchange::handlers::{self, HandlerError, Leader};
 use crate::facts::blank_report;
 use crate::store::Store;
 use crate::view::{LeadershipStatus, Liveness, Member};
+use crate::write::Expect;
 
 /// An arbitrary random number, from which a write may generate the fleet ID.
 const ENTROPY: u128 = 1 << 64;

@@ -146,7 +146,7 @@ impl NodeProcess {
             let patch = rollout.patch_for(digest)?;
             patch.apply(body)
         });
-        let mut expect = Expect::Revision(spec.revision());
+        let mut expect = Expect::Exactly(spec.revision_id());
         // The injected bug promotes a candidate even if the spec that it is based on has been replaced.
         if *command == RolloutCommand::Promote && !injector.checks_base_on_promotion() {
             candidate = candidate.or_else(|| self.rollout_state.last_candidate.clone());
@@ -245,7 +245,7 @@ impl NodeProcess {
 
     fn write_overrides(&mut self, write_id: u64, overrides: &Overrides) {
         let newest = self.rollout_state.overrides_id;
-        let expect = newest.map_or(Expect::Absent, |newest| Expect::Revision(newest.revision));
+        let expect = newest.map_or(Expect::Absent, Expect::Exactly);
         let kind = DocumentKind::Overrides;
         self.begin_conditional_write(write_id, kind, expect, overrides.body(), WriteMode::Normal);
     }
@@ -331,7 +331,7 @@ impl NodeProcess {
                 self.rollout_state.pending_spec = Some(PendingSpec {
                     write_id: INTERNAL_WRITE_ID,
                     body: candidate.into(),
-                    expect: Expect::Revision(spec.revision()),
+                    expect: Expect::Exactly(spec.revision_id()),
                     needs_commit: true,
                 });
                 self.write_overrides(INTERNAL_WRITE_ID, &stored);

@@ -73,8 +73,7 @@ impl NodeProcess {
         if is_merged || !current.is_equivalent(&desired) {
             self.log(|| format!("computes {} from spec {spec_id}", describe(&desired)));
             self.endpoints_spec = Some(spec_id);
-            let newest = self.documents.newest(kind);
-            let expect = newest.map_or(Expect::Absent, |old| Expect::Revision(old.revision()));
+            let expect = Expect::unchanged(self.documents.newest(kind).as_deref());
             let (body, mode) = (desired.body(), WriteMode::Normal);
             self.begin_conditional_write(INTERNAL_WRITE_ID, kind, expect, body, mode);
         }
