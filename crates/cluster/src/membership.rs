@@ -381,11 +381,14 @@ impl Membership {
                 && self.removed.nodes().is_empty()
                 && peers.all(|peer| peer.report.fleet_id != Some(fleet_id))
         });
-        let is_local = |address| inputs.local_addresses.contains(&address);
-        match is_alone {
-            false => FleetRank::Shared,
-            true if inputs.seeds.addresses().all(is_local) => FleetRank::Standalone,
-            true => FleetRank::Joining,
+        if !is_alone {
+            return FleetRank::Shared;
+        }
+        // A seed without a node proves nothing: it may be left over from a member that this node has forgotten.
+        let seeds = nodes_by_seed(&self.local_id, observations, inputs);
+        match seeds.iter().flatten().all(|id| *id == self.local_id) {
+            true => FleetRank::Standalone,
+            false => FleetRank::Joining,
         }
     }
 

@@ -160,6 +160,9 @@ fn rank_of_a_standalone_node_depends_on_its_seeds_and_members() {
     documents.set_fleet_id(fleet_id).unwrap();
     let mut rank = |inputs| membership.refresh(&inputs).facts.report.fleet_rank.unwrap();
     assert_eq!(rank(MembershipInputs::default()), FleetRank::Standalone);
+    // The seeds belong to former members, and the newcomer is at none of them.
+    let newcomer = peer_facts("b", 9, None);
+    assert_eq!(rank(inputs_with(&[newcomer])), FleetRank::Standalone);
     let mut peer = peer_facts("a", 2, None);
     assert_eq!(rank(inputs_with(&[peer.clone()])), FleetRank::Joining);
     Arc::make_mut(&mut peer.report).fleet_id = fleet_id;

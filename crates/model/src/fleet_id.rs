@@ -35,7 +35,7 @@ impl FleetId {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum FleetRank {
-    /// The node is the only one with its fleet ID, and its seeds name other nodes.
+    /// The node is the only one with its fleet ID, and another fleet responds at one of its seeds.
     Joining,
     /// The node is the only one with its fleet ID.
     Standalone,
