@@ -98,7 +98,8 @@ pub struct Membership {
     leader_evidence: LeaderEvidence,
     /// How long this node waits for an observation to be confirmed, for example before it admits a new node.
     confirmation_delay: Duration,
-    /// When this node founded a fleet. [`Membership::confirm_founding`] resets this to `None`.
+    /// When this node founded a fleet. [`Membership::confirm_founding`] persists the founding, and resets this to
+    /// `None`. A node that restarts before then is new again.
     founded_at: Option<Instant>,
     /// For each peer that is still new, the time since which that peer has been live.
     joining_since: BTreeMap<NodeId, Instant>,
@@ -313,8 +314,7 @@ impl Membership {
     fn admit_new_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         self.track_joining_nodes(view, now);
-        let may_admit =
-            self.roster.is_established() && view.leadership.is_leader() && view.has_quorum();
+        let may_admit = self.is_established() && view.leadership.is_leader() && view.has_quorum();
         if !may_admit {
             return BTreeSet::new();
         }
@@ -365,7 +365,7 @@ impl Membership {
         {
             return Some(UNFIT_OTHER_FLEET);
         }
-        let is_new = !self.roster.is_established();
+        let is_new = !self.is_established();
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
     }
 
@@ -523,7 +523,7 @@ impl Membership {
             .collect();
         let has_established_peers = !terms.is_empty();
         // Include this node's own term, unless this node is new and can rely on the terms of established peers.
-        if self.roster.is_established() || !has_established_peers {
+        if self.is_established() || !has_established_peers {
             terms.push(local_term);
         }
         let majority_term = terms::majority_term(terms);
@@ -567,6 +567,10 @@ impl Membership {
         }
     }
 
+    fn is_established(&self) -> bool {
+        self.roster.is_established() || self.founded_at.is_some()
+    }
+
     /// Marks this node as established if a leader has admitted it, or if it can found a fleet.
     ///
     /// Returns the status of the missing seeds, which count as dead members in this node's quorum. An admitted node
@@ -576,7 +580,7 @@ impl Membership {
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,
     ) -> SeedStatus {
-        if self.roster.is_established() {
+        if self.is_established() {
             return self.confirm_founding(observations, inputs);
         }
         let seed_status = SeedStatus::evaluate(observations, inputs);
@@ -608,7 +612,7 @@ impl Membership {
             return seed_status;
         }
         self.founded_at = Some(self.clock.now());
-        self.establish(seed_status)
+        self.confirm_founding(observations, inputs)
     }
 
     /// Returns the seed status of an established node. The status is empty unless the node has just founded a fleet.
@@ -638,14 +642,16 @@ impl Membership {
                 .iter()
                 .any(|(kind, _)| !kind.is_observed());
         let is_running = self.documents.fleet_id().is_some() || !self.removed.nodes().is_empty();
-        if is_running || (seed_shortfall.is_none() && (has_received_change || has_delay_passed)) {
-            self.founded_at = None;
-            return SeedStatus::default();
-        }
-        SeedStatus {
+        let is_confirmed =
+            is_running || (seed_shortfall.is_none() && (has_received_change || has_delay_passed));
+        let seed_status = SeedStatus {
             seed_shortfall,
             founding_seeds: nodes_by_seed(&self.local_id, observations, inputs),
             ..SeedStatus::default()
+        };
+        match is_confirmed {
+            true => self.establish(seed_status),
+            false => seed_status,
         }
     }
 
@@ -654,7 +660,10 @@ impl Membership {
     /// Returns an empty status, or the unchanged `seed_status` if the write fails.
     fn establish(&mut self, seed_status: SeedStatus) -> SeedStatus {
         match self.roster.establish() {
-            Ok(()) => SeedStatus::default(),
+            Ok(()) => {
+                self.founded_at = None;
+                SeedStatus::default()
+            }
             Err(error) => {
                 let now = self.clock.now();
                 let message = error.to_string();
@@ -800,7 +809,7 @@ impl Membership {
         report.unfit_reason = self.unfit_reason();
         // A *settling* node is still discovering its peers after a start or a stall.
         report.is_settling = self.leadership.is_settling(self.clock.now());
-        report.is_new = !self.roster.is_established();
+        report.is_new = !self.is_established();
         report.fleet_id = self.documents.fleet_id();
         report.fleet_rank = Some(self.fleet_rank);
         report.supports_fleet_ids = true;

@@ -174,6 +174,21 @@ fn rank_of_a_standalone_node_depends_on_its_seeds_and_members() {
 }
 
 #[test]
+fn founder_that_restarts_before_the_confirmation_still_needs_its_seeds() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut membership, documents) = start(&directory);
+    let seeds = [peer_facts("a", 2, None), peer_facts("b", 101, None)];
+    let update = membership.refresh(&inputs_with(&seeds));
+    assert!(!update.facts.report.is_new && update.view.has_quorum());
+
+    // Three of the five known nodes are live after the restart, but none of the seeds is.
+    drop((membership, documents));
+    let others = [peer_facts("c", 8, None), peer_facts("d", 9, None)];
+    let update = start(&directory).0.refresh(&inputs_with(&others));
+    assert!(!update.view.has_quorum());
+}
+
+#[test]
 fn new_node_is_eligible_if_all_nodes_are_new() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, _) = start(&directory);
