@@ -45,12 +45,21 @@ impl Publisher {
     /// # Errors
     /// Fails if a zone cannot be read.
     pub async fn plan(&mut self, input: &PublicationInput) -> Result<Vec<NamePlan>, ProviderError> {
-        let names_by_zone = self.sync_zones_with_spec(input).await;
+        let mut names_by_zone = self.sync_zones_with_spec(input).await;
+        let mut result = self.read_zones().await;
+        if matches!(result, Err(ProviderError::InvalidZone { .. })) {
+            // The zone may have been recreated with a new ID, so repeat the lookup without a backoff.
+            for entry in &mut self.spec_zones {
+                entry.retry.reset();
+            }
+            names_by_zone = self.sync_zones_with_spec(input).await;
+            result = self.read_zones().await;
+        }
+        result?;
         let all_zones_resolved = self.are_all_zones_resolved();
         let no_names = Vec::new();
         let mut plans = Vec::new();
         for (zone_id, reconciler) in &mut self.reconcilers {
-            reconciler.read().await?;
             reconciler.decide(
                 input,
                 names_by_zone.get(zone_id).unwrap_or(&no_names),
@@ -74,6 +83,22 @@ impl Publisher {
             }
         }
         Ok(plans)
+    }
+
+    /// Reads all zones. Marks every deleted zone as due for a new lookup before it returns that error.
+    async fn read_zones(&mut self) -> Result<(), ProviderError> {
+        let mut result = Ok(());
+        for reconciler in self.reconcilers.values_mut() {
+            match reconciler.read().await {
+                Ok(()) => {}
+                Err(error @ ProviderError::InvalidZone { .. }) => {
+                    reconciler.retry.record_failure_without_delay(&error);
+                    result = Err(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        result
     }
 
     /// Adopts a DNS name that has records but no owner, by creating its ownership record. Applies to every zone in

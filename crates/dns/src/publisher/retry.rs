@@ -37,6 +37,11 @@ impl RetryState {
         self.pending = Some((Instant::now() + delay, error.clone()));
     }
 
+    /// Records `error`, and allows an immediate retry.
+    pub(super) fn record_failure_without_delay(&mut self, error: &ProviderError) {
+        self.pending = Some((Instant::now(), error.clone()));
+    }
+
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }

@@ -220,3 +220,28 @@ async fn recreated_zone_is_looked_up_again() {
     assert_eq!(new_zone.values("www.test").len(), 3);
     assert!(round.zone_errors.is_empty() && round.names.iter().all(|name| name.zone == "Z2"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn first_plan_finds_a_recreated_zone() {
+    let create = |id: &str| {
+        (
+            id.to_owned(),
+            FaultyClient::new(&Arc::new(Zone::default()), 1),
+        )
+    };
+    let current = Arc::new(Mutex::new(create("Z1")));
+    let zones = HostedZone {
+        id: String::new(),
+        current: Arc::clone(&current),
+    };
+    let mut publisher = Publisher::seeded(Arc::new(zones), Budget::new(100), 1);
+    let input = publication_input("a", 1);
+    publisher.run_round(&input).await;
+    *current.lock().unwrap() = create("Z2");
+    let plan = publisher.plan(&input).await.unwrap();
+    assert_eq!(plan.len(), 3);
+    assert!(
+        plan.iter()
+            .all(|name| name.zone == "Z2" && !name.changes.is_empty())
+    );
+}
