@@ -43,7 +43,7 @@ impl Publisher {
     /// Returns the changes that a round would make now. Reads all zones and writes nothing.
     ///
     /// # Errors
-    /// Fails if a zone cannot be read.
+    /// Fails if a zone cannot be found or read.
     pub async fn plan(&mut self, input: &PublicationInput) -> Result<Vec<NamePlan>, ProviderError> {
         let mut names_by_zone = self.sync_zones_with_spec(input).await;
         let mut result = self.read_zones().await;
@@ -56,6 +56,13 @@ impl Publisher {
             result = self.read_zones().await;
         }
         result?;
+        let mut unresolved = self
+            .spec_zones
+            .iter()
+            .filter(|entry| entry.zone_id.is_none());
+        if let Some((_, error)) = unresolved.find_map(|entry| entry.retry.last_failure()) {
+            return Err(error.clone());
+        }
         let all_zones_resolved = self.are_all_zones_resolved();
         let no_names = Vec::new();
         let mut plans = Vec::new();

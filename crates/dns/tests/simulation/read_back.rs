@@ -245,3 +245,25 @@ async fn first_plan_finds_a_recreated_zone() {
             .all(|name| name.zone == "Z2" && !name.changes.is_empty())
     );
 }
+
+struct MissingZone;
+
+#[async_trait]
+impl ZoneLookup for MissingZone {
+    async fn open(&self, _: &DnsProvider, zone: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+        Err(ProviderError::InvalidZone {
+            what: zone.to_owned(),
+            reason: "not found".into(),
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn plan_fails_if_a_zone_is_not_found() {
+    let mut publisher = Publisher::seeded(Arc::new(MissingZone), Budget::new(100), 1);
+    let error = publisher
+        .plan(&publication_input("a", 1))
+        .await
+        .unwrap_err();
+    assert_eq!(error.to_string(), "zone test: not found");
+}
