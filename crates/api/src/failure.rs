@@ -406,6 +406,16 @@ pub fn is_no_leader(status: &Status) -> bool {
     has_reason(status, reason::NO_LEADER)
 }
 
+/// Returns whether a `FailedPrecondition` status can clear without the caller's intervention.
+pub fn is_temporary_precondition(status: &Status) -> bool {
+    let reasons = [
+        reason::NO_MAJORITY,
+        reason::NO_HAPROXY,
+        reason::ROLLOUT_UNDER_WAY,
+    ];
+    reasons.into_iter().any(|reason| has_reason(status, reason))
+}
+
 pub fn is_certificate_in_use(status: &Status) -> bool {
     has_reason(status, reason::CERTIFICATE_IN_USE)
 }

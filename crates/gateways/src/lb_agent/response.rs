@@ -182,10 +182,6 @@ impl From<Failure> for RequestError {
         if let Failure::InvalidSpec(diagnostics) = &failure {
             return Self::new(StatusCode::BAD_REQUEST, format_diagnostics(&diagnostics.0));
         }
-        // `HasOwnConfiguration` persists until a user resolves it. Respond with 409, because 503 would invite retries.
-        if matches!(failure, Failure::HasOwnConfiguration { .. }) {
-            return Self::new(StatusCode::CONFLICT, failure.to_string());
-        }
         let status = Status::from(failure);
         // If the leader rejected a forwarded configuration, its validation errors are in the gRPC status.
         let diagnostics = failure::diagnostics(&status);
@@ -193,7 +189,7 @@ impl From<Failure> for RequestError {
             true => status.message().to_owned(),
             false => format_diagnostics(&diagnostics),
         };
-        Self::new(http_status(status.code()), message)
+        Self::new(http_status(&status), message)
     }
 }
 
@@ -212,9 +208,9 @@ fn format_diagnostics(diagnostics: &[Diagnostic]) -> String {
     format!("the configuration is not valid: {}", lines.join("\n"))
 }
 
-/// Maps a gRPC code to an HTTP status, based on the mapping in `google.rpc.Code`.
-fn http_status(code: Code) -> StatusCode {
-    match code {
+/// Maps a gRPC status to an HTTP status, based on the mapping in `google.rpc.Code`.
+fn http_status(status: &Status) -> StatusCode {
+    match status.code() {
         Code::Ok => StatusCode::OK,
         Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -223,11 +219,42 @@ fn http_status(code: Code) -> StatusCode {
         Code::Aborted | Code::AlreadyExists => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        // The causes of these codes include a missing quorum or leader, so a retry may succeed.
+        // 503 invites retries, so use 409 for a condition that persists until a user resolves it.
+        Code::FailedPrecondition if !failure::is_temporary_precondition(status) => {
+            StatusCode::CONFLICT
+        }
         Code::FailedPrecondition | Code::Unavailable | Code::Cancelled => {
             StatusCode::SERVICE_UNAVAILABLE
         }
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_temporary_failures_invite_a_retry() {
+        let no_quorum = Failure::NoQuorum {
+            live: 1,
+            known: 3,
+            needed: 2,
+            missing: Vec::new(),
+        };
+        for (failure, expected) in [
+            (no_quorum, StatusCode::SERVICE_UNAVAILABLE),
+            (
+                Failure::NoHaproxy("lb1".into()),
+                StatusCode::SERVICE_UNAVAILABLE,
+            ),
+            (Failure::Outdated("lb1".into()), StatusCode::CONFLICT),
+            (Failure::OnHold, StatusCode::CONFLICT),
+        ] {
+            let forwarded = Failure::Remote(Box::new(Status::from(failure.clone())));
+            assert_eq!(RequestError::from(forwarded).status, expected, "{failure}");
+            assert_eq!(RequestError::from(failure).status, expected);
+        }
     }
 }
