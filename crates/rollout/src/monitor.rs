@@ -91,6 +91,9 @@ struct ChangeAnalysis {
     failing_backends: BTreeSet<ProxyId>,
     /// Proxies that were stalled just before the change. Their stuck requests outlast even a change that fixes them.
     stalled_proxies: BTreeSet<ProxyId>,
+    /// Frontends at which requests have matched no route since the previous change, with their latest errors. The
+    /// baseline may still omit those requests. Empty if this change modifies routes, and so may be meant to fix them.
+    unrouted_frontends: BTreeMap<ProxyId, Ratio>,
     is_watched: bool,
 }
 
@@ -232,8 +235,18 @@ impl Monitor {
         let previous = self.changes.last();
         let stalled_proxies = previous
             .filter(|change| now.saturating_sub(change.started_at) <= ATTRIBUTION_WINDOW)
-            .map(ChangeAnalysis::slow_proxies)
+            .map(|change| change.proxies_with_alarm(Metric::Latency))
             .unwrap_or_default();
+        let unrouted_frontends = previous
+            .filter(|_| scope.gainers.is_empty() && scope.donors.is_empty())
+            .into_iter()
+            .flat_map(|change| change.proxies_with_alarm(Metric::Errors))
+            .filter_map(|proxy| {
+                let counts = self.last_interval.get(&proxy);
+                let is_unrouted = proxy.is_frontend && counts.unanswered > 0;
+                is_unrouted.then(|| (proxy, Metric::Errors.ratio(&counts)))
+            })
+            .collect();
         self.changes.retain(|change| change.is_watched);
         let excess = self.changes.len().saturating_sub(ChangeReport::MAX_EARLIER);
         self.changes.drain(..excess);
@@ -251,6 +264,7 @@ impl Monitor {
             is_past_first_interval: false,
             failing_backends,
             stalled_proxies,
+            unrouted_frontends,
             is_watched: false,
         });
     }
@@ -272,6 +286,9 @@ impl Monitor {
                 change
                     .stalled_proxies
                     .retain(|proxy| first.stalled_proxies.contains(proxy));
+                change
+                    .unrouted_frontends
+                    .retain(|frontend, _| first.unrouted_frontends.contains_key(frontend));
             }
         }
     }
@@ -572,12 +589,10 @@ impl ChangeAnalysis {
         }
     }
 
-    /// Returns the proxies whose latency has raised an alarm.
-    fn slow_proxies(&self) -> BTreeSet<ProxyId> {
+    fn proxies_with_alarm(&self, metric: Metric) -> BTreeSet<ProxyId> {
         let node_count = 1;
         let suspects = self.analysis.suspects(node_count).into_iter();
-        let alarms =
-            suspects.filter(|suspect| suspect.is_alarm && suspect.metric == Metric::Latency);
+        let alarms = suspects.filter(|suspect| suspect.is_alarm && suspect.metric == metric);
         alarms.map(|alarm| alarm.proxy).collect()
     }
 
@@ -585,8 +600,12 @@ impl ChangeAnalysis {
         // A change may add deny rules or shorten timeouts on purpose, so rejections and aborts are not attributable.
         // If a mistaken rule takes away a backend's traffic, the `Metric::Traffic` alarm still reports that.
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
-        let is_inherited =
-            alarm.metric == Metric::Latency && self.stalled_proxies.contains(&alarm.proxy);
+        let is_inherited = match alarm.metric {
+            Metric::Latency => self.stalled_proxies.contains(&alarm.proxy),
+            Metric::Errors => (self.unrouted_frontends.get(&alarm.proxy))
+                .is_some_and(|before| !alarm.ratio.is_worse_than(*before)),
+            _ => false,
+        };
         let onset = alarm.onset - self.takeover_at.unwrap_or_default();
         onset <= MAX_ONSET_SECONDS && !may_be_intended && !is_inherited
     }

@@ -670,6 +670,30 @@ fn failed_change_does_not_become_the_baseline_of_the_next() {
 }
 
 #[test]
+fn change_is_not_blamed_for_requests_that_the_previous_change_left_unrouted() {
+    fn unrouted<const COUNT: u64>(haproxy: &mut Haproxy) {
+        normal(haproxy);
+        haproxy.respond(None, "hrsp_5xx", COUNT);
+    }
+    let second_change = |scope: Scope, traffic: Traffic| {
+        let mut node = Node::after_a_minute_of(normal);
+        let first = node.apply(frontend_change(), &[], unrouted::<50>);
+        assert_verdict(&first, Verdict::Failed, "matched no route");
+        node.run(15, unrouted::<50>);
+        node.apply(scope, &[], traffic)
+    };
+    let harmless = second_change(frontend_change(), unrouted::<50>);
+    assert_verdict(&harmless, Verdict::Inconclusive, "matched no route");
+    let worse = second_change(frontend_change(), unrouted::<500>);
+    assert_verdict(&worse, Verdict::Failed, "matched no route");
+
+    let mut rerouted = frontend_change();
+    rerouted.gainers.insert(ProxyId::backend("green"));
+    let failed_fix = second_change(rerouted, unrouted::<50>);
+    assert_verdict(&failed_fix, Verdict::Failed, "matched no route");
+}
+
+#[test]
 fn runtime_change_is_not_blamed_for_retries_of_earlier_requests() {
     let retrying: Traffic = |haproxy| {
         normal(haproxy);
