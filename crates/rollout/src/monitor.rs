@@ -669,6 +669,8 @@ pub fn combine(
         .collect();
     let total_load: u64 = revision_reports.iter().map(|(_, report)| report.load).sum();
 
+    let alarm_counts = count_nodes_by_proxy(&revision_reports);
+
     // The first alarm that is not enough to fail the revision. Such an alarm makes the verdict inconclusive.
     let mut tolerated_alarm = None;
     for (id, report) in &revision_reports {
@@ -677,7 +679,9 @@ pub fn combine(
             // if its node has over 3/4 of the load, or if two nodes raise it.
             let is_certain = alarm.is_outage
                 || report.load * 4 > total_load * 3
-                || count_agreeing_nodes(alarm, &revision_reports) >= 2;
+                || alarm_counts
+                    .get(&alarm.names.first())
+                    .is_some_and(|nodes| *nodes >= 2);
             let reason = format!("on {id}, {}", alarm.description);
             if alarm.is_attributable && is_certain && !is_exempt(&alarm.names) {
                 return Assessment::Done(Conclusion::failed(reason));
@@ -708,14 +712,19 @@ pub fn combine(
     Assessment::Done(conclusion)
 }
 
-fn count_agreeing_nodes(alarm: &TrafficAlarm, reports: &[(&NodeId, &ChangeReport)]) -> usize {
-    // An alarm's first name is that of its proxy.
-    let confirms_alarm =
-        |other: &TrafficAlarm| other.is_attributable && other.names.first() == alarm.names.first();
-    reports
-        .iter()
-        .filter(|(_, report)| report.alarms.iter().any(confirms_alarm))
-        .count()
+/// Counts the nodes that have an attributable alarm, by the alarm's first name, which is that of its proxy.
+fn count_nodes_by_proxy<'a>(
+    reports: &[(&NodeId, &'a ChangeReport)],
+) -> BTreeMap<Option<&'a String>, usize> {
+    let mut counts = BTreeMap::new();
+    for &(_, report) in reports {
+        let alarms = report.alarms.iter().filter(|alarm| alarm.is_attributable);
+        let proxies: BTreeSet<_> = alarms.map(|alarm| alarm.names.first()).collect();
+        for proxy in proxies {
+            *counts.entry(proxy).or_default() += 1;
+        }
+    }
+    counts
 }
 
 /// Returns one node's conclusion. Prefers a node that passed, and then the busiest node.
