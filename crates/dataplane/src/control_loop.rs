@@ -849,10 +849,9 @@ impl Reconcile for DataPlaneLoop {
             () = self.shared_limits.changed() => false,
             Ok(()) = self.reload_requests.changed() => false,
             () = wait_until(self.composer.next_expiry()) => false,
-            () = lists_changed(&self.composer) => false,
             Some(()) = exited => true,
             Ok(()) = self.hang.changed() => true,
-            () = serving_changed(self.proxy.inspector(), self.was_serving) => true,
+            is_health = poll_local_state(self.proxy.inspector(), self.was_serving, &self.composer) => is_health,
         };
     }
 
@@ -882,26 +881,19 @@ async fn report_hangs(mut hangs: watch::Receiver<Option<Hang>>, cluster: Cluster
     std::future::pending().await
 }
 
-/// Waits until HAProxy stops or resumes serving.
+/// Waits until HAProxy stops or resumes serving, or a node-local address list changes. Returns `true` in the first case.
 ///
-/// Normally the loop's timer checks HAProxy's health. The timer does not run while an apply is deferred or backs off,
-/// which can take minutes. This function polls HAProxy during such a wait. At other times it never polls: it first
-/// sleeps for two timer intervals, and the next round cancels it after one.
-async fn serving_changed(haproxy: Inspector, was_serving: bool) {
+/// Normally the loop's timer checks both. The timer does not run while an apply is deferred or backs off, which can
+/// take minutes. This function polls during such a wait. At other times it never polls: it first sleeps for two timer
+/// intervals, and the next round cancels it after one.
+async fn poll_local_state(haproxy: Inspector, was_serving: bool, composer: &Composer) -> bool {
     loop {
         tokio::time::sleep(2 * SCHEDULE.interval).await;
         if haproxy.is_serving().await != was_serving {
-            return;
+            return true;
         }
-    }
-}
-
-/// Waits until a node-local address list changes. Like [`serving_changed`], this polls only while the timer does not run.
-async fn lists_changed(composer: &Composer) {
-    loop {
-        tokio::time::sleep(2 * SCHEDULE.interval).await;
         if block_in_place(|| composer.has_outdated_lists()) {
-            return;
+            return false;
         }
     }
 }
