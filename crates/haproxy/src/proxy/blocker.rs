@@ -30,7 +30,7 @@ pub enum BlockError {
     )]
     NoBlockRule,
     #[error(
-        "the configuration has no rule that rejects blocked user agents; add `{}` to your HTTP frontends (HAProxy 2.6 or later)",
+        "the configuration has no rule that rejects blocked user agents; add `{}` to your HTTP frontends (HAProxy 2.5 or later)",
         crate::render::USER_AGENT_DENY_RULE
     )]
     NoUserAgentRule,
