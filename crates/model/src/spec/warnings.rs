@@ -8,7 +8,7 @@ use super::certificate_warnings::certificate_warnings;
 use super::kubernetes::kubernetes_warnings;
 use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
-use super::{Conditions, Diagnostic, Frontend, LogFormat, Route, ShareBy, Spec};
+use super::{Conditions, Diagnostic, Frontend, LogFormat, RateKey, Route, ShareBy, Spec};
 
 /// Returns the warnings that can be found without contacting a fleet or running HAProxy.
 pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
@@ -21,6 +21,34 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(session_warnings(spec));
     warnings.extend(spec.frontends.iter().enumerate().flat_map(share_warnings));
     warnings.extend(avoidable_limit_warnings(spec));
+    warnings.extend(stripped_scheme_warnings(spec));
+    warnings
+}
+
+/// Warns about routes that strip a prefix which ends in a colon. A `by: path` limit takes `/v1://x/login` for an embedded
+/// URL, and counts each `x` separately. The server receives `//x/login`, which it may read as `/login`.
+fn stripped_scheme_warnings(spec: &Spec) -> Vec<Diagnostic> {
+    let mut warnings = Vec::new();
+    if !spec.rate_limits().any(|limit| limit.by == RateKey::Path) {
+        return warnings;
+    }
+    for (frontend_index, frontend) in spec.frontends.iter().enumerate() {
+        for (index, route) in frontend.routes.iter().enumerate() {
+            let strips = route.strip_prefix || route.replace_prefix.as_deref() == Some("/");
+            let prefix = route.path_prefix.as_deref().unwrap_or_default();
+            let prefix = prefix.trim_end_matches('/');
+            if strips
+                && [":", "%3a", "%3A"]
+                    .iter()
+                    .any(|colon| prefix.ends_with(colon))
+            {
+                warnings.push(Diagnostic::new(
+                    format!("frontends[{frontend_index}].routes[{index}].path_prefix"),
+                    format!("clients can evade a `by: path` limit with {prefix}//ANY/PATH: strip a prefix that does not end in a colon"),
+                ));
+            }
+        }
+    }
     warnings
 }
 
@@ -222,6 +250,25 @@ backends: [{{name: sticky, cookie: {{name: S}}}}, {{name: new}}]"
                     .all(|(warning, text)| warning.message.contains(text)),
                 "{found:?}"
             );
+        }
+    }
+
+    #[test]
+    fn stripped_prefix_that_splits_a_path_counter_causes_a_warning() {
+        for (route, by, expected) in [
+            ("path_prefix: '/v1:', strip_prefix: true", "path", 1),
+            ("path_prefix: '/v1:/', replace_prefix: /", "path", 1),
+            ("path_prefix: '/v1:', strip_prefix: true", "address", 0),
+            ("path_prefix: '/v1:'", "path", 0),
+            ("path_prefix: /v1, strip_prefix: true", "path", 0),
+        ] {
+            let text = format!(
+                "version: 1
+frontends: [{{name: web, binds: [{{port: 80}}], routes: [{{{route}, backend: app}}]}}]
+backends: [{{name: app, rate_limits: [{{requests: 1, per: 1s, by: {by}}}]}}]"
+            );
+            let found = warnings(&load(&text).unwrap().spec);
+            assert_eq!(found.len(), expected, "{route}, by {by}: {found:?}");
         }
     }
 
