@@ -71,6 +71,18 @@ fn first_matching_route_wins_for_any_condition() {
 }
 
 #[test]
+fn route_with_only_share_by_stays_valid_and_never_matches() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let text = spec("  - {share_by: address, backend: green}");
+        apply(&mut proxy, &text, 1).await;
+        let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
+        let response = http_get(web, "x", "/", "").await.unwrap();
+        assert_eq!(response.body, "fallback /");
+    });
+}
+
+#[test]
 fn route_percentage_changes_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;

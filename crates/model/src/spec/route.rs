@@ -96,10 +96,23 @@ impl Route {
         self.sni.is_none()
             && self.share.is_none()
             && self.split.is_empty()
+            && !self.never_matches()
             && matches!(
                 self.conditions().without_hosts(),
                 [] | [Condition::Path(_) | Condition::PathPrefix(_)]
             )
+    }
+
+    /// Returns whether the route has nothing but `share_by: address` and a backend. Release 0.4.0 accepted such a route,
+    /// and rendered an empty condition, which is false. A stored spec must keep both its validity and its routing.
+    pub(super) fn never_matches(&self) -> bool {
+        self.share_by == ShareBy::Address
+            && *self
+                == Self {
+                    share_by: ShareBy::Address,
+                    backend: self.backend.clone(),
+                    ..Self::default()
+                }
     }
 
     pub fn is_unconditional(&self) -> bool {
@@ -113,7 +126,9 @@ impl Route {
 
     /// Returns whether the route takes every request that meets its [conditions](Self::conditions).
     pub fn takes_all_matches(&self) -> bool {
-        self.sni.is_none() && self.share.is_none_or(|percent| percent == 100)
+        self.sni.is_none()
+            && self.share.is_none_or(|percent| percent == 100)
+            && !self.never_matches()
     }
 
     /// Returns the percentage of the requests that each backend in `split` gets. The percentages total 100, and a

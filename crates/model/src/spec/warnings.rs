@@ -120,10 +120,17 @@ fn session_warnings(spec: &Spec) -> Vec<Diagnostic> {
 }
 
 /// Warns about routes whose `share` applies to the requests that an earlier `share` has left, instead of to all.
+/// Also warns about routes that lack a `share`, and therefore never match.
 fn share_warnings((frontend_index, frontend): (usize, &Frontend)) -> Vec<Diagnostic> {
     let mut earlier: Vec<(&Route, Conditions<'_>)> = Vec::new();
     let mut warnings = Vec::new();
     for (index, route) in frontend.routes.iter().enumerate() {
+        if route.never_matches() {
+            warnings.push(Diagnostic::new(
+                format!("frontends[{frontend_index}].routes[{index}].share_by"),
+                "this route never matches: set `share`, or remove the route",
+            ));
+        }
         // A share of 100 evidently means all remaining requests.
         let Some(share) = route.share.filter(|share| (1..100).contains(share)) else {
             continue;
@@ -230,6 +237,7 @@ mod tests {
             ("share: 10, backend: new", Some("share_by: cookie")),
             ("split: {new: 1, sticky: 1}", Some("share_by: cookie")),
             ("share: 10, share_by: cookie, backend: new", None),
+            ("share_by: address, backend: new", Some("never matches")),
             (
                 &format!("path: /login, backend: sticky, {limit}"),
                 Some("avoids this route"),
