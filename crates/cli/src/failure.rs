@@ -82,7 +82,7 @@ impl From<&Status> for Failure {
         if let Some(failure) = Self::for_renamed_field(status) {
             return failure;
         }
-        let exit = match status.code() {
+        let mut exit = match status.code() {
             Code::InvalidArgument => Exit::Invalid,
             Code::Aborted
             | Code::FailedPrecondition
@@ -96,6 +96,8 @@ impl From<&Status> for Failure {
             .iter()
             .any(|prefix| message.starts_with(prefix))
         {
+            // tonic reports some broken connections as `Unknown` or `Internal`.
+            exit = Exit::Unreachable;
             message = format!(
                 "the connection to the agent broke during the call ({message}). If the command changes something, its outcome is unknown: check `hafleet status` before you repeat it"
             );
@@ -153,8 +155,12 @@ mod tests {
         for status in [
             Status::unavailable("http2 error"),
             Status::unknown("transport error"),
+            Status::internal("h2 protocol error: error reading a body from connection"),
         ] {
-            let message = Failure::from(status).to_string();
+            let failure = Failure::from(status);
+            let message = failure.to_string();
+            // Commands that wait, such as `node drain --wait`, retry only after this exit status.
+            assert_eq!(failure.exit, Exit::Unreachable, "{message}");
             assert!(message.contains("outcome is unknown"), "{message}");
         }
     }
