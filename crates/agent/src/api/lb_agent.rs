@@ -177,7 +177,7 @@ impl LbAgentAdapter {
             .map_err(|_| Failure::Internal(format!("{revision:?} is not a valid revision")))?;
         if !written.committed {
             return Err(Failure::TimedOut(format!(
-                "{revision} is stored by only {} of {} nodes ({}), which is not a quorum, so it may be lost; check `hafleet spec history`",
+                "{revision} is stored by only {} of {} nodes ({}), which is not a quorum, so it may be lost, but can still take effect; check `hafleet spec history`",
                 written.stored_by.len(),
                 written.known_nodes,
                 written.stored_by.join(", ")

@@ -90,13 +90,27 @@ impl Failure {
         is_forced: bool,
     ) -> Result<(), Self> {
         let message = format!(
-            "stored by {stored_count} of {known_nodes} known nodes only (no quorum): the change may be lost if \
-             the other nodes accept another write first; see `hafleet status`"
+            "stored by {stored_count} of {known_nodes} known nodes only (no quorum): the change is not undone \
+             and can still take effect, but may be lost if the other nodes accept another write first; see `hafleet status`"
         );
         if is_forced {
             print::note(&message);
             return Ok(());
         }
         Err(Self::new(Exit::Refused, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uncommitted_write_is_reported_as_possibly_effective() {
+        let is_forced = false;
+        let failure = Failure::report_not_committed(1, 3, is_forced).unwrap_err();
+        assert_eq!(failure.exit, Exit::Refused);
+        let message = failure.to_string();
+        assert!(message.contains("can still take effect"), "{message}");
     }
 }
