@@ -204,3 +204,21 @@ fn placeholder_does_not_overwrite_a_certificate_that_is_being_stored() {
         assert_eq!(file.unwrap(), "issued");
     }
 }
+
+#[test]
+fn selecting_issued_certificates_does_not_wait_for_a_write() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let certificates = Certificates::open(data_dir.path()).unwrap();
+    certificates.set_placeholder(Confidential::new("placeholder"), "00".into());
+    certificates.store(vec![issued("old")]).unwrap();
+    let loaded = load(&(spec_with_certificates("old") + ORDERED)).unwrap();
+    let (sender, selected) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        let _slow_write = certificates.shared.file_state.lock();
+        scope.spawn(|| {
+            certificates.selected_for(&loaded.spec, "/certs");
+            sender.send(()).unwrap();
+        });
+        selected.recv_timeout(Duration::from_secs(30)).unwrap();
+    });
+}

@@ -200,8 +200,13 @@ impl Certificates {
     /// then load the configuration now, and receive the issued certificate later without a reload.
     pub(crate) fn selected_for(&self, spec: &Spec, node_dir: &str) -> Arc<InstalledCertificates> {
         let now = SystemTime::now();
-        if spec.certificates.is_empty() {
-            return self.installed().selected_for(spec, now);
+        // Only writing a placeholder needs the lock, which a slow disk can keep locked for long.
+        let installed = self.installed();
+        if self
+            .placeholders(&installed, &spec.certificates, node_dir)
+            .is_empty()
+        {
+            return installed.selected_for(spec, now);
         }
         // The lock keeps a placeholder from overwriting a certificate that a concurrent `store` is writing.
         let mut file_state = self.shared.file_state.lock();
