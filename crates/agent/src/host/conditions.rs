@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
 use hafleet_controllers::blocklist::controller::BlocklistStatus;
-use hafleet_controllers::fitness::MIN_FREE_DISK_BYTES;
+use hafleet_controllers::fitness::{MIN_FREE_DISK_BYTES, descriptor_shortage};
 use hafleet_controllers::virtual_ip::vrrp::controller::UnsupervisedVips;
 use hafleet_dataplane::{ListsCache, Networks, Renderer, machine_addresses, source_for};
 use hafleet_gateways::lb_agent::read_token;
@@ -115,7 +115,7 @@ impl HostMonitor {
                     .or_else(|| read_only_disk(&self.data_dir))
                     .or_else(|| full_disk(&self.data_dir)),
             ),
-            (NodeCondition::DescriptorsExhausted, exhausted_descriptors()),
+            (NodeCondition::DescriptorsExhausted, descriptor_shortage()),
             (NodeCondition::AddressLost, self.lost_address(view)),
             (NodeCondition::PeersUnreachable, unreachable_peers(view)),
             (NodeCondition::PortInUse, self.unbound_ports()),
@@ -246,11 +246,6 @@ fn read_only_disk(data_dir: &Path) -> Option<String> {
     })
 }
 
-fn exhausted_descriptors() -> Option<String> {
-    let error = std::os::unix::net::UnixDatagram::unbound().err()?;
-    Some(error.to_string())
-}
-
 /// Returns a description if the disk is full. Without this check, a full disk would go unnoticed until a write fails.
 fn full_disk(data_dir: &Path) -> Option<String> {
     let disk = block_in_place(|| rustix::fs::statvfs(data_dir)).ok()?;
@@ -288,9 +283,6 @@ fn log_new_condition(kind: NodeCondition, detail: &str) {
         }
         NodeCondition::DuplicateNodeId => {
             tracing::warn!("another machine is using this node's ID: {detail}");
-        }
-        NodeCondition::DescriptorsExhausted => {
-            tracing::warn!("cannot open a socket: {detail}");
         }
         NodeCondition::GossipDigestFull => {
             tracing::warn!("the gossip digest is {detail}: pause restarts and add no nodes");

@@ -15,8 +15,8 @@ pub mod resources;
 pub(crate) mod rule;
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::Write as _;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub const SCHEDULE: Schedule = Schedule::every_ms(3_000).backoff_ms(1_000, 5_000
 /// The free disk space that an agent needs to validate a configuration and to grow the store.
 pub const MIN_FREE_DISK_BYTES: usize = 64 * 1024;
 
-/// The number of spare file descriptors that a leader needs, for example to validate a configuration.
+/// The number of spare file descriptors that an agent needs, for example to validate a configuration.
 const SPARE_DESCRIPTORS: usize = 16;
 
 /// The handle through which leader tasks report the jobs that they cannot do. Clones share the same state.
@@ -210,7 +210,7 @@ impl HostCheck {
                 reason = "at most one check runs at a time"
             )]
             tokio::task::spawn_blocking(move || {
-                check_disk_space(&data_dir).or_else(|| check_descriptors(&data_dir))
+                check_disk_space(&data_dir).or_else(check_descriptors)
             })
         });
         match tokio::time::timeout(DISK_TIMEOUT, &mut check).await {
@@ -253,17 +253,24 @@ fn check_disk_space(data_dir: &Path) -> Option<JobFault> {
     )))
 }
 
-/// Checks that `SPARE_DESCRIPTORS` file descriptors can be opened. A leader with only one or two spare descriptors
-/// would pass the disk check, but could not start HAProxy to validate a spec.
-fn check_descriptors(data_dir: &Path) -> Option<JobFault> {
-    let opened = File::open(data_dir).and_then(|file| {
-        let duplicates = (1..SPARE_DESCRIPTORS).map(|_| file.try_clone());
+fn check_descriptors() -> Option<JobFault> {
+    let shortage = descriptor_shortage()?;
+    Some(JobFault::Denied(format!(
+        "{shortage}; raise LimitNOFILE= in the agent's unit"
+    )))
+}
+
+/// Returns a description if fewer than `SPARE_DESCRIPTORS` file descriptors can be opened. An agent with only one or
+/// two spare descriptors could open a file, but could not start HAProxy to validate a spec. Does not use the disk.
+pub fn descriptor_shortage() -> Option<String> {
+    let opened = UnixDatagram::unbound().and_then(|socket| {
+        let duplicates = (1..SPARE_DESCRIPTORS).map(|_| socket.try_clone());
         duplicates.collect::<Result<Vec<_>, _>>()
     });
     let reason = opened.err()?;
-    Some(JobFault::Denied(format!(
-        "fewer than {SPARE_DESCRIPTORS} file descriptors are available: {reason}; raise LimitNOFILE= in the agent's unit"
-    )))
+    Some(format!(
+        "fewer than {SPARE_DESCRIPTORS} file descriptors are available: {reason}"
+    ))
 }
 
 impl Reconcile for FitnessLoop {
