@@ -187,6 +187,27 @@ fn leader_with_a_full_disk_is_replaced_while_a_follower_keeps_restarting() {
 
 #[test]
 #[ignore = "needs root"]
+fn drain_does_not_rely_on_an_agent_without_descriptors() {
+    let fleet = Fleet::builder().start();
+    fleet.apply_and_wait(1, &crate::rollout_verdicts::spec("", ""));
+    let pid = fleet.node(2).agent_process().pid.to_string();
+    let limit = ["--pid", &pid, "--nofile=3:"];
+    fleet.outside().output(Command::new("prlimit").args(limit));
+    wait_problem_reported(&fleet, 1, "descriptors-exhausted");
+    let drain_warns = |node: &str, warning: &str| {
+        wait_for("the drain warns", FLEET_TIMEOUT, || {
+            let output = fleet.client().run(&["node", "drain", node]);
+            let has_warned = output.code == Some(0) && output.stderr.contains(warning);
+            has_warned.then_some(()).ok_or(output.to_string())
+        });
+    };
+    drain_warns("n3", "");
+    drain_warns("n1", "known to serve (n2: ");
+    drain_warns("n2", "n2 keeps any VIPs");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn agent_without_descriptors_reports_the_last_known_health_of_haproxy() {
     let fleet = Fleet::builder().settings(crate::keep_hung_haproxy).start();
     fleet.apply_and_wait(1, &crate::rollout_verdicts::spec("", ""));

@@ -203,7 +203,7 @@ async fn ready(State(state): State<Arc<HttpState>>, uri: Uri) -> Response {
         // A suspicion alone moves no clients.
         return match report
             .serving_fault()
-            .filter(|fault| *fault != ServingFault::Suspect)
+            .filter(|fault| !matches!(fault, ServingFault::Suspect | ServingFault::Outdated))
         {
             Some(fault) => unready(&fault.to_string()),
             None if is_drained && !is_needed() => unready("this node is drained"),

@@ -104,7 +104,11 @@ impl NodeServiceState {
                 // HAProxy responds, but no probe can tell whether it has servers.
                 probe: matches!(
                     fault,
-                    Some(ServingFault::ServersUnchecked | ServingFault::Suspect)
+                    Some(
+                        ServingFault::ServersUnchecked
+                            | ServingFault::Suspect
+                            | ServingFault::Outdated
+                    )
                 )
                 .then_some(ProbeResult::Inconclusive),
             },

@@ -84,12 +84,10 @@ pub async fn drain(
 }
 
 fn drain_warning(fleet: &Fleet, node: &NodeId) -> Option<String> {
-    match fleet.substitutes_for(node) {
-        Substitutes::Absent => Some(format!(
-            "{node} keeps its clients, because no other node is in service"
-        )),
-        _ => fleet.last_resort_reason(node),
-    }
+    fleet.drain_blocker(node).or_else(|| {
+        (fleet.substitutes_for(node) == Substitutes::Absent)
+            .then(|| format!("{node} keeps its clients, because no other node is in service"))
+    })
 }
 
 pub async fn undrain(

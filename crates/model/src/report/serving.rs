@@ -40,6 +40,8 @@ pub enum ServingFault<'r> {
     ServersUnchecked,
     /// The node may be about to lack servers or binds.
     Suspect,
+    /// The node served when its agent last checked, but the report is [outdated](NodeReport::is_outdated).
+    Outdated,
 }
 
 impl ServingFault<'_> {
@@ -47,7 +49,7 @@ impl ServingFault<'_> {
     pub fn is_certain(self) -> bool {
         !matches!(
             self,
-            Self::HaproxyUnchecked | Self::ServersUnchecked | Self::Suspect
+            Self::HaproxyUnchecked | Self::ServersUnchecked | Self::Suspect | Self::Outdated
         )
     }
 }
@@ -63,6 +65,7 @@ impl fmt::Display for ServingFault<'_> {
             Self::HaproxyUnchecked => "the agent has not checked HAProxy yet",
             Self::ServersUnchecked => "the agent has not checked the servers yet",
             Self::Suspect => "other nodes may be doing better; a comparison is under way",
+            Self::Outdated => "the agent lacks file descriptors, so it cannot check HAProxy",
         })
     }
 }
@@ -87,8 +90,15 @@ impl NodeReport {
             (_, ServerReach::Lacking { reason }) => Some(ServingFault::Lacking(reason)),
             (_, ServerReach::Pending) => Some(ServingFault::ServersUnchecked),
             (_, ServerReach::Suspect) => Some(ServingFault::Suspect),
-            (_, ServerReach::Adequate) => None,
+            (_, ServerReach::Adequate) => self.is_outdated().then_some(ServingFault::Outdated),
         }
+    }
+
+    /// Returns whether the agent cannot observe or change its node, although it still gossips. The rest of the report is
+    /// then no evidence that anything works.
+    pub fn is_outdated(&self) -> bool {
+        self.conditions
+            .contains_key(&NodeCondition::DescriptorsExhausted)
     }
 
     /// Returns whether the node is [known](ServingFault::is_certain) to fail clients.

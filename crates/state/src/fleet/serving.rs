@@ -56,12 +56,16 @@ impl Fleet {
         unconfirmed.or(failing).unwrap_or(Substitutes::Absent)
     }
 
-    /// Returns why `node` is needed even if it is drained: it can serve, and no substitute is known to.
-    pub fn last_resort_reason(&self, node: &NodeId) -> Option<String> {
+    /// Returns why a drain of `node` cannot complete: its agent cannot act on the drain, or the node can serve and no
+    /// substitute is known to.
+    pub fn drain_blocker(&self, node: &NodeId) -> Option<String> {
         let view = self.view();
         let member = view.live().find(|member| member.report.id == *node)?;
         match self.substitutes_for(node) {
             _ if member.report.cannot_serve() => None,
+            _ if member.report.is_outdated() => Some(format!(
+                "{node} keeps any VIPs that it holds, because its agent lacks file descriptors; restart that agent"
+            )),
             Substitutes::Unconfirmed(reason) | Substitutes::Failing(reason) => Some(format!(
                 "{node} is still needed, because no other node is known to serve ({reason})"
             )),

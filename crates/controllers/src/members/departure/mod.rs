@@ -93,7 +93,7 @@ impl<A: Admin> DepartureWatcher<A> {
         let view = self.fleet.view();
         self.departure
             .observe_floating_ips(floating_ip_statuses(&self.fleet, &view));
-        self.departure.last_resort_reason = self.fleet.last_resort_reason(&self.node);
+        self.departure.drain_blocker = self.fleet.drain_blocker(&self.node);
         Ok(())
     }
 }

@@ -26,8 +26,8 @@ pub(super) struct Departure {
     /// The floating IPs that the node still holds.
     floating_ips: Vec<String>,
     connections: ConnectionCount,
-    /// Why the node must keep its clients, if it must.
-    pub(super) last_resort_reason: Option<String>,
+    /// Why the drain cannot complete, if it cannot.
+    pub(super) drain_blocker: Option<String>,
 }
 
 /// Observations of one DNS name. Times use the local monotonic clock, so clock skew between nodes has no effect.
@@ -71,7 +71,7 @@ impl Departure {
             dns: DnsProgress::Unknown("no response from the leader yet".to_owned()),
             floating_ips: Vec::new(),
             connections: ConnectionCount::Unknown("no response from the node yet".to_owned()),
-            last_resort_reason: None,
+            drain_blocker: None,
         }
     }
 
@@ -169,7 +169,7 @@ impl Departure {
             self.dns,
             DnsProgress::Removed | DnsProgress::NothingPublished
         ) && self.floating_ips.is_empty()
-            && self.last_resort_reason.is_none()
+            && self.drain_blocker.is_none()
     }
 
     /// Returns whether the node can be stopped without affecting clients.
@@ -197,7 +197,7 @@ impl Departure {
 
     fn summary(&self) -> String {
         let node = &self.node;
-        if let Some(reason) = &self.last_resort_reason {
+        if let Some(reason) = &self.drain_blocker {
             return reason.clone();
         }
         let dns = match &self.dns {
