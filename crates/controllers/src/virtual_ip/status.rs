@@ -45,9 +45,72 @@ pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus
     vips.chain(elastic_ips).collect()
 }
 
-/// Returns the live nodes that report holding the VIP `address`.
+/// Returns the live nodes that report holding the VIP `address`. An outdated report counts only if no current report
+/// claims the VIP, because keepalived may have released the VIP without its agent noticing.
 pub fn holders_of(view: &View, address: IpAddr) -> impl Iterator<Item = &Member> {
     let holds_address =
         move |member: &&Member| matches!(member.report.vips.get(&address), Some(Some(_)));
-    view.live().filter(holds_address)
+    let is_current = |member: &Member| !member.report.is_outdated();
+    let has_current_holder = view.live().filter(holds_address).any(is_current);
+    let holders = view.live().filter(holds_address);
+    holders.filter(move |member| !has_current_holder || is_current(member))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use hafleet_cluster::machines::blank_report;
+    use hafleet_cluster::{LeadershipStatus, Liveness, Role};
+    use hafleet_model::Term;
+    use hafleet_model::report::{NodeCondition, VipOwnership};
+
+    use super::*;
+
+    /// Returns the holders of a VIP that all `nodes` claim. The agent of the node `outdated` lacks descriptors.
+    fn holders_among(nodes: &[&str]) -> Vec<String> {
+        let vip = IpAddr::from([192, 0, 2, 9]);
+        let members = nodes.iter().map(|id| {
+            let mut report = blank_report(id.parse().unwrap(), 1, ([192, 0, 2, 1], 7440).into());
+            let ownership = VipOwnership {
+                since_ms: 0,
+                cause: String::new(),
+            };
+            report.vips.insert(vip, Some(ownership));
+            if *id == "outdated" {
+                report
+                    .conditions
+                    .insert(NodeCondition::DescriptorsExhausted, String::new());
+            }
+            Member {
+                report: report.into(),
+                liveness: Liveness::Live,
+                last_seen_ms: 0,
+                is_self: false,
+                link: None,
+                conflict_digests: BTreeMap::new(),
+                is_counted: true,
+            }
+        });
+        let view = View {
+            members: members.collect(),
+            unreached_seeds: Vec::new(),
+            seed_shortfall: None,
+            founding_seeds: Vec::new(),
+            leadership: LeadershipStatus {
+                role: Role::Leader(Term(1)),
+                leader: None,
+                term: Term(1),
+            },
+        };
+        let holders = holders_of(&view, vip);
+        holders.map(|member| member.report.id.to_string()).collect()
+    }
+
+    #[test]
+    fn current_holder_replaces_an_outdated_one() {
+        assert_eq!(holders_among(&["outdated"]), ["outdated"]);
+        assert_eq!(holders_among(&["lb1", "outdated"]), ["lb1"]);
+        assert_eq!(holders_among(&["lb1", "lb2"]), ["lb1", "lb2"]);
+    }
 }
