@@ -58,6 +58,11 @@ impl From<ChangeOutcome> for v1::ChangeOutcome {
         Self {
             reverted_by: reverted_by.unwrap_or_default(),
             revert_error: outcome.revert_error.unwrap_or_default(),
+            stalled_nodes: outcome
+                .stalled_nodes
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             ..Self::new(kind, outcome.reason)
         }
     }
@@ -109,6 +114,9 @@ impl v1::GetRolloutResponse {
         }
         let promotion = self.promotion.as_ref()?;
         let analysis = promotion.analysis.clone().unwrap_or_default();
-        is_match(&promotion.digest, promotion.at).then(|| analysis.into())
+        is_match(&promotion.digest, promotion.at).then(|| v1::ChangeOutcome {
+            stalled_nodes: self.stalled_nodes.clone(),
+            ..v1::ChangeOutcome::from(analysis)
+        })
     }
 }

@@ -26,8 +26,8 @@ use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 /// The end of the last wave. All variants except `Completed` record a rollback, which older CLIs report as a failure.
 #[derive(Debug, Clone)]
 pub(crate) enum RolloutEnding {
-    /// The promoted spec remains in place. The value is the verdict of the last wave.
-    Completed(Conclusion),
+    /// The promoted spec remains in place. The values are the verdict of the last wave, and its stalled nodes.
+    Completed(Conclusion, Vec<NodeId>),
     /// The analysis found a regression, or another spec replaced the promoted one.
     Unsuccessful(ChangeOutcome),
     /// A user aborted the rollout.
@@ -38,7 +38,7 @@ impl RolloutEnding {
     /// Returns the ending for a last wave that a rollout by `author` has interrupted. This does not count as a rollback.
     pub(crate) fn interrupted_by(author: &str) -> Self {
         let reason = format!("a change by {author} ended the analysis of the last wave");
-        Self::Completed(Conclusion::inconclusive(reason))
+        Self::Completed(Conclusion::inconclusive(reason), Vec::new())
     }
 
     pub(crate) fn replaced_by(author: &str) -> Self {
@@ -352,7 +352,7 @@ impl RolloutStore {
             }
             let at_ms = now_ms();
             let (outcome, comment) = match ending {
-                RolloutEnding::Completed(last_wave) => {
+                RolloutEnding::Completed(last_wave, stalled_nodes) => {
                     let conclusion = self.overall_conclusion(rollout, last_wave);
                     overrides.promotion = Some(Promotion {
                         spec: rollout.submitted_digest,
@@ -360,10 +360,11 @@ impl RolloutStore {
                         at_ms,
                         conclusion: conclusion.clone(),
                     });
-                    (
-                        conclusion.into(),
-                        format!("the rollout of {revision} is complete"),
-                    )
+                    let outcome = ChangeOutcome {
+                        stalled_nodes: stalled_nodes.clone(),
+                        ..ChangeOutcome::from(conclusion)
+                    };
+                    (outcome, format!("the rollout of {revision} is complete"))
                 }
                 RolloutEnding::Unsuccessful(outcome) | RolloutEnding::Aborted(outcome) => {
                     let reason = match &outcome.revert_error {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::document::Header;
+use crate::name::NodeId;
 use crate::overrides::Provenance;
 use crate::revision::{Digest, Revision};
 use crate::rollout::{Conclusion, Verdict};
@@ -71,6 +72,9 @@ pub struct ChangeOutcome {
     /// The reason why a failed change could not be reverted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revert_error: Option<String>,
+    /// The live nodes whose traffic analysis has stalled. An inconclusive outcome then says nothing about their clients.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stalled_nodes: Vec<NodeId>,
 }
 
 impl ChangeOutcome {
@@ -80,6 +84,7 @@ impl ChangeOutcome {
             reason: reason.into(),
             reverted_by: None,
             revert_error: None,
+            stalled_nodes: Vec::new(),
         }
     }
 

@@ -17,7 +17,7 @@ use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::{Backend, LoadedSpec};
 use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
 use hafleet_model::{Endpoints, NodeId, Revision, Spec};
-use hafleet_rollout::{Assessment, Outage, OutageCheck, Scope, combine};
+use hafleet_rollout::{ANALYSIS_TIMEOUT, Assessment, Outage, OutageCheck, Scope, combine};
 use hafleet_state::Fleet;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -30,6 +30,8 @@ use crate::commit::revert::{Change, overwritten_outcome};
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a node that has acquired a floating IP may take to resume its analysis. It polls HAProxy every 5 s.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(7);
+/// How long a node may exceed [`ANALYSIS_TIMEOUT`] before its analysis counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_CACHED_CHECKS: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -245,7 +247,21 @@ impl Rollouts {
             Ok,
         )?;
         check.compare_with_newest(&self.fleet, revision)?;
-        let outcome = self.run_checks(&mut check, revision, criteria);
+        let mut outcome = self.run_checks(&mut check, revision, criteria);
+        if let Ok(outcome) = &mut outcome
+            && criteria.depth != Depth::Health
+            && matches!(
+                outcome.kind,
+                OutcomeKind::Pending | OutcomeKind::Inconclusive
+            )
+        {
+            // A takeover restarts the analysis.
+            let started_at = check.applied_at.max(check.takeover_at);
+            let elapsed = started_at.map(|at| at.elapsed()).unwrap_or_default();
+            let view = self.fleet.view();
+            let stalled = balancers(&view).filter(|report| has_stalled(report, revision, elapsed));
+            outcome.stalled_nodes = stalled.map(|report| report.id.clone()).collect();
+        }
         let mut checks = self.checks.0.lock();
         if checks.len() >= MAX_CACHED_CHECKS && !checks.contains_key(&key) {
             checks.pop_first();
@@ -374,6 +390,17 @@ fn balancers(view: &View) -> impl Iterator<Item = &NodeReport> {
     reports.filter(|report| !report.is_witness && report.local_config.is_none())
 }
 
+/// Returns whether a live node cannot provide evidence about `revision`, although it has been analysing for `elapsed`.
+fn has_stalled(report: &NodeReport, revision: Revision, elapsed: Duration) -> bool {
+    let analysis = report.analysis_for(revision);
+    let is_unfinished =
+        analysis.is_some_and(|analysis| analysis.covers(revision) && analysis.conclusion.is_none());
+    let is_overdue = elapsed > ANALYSIS_TIMEOUT + STALL_TIMEOUT;
+    let is_down = report.data_plane.health == DataPlaneHealth::Down;
+    // A node with an outdated report may have received clients since it finished.
+    report.is_outdated() || (is_unfinished && (is_overdue || is_down))
+}
+
 /// Combines the nodes' traffic analyses of `revision`. [`combine`] describes `is_exempt`.
 pub(crate) fn combine_analyses(
     view: &View,
@@ -488,4 +515,40 @@ fn changed_sources(
             .then(|| (backend.name.clone(), ids))
     });
     changed.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_cluster::machines::blank_report;
+    use hafleet_model::Term;
+    use hafleet_model::report::{ChangeReport, NodeCondition};
+
+    use super::*;
+
+    #[test]
+    fn analysis_stalls_if_overdue_or_without_access_to_haproxy() {
+        let revision = Revision::new(Term(1), 2);
+        let (early, late) = (Duration::from_secs(5), Duration::from_secs(60));
+        let mut report = blank_report("lb1".parse().unwrap(), 1, ([192, 0, 2, 1], 7440).into());
+        report.data_plane.health = DataPlaneHealth::Up;
+        report.analysis = Some(ChangeReport {
+            revision,
+            previous: None,
+            load: 1,
+            conclusion: None,
+            alarms: Vec::new(),
+        });
+        assert!(!has_stalled(&report, revision, early));
+        assert!(has_stalled(&report, revision, late));
+        report.data_plane.health = DataPlaneHealth::Down;
+        assert!(has_stalled(&report, revision, early));
+
+        let conclusion = Conclusion::inconclusive("no traffic".to_owned());
+        report.analysis.as_mut().unwrap().conclusion = Some(conclusion);
+        assert!(!has_stalled(&report, revision, late));
+        report
+            .conditions
+            .insert(NodeCondition::DescriptorsExhausted, String::new());
+        assert!(has_stalled(&report, revision, early));
+    }
 }

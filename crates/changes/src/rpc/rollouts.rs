@@ -119,7 +119,14 @@ pub async fn get(
     let mut records = overrides.value.watches.records.iter();
     let last_wave =
         records.rfind(|record| rollback.is_some_and(|rollback| rollback.at_ms == record.at_ms));
+    let promotion = overrides.value.promotion.as_ref();
+    let promoted =
+        promotion.and_then(|promotion| overrides.value.watches.outcome_of(promotion.revision));
+    let stalled_nodes = promoted
+        .into_iter()
+        .flat_map(|outcome| &outcome.stalled_nodes);
     let mut response = v1::GetRolloutResponse {
+        stalled_nodes: stalled_nodes.map(ToString::to_string).collect(),
         taken_back: rollback.cloned().map(rollback_message),
         last_wave_outcome: last_wave.map(|record| record.outcome.clone().into()),
         promotion: overrides.value.promotion.clone().map(Into::into),

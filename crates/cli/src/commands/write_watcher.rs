@@ -134,7 +134,11 @@ impl WriteWatcher {
             outcome.reason
         );
         Ok(match outcome.is_pending() {
-            true => v1::ChangeOutcome::new(Kind::Inconclusive, expired),
+            true => v1::ChangeOutcome {
+                kind: Kind::Inconclusive.into(),
+                reason: expired,
+                ..outcome
+            },
             false => outcome,
         })
     }
@@ -197,6 +201,7 @@ pub(super) async fn report(
             if write.require_pass {
                 return Err(Failure::new(Exit::Unreachable, text));
             }
+            ensure_observed(outcome, &text)?;
             if let Some(address) = unobserved_address(&fetch_status(client).await?) {
                 let message = format!(
                     "{text}\nthe change stays, but no running agent sees the clients of {address}; \
@@ -222,18 +227,24 @@ pub(super) async fn report(
     Err(Failure::new(Exit::Failed, message))
 }
 
-/// Returns a floating IP that may be held by a node whose agent is down or cannot query HAProxy. The other nodes then
-/// lack traffic for a verdict, however many clients the fleet has.
+/// Fails if the inconclusive `outcome`, which `text` describes, lacks the evidence of a live node.
+fn ensure_observed(outcome: &v1::ChangeOutcome, text: &str) -> Result<(), Failure> {
+    if outcome.stalled_nodes.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "{text}\nthe change stays, but the analysis has stalled on {}; test your services, and see `hafleet status`",
+        print::truncated_list(&outcome.stalled_nodes)
+    );
+    Err(Failure::new(Exit::Unreachable, message))
+}
+
+/// Returns a floating IP that may be held by a node whose agent is down. The other nodes then lack traffic for a verdict,
+/// however many clients the fleet has.
 fn unobserved_address(status: &v1::FleetStatus) -> Option<&str> {
-    let is_observing = |node: &&v1::NodeStatus| {
-        let mut problems = status.problems.iter();
-        node.liveness() == v1::node_status::Liveness::Live
-            && !problems.any(|problem| {
-                problem.id == "descriptors-exhausted" && problem.node_ids.contains(&node.id)
-            })
-    };
     let balancers = status.nodes.iter().filter(|node| !node.witness);
-    let (live, silent): (Vec<_>, Vec<_>) = balancers.partition(is_observing);
+    let (live, silent): (Vec<_>, Vec<_>) =
+        balancers.partition(|node| node.liveness() == v1::node_status::Liveness::Live);
     let is_live = |holder: &v1::AddressHolder| live.iter().any(|node| node.id == holder.node_id);
     let mut addresses = status.addresses.iter();
     let unobserved = addresses.find(|entry| !entry.holders.iter().any(is_live))?;
@@ -379,28 +390,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holder_without_descriptors_does_not_observe_its_address() {
-        let mut status = v1::FleetStatus {
-            nodes: vec![v1::NodeStatus {
-                id: "lb1".into(),
-                liveness: v1::node_status::Liveness::Live.into(),
-                ..Default::default()
-            }],
-            addresses: vec![v1::AddressStatus {
-                address: "192.0.2.1".into(),
-                holders: vec![v1::AddressHolder {
-                    node_id: "lb1".into(),
-                    ..Default::default()
-                }],
-            }],
-            ..Default::default()
-        };
-        assert_eq!(unobserved_address(&status), None);
-        status.problems.push(v1::Problem {
-            id: "descriptors-exhausted".into(),
-            node_ids: vec!["lb1".into()],
-            ..Default::default()
-        });
-        assert_eq!(unobserved_address(&status), Some("192.0.2.1"));
+    fn stalled_analysis_is_not_a_success() {
+        let mut outcome = v1::ChangeOutcome::new(Kind::Inconclusive, "");
+        ensure_observed(&outcome, "inconclusive").unwrap();
+        outcome.stalled_nodes.push("lb1".to_owned());
+        let failure = ensure_observed(&outcome, "inconclusive").unwrap_err();
+        assert_eq!(failure.exit, Exit::Unreachable);
+        assert!(failure.to_string().contains("stalled on lb1"), "{failure}");
     }
 }

@@ -152,7 +152,10 @@ impl LastWave {
             OutcomeKind::Passed => Conclusion::passed(outcome.reason),
             _ => Conclusion::inconclusive(outcome.reason),
         };
-        Ok(Some(RolloutEnding::Completed(conclusion)))
+        Ok(Some(RolloutEnding::Completed(
+            conclusion,
+            outcome.stalled_nodes,
+        )))
     }
 }
 

@@ -102,7 +102,11 @@ impl WatchController {
                     "--wait expired before the analysis ended: {}",
                     outcome.reason
                 );
-                ChangeOutcome::new(OutcomeKind::Inconclusive, reason)
+                ChangeOutcome {
+                    kind: OutcomeKind::Inconclusive,
+                    reason,
+                    ..outcome
+                }
             }
             Ok(outcome) if outcome.kind == OutcomeKind::Pending => return Ok(()),
             // The caller has stopped waiting, and may have accepted the change or moved on. Do not revert it now.
