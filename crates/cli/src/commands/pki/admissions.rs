@@ -123,19 +123,24 @@ impl RevocationReport {
                         closest_match(name, known.iter().map(String::as_str)).map(str::to_owned),
                 }));
                 report.admitted = admitted_by(users, &listing.admissions);
-                let signed_in = listing.sessions.iter().map(|session| session.user.as_str());
-                report.case_variants = sessions::case_variants(users, signed_in.clone());
-                let revoked = signed_in.filter(|name| users.iter().any(|u| u.as_str() == *name));
-                report.still_signed_in = revoked.map(str::to_owned).collect();
                 let active = listing.admissions.iter().filter(|entry| is_active(entry));
                 let certified = active.filter_map(|entry| entry.holder.strip_prefix(USER_PREFIX));
                 report.certified_case_variants = sessions::case_variants(users, certified);
-                report.sessions = listing.sessions;
+                report.set_sessions(users, listing.sessions);
                 report.missing.extend(listing.missing);
             }
             Err(failure) => report.missing.push(failure.to_string()),
         }
         report
+    }
+
+    /// Replaces the active sessions, and finds those that belong to the revoked `users` or to similar names.
+    pub(super) fn set_sessions(&mut self, users: &[UserName], active: Vec<v1::UserCertificate>) {
+        let signed_in = active.iter().map(|session| session.user.as_str());
+        self.case_variants = sessions::case_variants(users, signed_in.clone());
+        let revoked = signed_in.filter(|name| users.iter().any(|u| u.as_str() == *name));
+        self.still_signed_in = revoked.map(str::to_owned).collect();
+        self.sessions = active;
     }
 
     /// Cancels the unused join tokens of `users`. Newer agents cancel these tokens automatically when they receive
@@ -392,5 +397,19 @@ mod tests {
             .map(|admission| admission.holder.as_str())
             .collect();
         assert_eq!(holders, ["node/lb9", "person/root"]);
+    }
+
+    #[test]
+    fn sessions_that_have_ended_are_no_longer_reported() {
+        let users: [UserName; 1] = ["eve".parse().unwrap()];
+        let active = ["eve", "Eve"].map(|user| v1::UserCertificate {
+            user: user.to_owned(),
+            ..v1::UserCertificate::default()
+        });
+        let mut report = RevocationReport::default();
+        report.set_sessions(&users, active.into());
+        assert!(report.still_signed_in.contains("eve") && report.case_variants.contains("Eve"));
+        report.set_sessions(&users, Vec::new());
+        assert!(report.still_signed_in.is_empty() && report.case_variants.is_empty());
     }
 }

@@ -154,9 +154,14 @@ async fn revoke_in_fleet(
     wait_for_new_second(&request).await;
     let (published, summary) =
         merge_and_publish(root_ca, ca_dir, &local_crls, &request, &mut client).await?;
-    let report = client.cancel_tokens_and_report(&args.users).await;
+    let mut report = client.cancel_tokens_and_report(&args.users).await;
     if replaces_intermediate {
         intermediate_ca::replace(root_ca, ca_dir, &mut client, target).await?;
+        // The replacement has ended the sessions that the old CA signed. If the listing fails, keep the earlier result.
+        let listing = client.admissions().await;
+        if listing.lists_sessions {
+            report.set_sessions(&args.users, listing.sessions);
+        }
     }
     report_published(&published, &summary, &report, &mut client, printer).await
 }
