@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use hafleet_cluster::Timing;
-use hafleet_model::endpoints::{Endpoint, Endpoints};
+use hafleet_model::endpoints::{Endpoint, Endpoints, SourceId};
 use hafleet_model::{Digest, DocumentKind, Term};
 use tokio::time::{Instant, sleep};
 
@@ -277,20 +277,38 @@ impl<R: FnMut(Figure)> Run<R> {
     }
 }
 
-/// Returns the body of the endpoints with `count` EC2 instances in ten backends.
+/// Returns the body of the endpoints with `count` EC2 instances in ten backends, each of which has two sources.
 fn endpoints(count: u32) -> String {
     let mut endpoints = Endpoints::default();
+    let source_ids = |backend: u32| {
+        let text = format!(
+            "version: 1
+backends:
+  - name: app
+    sources: [{{ec2: {{tags: {{blue: s{backend}}}, port: 8080}}}}, {{ec2: {{tags: {{green: s{backend}}}, port: 8080}}}}]"
+        );
+        let spec = hafleet_model::spec::load(&text)
+            .expect("the spec is valid")
+            .spec;
+        SourceId::of_backend(&spec, &spec.backends[0])
+    };
+    let backends = (0..10).map(|backend| (format!("service-{backend}"), source_ids(backend)));
+    endpoints.backend_sources = backends.collect();
     for number in 0..count {
         let random = Digest::of(&number.to_le_bytes()).to_string();
-        let servers = endpoints.backends.entry(format!("service-{}", number % 10));
-        servers.or_default().push(Endpoint {
+        let backend = format!("service-{}", number % 10);
+        let source = endpoints.backend_sources[&backend][usize::from(number % 20 < 10)].clone();
+        let server = Endpoint {
             name: format!("i-{random:.17}"),
             address: Ipv4Addr::from_bits(0x0a40_0000 + number).into(),
             port: 8080,
             weight: 100,
             zone: Some("eu-west-1a".to_owned()),
             source: "ec2".to_owned(),
-        });
+        };
+        let record = endpoints.sources.entry(source).or_default();
+        record.servers.push(server.clone());
+        endpoints.backends.entry(backend).or_default().push(server);
     }
     endpoints.body()
 }

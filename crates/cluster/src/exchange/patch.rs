@@ -41,6 +41,7 @@ pub(crate) fn apply(parent: &str, patch: &[u8]) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use hafleet_model::Digest;
+    use hafleet_model::endpoints::{Endpoint, Endpoints, SourceId};
     use proptest::prelude::*;
 
     use super::*;
@@ -54,6 +55,39 @@ mod tests {
         let patch = create(&parent, &body).unwrap();
         assert!(patch.len() < 1_000, "{}", patch.len());
         assert_eq!(apply(&parent, &patch).unwrap(), body);
+    }
+
+    #[test]
+    fn one_more_server_gives_a_small_patch_if_sources_interleave() {
+        let sources: Vec<SourceId> = serde_json::from_str(r#"["east", "west"]"#).unwrap();
+        let endpoints = |numbers: std::ops::Range<u32>| {
+            let mut endpoints = Endpoints::default();
+            for (number, id) in numbers.zip(sources.iter().cycle()) {
+                let server = Endpoint {
+                    name: format!("i-{:.17}", Digest::of(&number.to_le_bytes()).to_string()),
+                    address: std::net::Ipv4Addr::from_bits(number).into(),
+                    port: 8080,
+                    weight: 100,
+                    zone: None,
+                    source: "ec2".to_owned(),
+                };
+                let list = endpoints.backends.entry("app".to_owned()).or_default();
+                list.push(server.clone());
+                let record = endpoints.sources.entry(id.clone()).or_default();
+                record.servers.push(server);
+            }
+            endpoints.backend_sources = [("app".to_owned(), sources.clone())].into();
+            endpoints
+        };
+        let body = endpoints(0..10_001).body();
+        let patch = create(&endpoints(0..10_000).body(), &body).unwrap();
+        assert!(patch.len() < 1_000, "{}", patch.len());
+
+        let mut expected = endpoints(0..10_001).sources;
+        for record in expected.values_mut() {
+            record.servers.sort();
+        }
+        assert_eq!(Endpoints::parse(&body).unwrap().sources, expected);
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! The serialized form of the endpoints.
 //!
 //! Agents before 0.5.0 read only `backends` and `services`. Most servers are also in the record of a source. To avoid
-//! doubling the document's size, a record refers to such servers by their position in a backend's list.
+//! doubling the document's size, a record refers to such servers by their position in a backend's list. Each position is
+//! relative to the previous one. Otherwise one more server would change all later positions, and inflate the patch.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,9 +20,9 @@ pub(super) struct StoredEndpoints {
     backend_sources: BTreeMap<String, Vec<SourceId>>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     sources: BTreeMap<SourceId, SourceRecord>,
-    /// The servers that are omitted from each record: a backend's name, and indexes into its list.
+    /// The servers that are omitted from each record: a backend's name, and the steps between their indexes in its list.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    shared_servers: BTreeMap<SourceId, (String, Vec<usize>)>,
+    shared_steps: BTreeMap<SourceId, (String, Vec<usize>)>,
     #[serde(default, skip_serializing_if = "VersionVector::is_empty")]
     seen: VersionVector,
 }
@@ -28,7 +30,7 @@ pub(super) struct StoredEndpoints {
 impl From<Endpoints> for StoredEndpoints {
     fn from(mut endpoints: Endpoints) -> Self {
         endpoints.sort();
-        let mut shared_servers = BTreeMap::new();
+        let mut shared_steps = BTreeMap::new();
         for (backend, ids) in &endpoints.backend_sources {
             let list = endpoints
                 .backends
@@ -36,16 +38,17 @@ impl From<Endpoints> for StoredEndpoints {
                 .map_or(&[][..], Vec::as_slice);
             for id in ids {
                 let record = endpoints.sources.get_mut(id);
-                let Some(record) = record.filter(|_| !shared_servers.contains_key(id)) else {
+                let Some(record) = record.filter(|_| !shared_steps.contains_key(id)) else {
                     continue;
                 };
-                let mut indexes = Vec::new();
+                let (mut steps, mut previous) = (Vec::new(), 0);
+                // Both lists are sorted, so the indexes never decrease.
                 record.servers.retain(|server| {
                     let index = list.binary_search(server).ok();
-                    indexes.extend(index);
+                    steps.extend(index.map(|index| index - replace(&mut previous, index)));
                     index.is_none()
                 });
-                shared_servers.insert(id.clone(), (backend.clone(), indexes));
+                shared_steps.insert(id.clone(), (backend.clone(), steps));
             }
         }
         Self {
@@ -53,7 +56,7 @@ impl From<Endpoints> for StoredEndpoints {
             services: endpoints.services,
             backend_sources: endpoints.backend_sources,
             sources: endpoints.sources,
-            shared_servers,
+            shared_steps,
             seen: endpoints.seen,
         }
     }
@@ -63,10 +66,12 @@ impl TryFrom<StoredEndpoints> for Endpoints {
     type Error = String;
 
     fn try_from(mut stored: StoredEndpoints) -> Result<Self, String> {
-        for (id, (backend, indexes)) in stored.shared_servers {
+        for (id, (backend, steps)) in stored.shared_steps {
             let list = stored.backends.get(&backend);
             let record = stored.sources.entry(id).or_default();
-            for index in indexes {
+            let mut index = 0_usize;
+            for step in steps {
+                index = index.saturating_add(step);
                 let server = list.and_then(|list| list.get(index));
                 let missing = || format!("backend {backend:?} has no server with index {index}");
                 record.servers.push(server.ok_or_else(missing)?.clone());
