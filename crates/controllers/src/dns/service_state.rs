@@ -26,7 +26,7 @@ pub(crate) struct ServiceState {
 pub(crate) struct NodeServiceState {
     /// The address on which the node's HAProxy listens.
     pub(super) data_address: IpAddr,
-    /// Whether the state of HAProxy is unknown, because the agent is unreachable or has just started.
+    /// Whether the state of HAProxy is unknown, because the agent is unreachable, has just started, or cannot check.
     pub(super) needs_probe: bool,
     /// Whether a majority of the fleet receives no gossip from the node.
     is_dead_to_quorum: bool,
@@ -89,7 +89,12 @@ impl NodeServiceState {
         let lacks_servers = matches!(fault, Some(ServingFault::Lacking(_)));
         Self {
             data_address: report.data_address,
-            needs_probe: !is_live || fault == Some(ServingFault::HaproxyUnchecked),
+            needs_probe: match fault {
+                Some(ServingFault::HaproxyUnchecked) => true,
+                // An agent that cannot check its HAProxy cannot probe it either.
+                Some(ServingFault::Outdated) => !member.is_self,
+                _ => !is_live,
+            },
             is_dead_to_quorum: false,
             observation: NodeObservation {
                 addresses: report.addresses.clone(),

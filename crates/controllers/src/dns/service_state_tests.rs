@@ -6,7 +6,9 @@ use hafleet_cluster::machines::blank_report;
 use hafleet_cluster::{LeadershipStatus, LinkState, Role};
 use hafleet_dns::service;
 use hafleet_model::DocumentKind;
-use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, ServerReach};
+use hafleet_model::report::{
+    ApplyState, DataPlane, DataPlaneHealth, NodeCondition, NodeReport, ServerReach,
+};
 use hafleet_model::spec::NodeAddress;
 
 use super::*;
@@ -105,6 +107,22 @@ fn broken_link_is_ignored_when_most_links_are_broken() {
         publication_state(&most_links_down, "a", None),
         service::PublicationState::InService
     );
+}
+
+#[test]
+fn node_with_an_outdated_report_is_published_until_a_probe_fails() {
+    let mut outdated = member("a", Liveness::Live);
+    let conditions = &mut Arc::make_mut(&mut outdated.report).conditions;
+    conditions.insert(NodeCondition::DescriptorsExhausted, String::new());
+    let state = leader_state(vec![outdated]);
+    assert!(matches!(
+        publication_state(&state, "a", ProbeResult::Succeeded),
+        service::PublicationState::Uncertain(_)
+    ));
+    assert!(matches!(
+        publication_state(&state, "a", ProbeResult::Failed),
+        service::PublicationState::OutOfService(_)
+    ));
 }
 
 #[test]
