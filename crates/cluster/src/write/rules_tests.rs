@@ -105,6 +105,29 @@ fn leader_cannot_write_after_promising_a_later_term() {
 }
 
 #[test]
+fn derived_write_rejects_another_text_with_the_same_revision() {
+    let directory = tempfile::tempdir().unwrap();
+    let documents = open_documents(&directory, "state.redb");
+    let view = single_node_view(Term(5));
+    let stored = begin_write(&view).append(&documents, ENTROPY, still_leads);
+    let stored = stored.unwrap();
+    let append = |expect| {
+        let mut write = begin_write(&view);
+        write.request.expect = expect;
+        write.append(&documents, ENTROPY, still_leads)
+    };
+    let rival = append(Expect::Exactly(RevisionId {
+        digest: hafleet_model::Digest::of(b"another leader's text"),
+        ..stored.revision_id()
+    }));
+    assert!(
+        matches!(rival, Err(WriteError::PreconditionFailed { .. })),
+        "{rival:?}"
+    );
+    append(Expect::unchanged(Some(&stored))).unwrap();
+}
+
+#[test]
 fn promise_to_another_leader_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
