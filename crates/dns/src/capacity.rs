@@ -136,6 +136,7 @@ mod tests {
             lacks_servers: false,
             has_spec: true,
             is_drained: false,
+            is_leaving: false,
             probe: None,
         };
         let nodes = 1..=6;

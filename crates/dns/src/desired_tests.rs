@@ -27,6 +27,7 @@ fn node(last_octet: u8) -> NodeObservation {
         lacks_servers: false,
         has_spec: true,
         is_drained: false,
+        is_leaving: false,
         probe: None,
     }
 }

@@ -22,6 +22,8 @@ pub struct NodeObservation {
     pub lacks_servers: bool,
     pub has_spec: bool,
     pub is_drained: bool,
+    /// Whether the node counts as drained because it is stopping or was removed. Such a node is never given new clients.
+    pub is_leaving: bool,
     /// `None` if the node was not probed. The leader probes only nodes whose agent reports no current HAProxy status.
     /// A node that has not confirmed its servers is not probed, and counts as `Inconclusive`.
     pub probe: Option<ProbeResult>,
@@ -101,6 +103,9 @@ pub struct NodeSelection {
 /// The selection fails open (invariant I8), because a node that may be down is better for clients than no node. If
 /// removals would leave fewer than `min_published` nodes (at least 1), all previous nodes stay published, except those
 /// that have left the fleet. A lack of servers removes at most half of the nodes, so that the others are not overloaded.
+///
+/// A drained node that can serve stays published until another node is known to serve, and returns if all published
+/// nodes fail.
 pub fn select_nodes(
     nodes: &BTreeMap<NodeId, NodeObservation>,
     previous: &BTreeSet<NodeId>,
@@ -117,14 +122,32 @@ pub fn select_nodes(
             .collect::<BTreeSet<_>>()
     };
     let mut published = nodes_where(|state| *state == PublicationState::InService);
+    let has_node_in_service = !published.is_empty();
     let uncertain = nodes_where(|state| matches!(state, PublicationState::Uncertain(_)));
     published.extend(uncertain.intersection(previous).cloned());
-    let draining = nodes_where(|state| *state == PublicationState::Draining);
     let lacking = nodes_where(|state| *state == NO_SERVERS);
-    // A drained node that can serve must not be replaced by one that cannot. It stays as a previous node.
-    let is_last_resort = |id: &NodeId| previous.contains(id) && nodes[id].can_serve();
-    let mut held_back = None;
-    if !published.is_empty() || !draining.iter().any(is_last_resort) {
+    let is_last_resort = |id: &NodeId| {
+        let node = &nodes[id];
+        let is_needed = match (previous.contains(id), node.is_leaving) {
+            (true, false) => !has_node_in_service,
+            (true, true) => published.is_empty(),
+            (false, false) => published.is_empty() && !previous.is_empty(),
+            (false, true) => false,
+        };
+        is_needed && node.can_serve()
+    };
+    let (last_resorts, draining): (BTreeSet<_>, BTreeSet<_>) =
+        nodes_where(|state| *state == PublicationState::Draining)
+            .into_iter()
+            .partition(is_last_resort);
+    let held_back;
+    if !last_resorts.is_empty() {
+        held_back = Some(format!(
+            "no other node is known to serve; keeping {} published despite the drain",
+            join(&last_resorts)
+        ));
+        published.extend(last_resorts);
+    } else {
         let kept = beyond_half(lacking, published.len(), previous);
         held_back = (!kept.is_empty()).then(|| {
             format!(

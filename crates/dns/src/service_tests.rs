@@ -15,6 +15,7 @@ fn healthy() -> NodeObservation {
         lacks_servers: false,
         has_spec: true,
         is_drained: false,
+        is_leaving: false,
         probe: None,
     }
 }
@@ -130,6 +131,33 @@ fn drained_node_is_removed_unless_it_is_the_last() {
         (selection.published, selection.draining),
         (ids("b"), ids(""))
     );
+}
+
+#[test]
+fn drained_node_serves_while_no_other_node_is_known_to() {
+    let drained = |is_leaving| NodeObservation {
+        is_drained: true,
+        is_leaving,
+        ..healthy()
+    };
+    let uncertain = || NodeObservation {
+        probe: Some(ProbeResult::Succeeded),
+        ..dead()
+    };
+    for (other, is_leaving, previous, expected) in [
+        (uncertain(), false, "a b", "a b"),
+        (uncertain(), false, "a", "a"),
+        (uncertain(), true, "a b", "a"),
+        (dead(), false, "a b", "b"),
+        (dead(), false, "a", "b"),
+        (dead(), true, "a", "a"),
+        (dead(), false, "", ""),
+        (healthy(), false, "b", "a"),
+    ] {
+        let nodes = fleet(&[("a", other), ("b", drained(is_leaving))]);
+        let selection = select_nodes(&nodes, &ids(previous), 1);
+        assert_eq!(selection.published, ids(expected), "{previous}: {nodes:?}");
+    }
 }
 
 #[test]

@@ -205,6 +205,7 @@ fn node_observations(
             lacks_servers: false,
             has_spec: true,
             is_drained: false,
+            is_leaving: false,
             probe: probe_result,
         };
         (id, observation)

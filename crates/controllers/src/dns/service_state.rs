@@ -106,6 +106,7 @@ impl NodeServiceState {
                 // With `drain_on_stop`, a node whose agent is shutting down counts as drained. After the agent has
                 // exited, the node stays out of DNS until the agent is reachable again.
                 is_drained: is_drained || (is_live && report.is_stopping),
+                is_leaving: report.is_stopping || !member.is_counted,
                 // HAProxy responds, but no probe can tell whether it has servers.
                 probe: matches!(
                     fault,

@@ -77,6 +77,7 @@ mod tests {
             lacks_servers: false,
             has_spec: true,
             is_drained: false,
+            is_leaving: false,
             probe: None,
         };
         let nodes = ids_and_last_octets.iter();

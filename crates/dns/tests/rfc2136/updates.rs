@@ -182,6 +182,7 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
         lacks_servers: false,
         has_spec: true,
         is_drained: false,
+        is_leaving: false,
         probe: (!is_up).then_some(ProbeResult::Failed),
     };
     let record = PublishedName {

@@ -21,6 +21,7 @@ pub(crate) fn node(last_octet: u8, is_up: bool) -> NodeObservation {
         lacks_servers: false,
         has_spec: true,
         is_drained: false,
+        is_leaving: false,
         probe: (!is_up).then_some(ProbeResult::Failed),
     }
 }

@@ -151,6 +151,7 @@ fn observations(dead_node: Option<u8>) -> BTreeMap<NodeId, NodeObservation> {
             lacks_servers: false,
             has_spec: true,
             is_drained: false,
+            is_leaving: false,
             probe: (!is_up).then_some(ProbeResult::Failed),
         };
         (node_id(number), observation)
