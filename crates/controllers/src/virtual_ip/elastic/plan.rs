@@ -29,6 +29,8 @@ pub(super) struct Node {
     pub(super) is_live: bool,
     /// Whether the node is known to serve clients. This can also be true for a drained node.
     can_serve: bool,
+    /// See [`NodeObservation::is_leaving`].
+    is_leaving: bool,
     pub(super) instance: Option<Ec2Instance>,
     /// The addresses of the node's operating system. Empty if the agent is too old to report them.
     machine_addresses: BTreeSet<IpAddr>,
@@ -42,6 +44,7 @@ impl Node {
             status: observation.publication_state(),
             is_live: observation.is_live,
             can_serve: observation.can_serve(),
+            is_leaving: observation.is_leaving,
             instance: report.and_then(Ec2Instance::from_report),
             machine_addresses: report
                 .map(|report| report.machine_addresses.clone())
@@ -179,11 +182,13 @@ pub(super) type Nodes = BTreeMap<NodeId, Node>;
 enum FallbackRank {
     /// The node is in service, but an earlier attempt to move the Elastic IP there failed.
     Retry,
+    /// The node is drained, but can serve.
+    Drained,
     /// The node is in service, but its operating system or HAProxy is not configured for the private address.
     Unconfigured,
     /// The node cannot serve.
     Failing,
-    /// The node is drained, unreachable or of uncertain health. Having no holder at all is ranked equally low.
+    /// The node is otherwise drained, unreachable or of uncertain health. Having no holder is ranked equally low.
     Unavailable,
 }
 
@@ -368,9 +373,19 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn fallback_rank(&self, node: &Node, target: &PrivateAddress) -> FallbackRank {
+    fn fallback_rank(
+        &self,
+        address: &ElasticIp,
+        node: &Node,
+        target: &PrivateAddress,
+    ) -> FallbackRank {
         if !node.is_in_service() {
+            // An address without a holder waits for a node in service, which may merely be slower to apply the spec.
+            let can_rescue = node.can_serve && !node.is_leaving && self.holder(address).is_some();
             return match node.eligibility() {
+                Eligibility::Drained if can_rescue && self.is_configured(node, target) => {
+                    FallbackRank::Drained
+                }
                 Eligibility::Failing => FallbackRank::Failing,
                 _ => FallbackRank::Unavailable,
             };
@@ -395,7 +410,7 @@ impl<'a> Planner<'a> {
         let mut candidates = Vec::new();
         for (id, node) in self.nodes {
             for target in self.free_targets(address, node) {
-                let rank = self.fallback_rank(node, target);
+                let rank = self.fallback_rank(address, node, target);
                 let is_denied = self.history.denial(address, target).is_some();
                 // Skip a target for which IAM denies the association. A move first disassociates `address`, so the
                 // denial would leave `address` without a holder.

@@ -34,6 +34,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
         status,
         is_live,
         can_serve: is_live,
+        is_leaving: false,
         instance: Some(instance),
         machine_addresses: BTreeSet::new(),
         data_address: None,
@@ -205,6 +206,20 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
         describe_moves(&snapshot, &nodes),
         [expected("c", "lb2", "previously unassigned")]
     );
+}
+
+#[test]
+fn address_falls_back_to_a_drained_node_that_can_serve() {
+    let (snapshot, history) = (snapshot_with(&[Some("lb1")], 1), TargetHistory::default());
+    let mut nodes = Nodes::from([
+        node("lb1", PublicationState::OutOfService("down")),
+        node("lb2", PublicationState::Draining),
+    ]);
+    assert_eq!(destinations(&snapshot, &nodes, &history), ["lb2"]);
+    let moved = snapshot_with(&[Some("lb2")], 2);
+    assert!(destinations(&moved, &nodes, &history).is_empty());
+    nodes.get_mut(&id("lb2")).unwrap().is_leaving = true;
+    assert!(destinations(&snapshot, &nodes, &history).is_empty());
 }
 
 #[test]
