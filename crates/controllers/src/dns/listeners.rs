@@ -13,7 +13,7 @@ use hafleet_haproxy::render::Listener;
 use hafleet_model::spec::Publication;
 use hafleet_model::{Document, NodeId};
 
-use super::probe::probe;
+use super::probe::{probe, probe_http_listener};
 use super::service_state::NodeServiceState;
 
 /// About 100 times the round-trip time within a region. A slightly longer timeout would not cover a lost SYN, because
@@ -29,6 +29,8 @@ pub(crate) struct Listeners {
     targets: BTreeSet<(u16, Option<HttpCheck>)>,
     /// The ports that terminate TLS.
     pub(super) tls: BTreeSet<u16>,
+    /// The ports of `http`-mode listeners.
+    http: BTreeSet<u16>,
 }
 
 impl Listeners {
@@ -58,11 +60,12 @@ impl Listeners {
             Some((check.port, HttpCheck::for_name(record, &tls)))
         });
         let mut targets: BTreeSet<_> = checks.collect();
+        let http = reachable.iter().filter(|listener| listener.http);
+        let http: BTreeSet<_> = http.map(|listener| listener.port).collect();
         if targets.is_empty() {
-            let http = reachable.iter().filter(|listener| listener.http);
-            targets = http.map(|listener| (listener.port, None)).collect();
+            targets = http.iter().map(|port| (*port, None)).collect();
         }
-        Self { targets, tls }
+        Self { targets, tls, http }
     }
 
     /// Selects the listeners for the spec in `document`, as rendered for this node.
@@ -109,9 +112,12 @@ impl Listeners {
             .targets
             .iter()
             .take(MAX_PROBED_PORTS)
-            .map(|(port, check)| {
+            .map(|(port, check)| async move {
                 let address = SocketAddr::new(address, *port);
-                probe(address, check.as_ref(), PROBE_TIMEOUT)
+                match check.is_none() && self.http.contains(port) {
+                    true => probe_http_listener(address, PROBE_TIMEOUT).await,
+                    false => probe(address, check.as_ref(), PROBE_TIMEOUT).await,
+                }
             });
         let results = join_all(probes).await;
         if results.is_empty() {
@@ -137,6 +143,19 @@ mod tests {
             tls: false,
             http: true,
         }
+    }
+
+    #[tokio::test]
+    async fn probe_fails_while_no_process_accepts_connections() {
+        let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        let local = [http_listener(None, address.port())];
+        let listeners = Listeners::new(&Publication::default(), &local, address.ip());
+        let hung = listeners.probe_node(address.ip()).await;
+        assert_eq!(hung, Some(ProbeResult::Failed));
+        tokio::spawn(async move { while socket.accept().await.is_ok() {} });
+        let running = listeners.probe_node(address.ip()).await;
+        assert_eq!(running, Some(ProbeResult::Succeeded));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hafleet_dns::checks::HttpCheck;
 use hafleet_dns::service::ProbeResult;
 use hafleet_identity::ExternalTrust;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -23,6 +23,24 @@ pub(super) async fn probe(
     match result {
         Ok(Some(())) => ProbeResult::Succeeded,
         Ok(None) | Err(_) => ProbeResult::Failed,
+    }
+}
+
+/// Probes an `http`-mode listener without sending a request. Cancel-safe.
+///
+/// The kernel also accepts connections for a hung HAProxy. The probe therefore closes its half of the connection, and
+/// waits for any reaction, for twice `time_limit`. A running HAProxy rejects the empty request without using a server.
+pub(super) async fn probe_http_listener(address: SocketAddr, time_limit: Duration) -> ProbeResult {
+    let Ok(Ok(mut stream)) = timeout(time_limit, TcpStream::connect(address)).await else {
+        return ProbeResult::Failed;
+    };
+    let reaction = async {
+        stream.shutdown().await?;
+        stream.read_u8().await
+    };
+    match timeout(2 * time_limit, reaction).await {
+        Ok(_) => ProbeResult::Succeeded,
+        Err(_) => ProbeResult::Failed,
     }
 }
 
@@ -59,7 +77,6 @@ async fn check_http(stream: impl AsyncRead + AsyncWrite + Unpin, check: &HttpChe
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
     use tokio::net::TcpListener;
 
     use super::*;
