@@ -208,6 +208,30 @@ fn drain_does_not_rely_on_an_agent_without_descriptors() {
 
 #[test]
 #[ignore = "needs root"]
+fn haproxy_restarts_as_soon_as_its_agent_has_descriptors_again() {
+    let fleet = Fleet::builder().start();
+    fleet.apply_and_wait(1, &fleet.spec("restarted"));
+    let pid = fleet.node(2).agent_process().pid.to_string();
+    let set_limit = |limit| {
+        let arguments = ["--pid", &pid, limit];
+        fleet
+            .outside()
+            .output(Command::new("prlimit").args(arguments));
+    };
+    let haproxy = fleet.node(2).wait_single_haproxy();
+    set_limit("--nofile=3:");
+    wait_problem_reported(&fleet, 1, "descriptors-exhausted");
+    haproxy.signal(Signal::KILL);
+    // The first restart fails immediately and the second after 15 s. The backoff then doubles.
+    repeat_for(Instant::now(), Duration::from_secs(18), || {});
+    set_limit("--nofile=1024:");
+    wait_for("HAProxy serves", Duration::from_secs(20), || {
+        fleet.http_get(2)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn agent_without_descriptors_reports_the_last_known_health_of_haproxy() {
     let fleet = Fleet::builder().settings(crate::keep_hung_haproxy).start();
     fleet.apply_and_wait(1, &crate::rollout_verdicts::spec("", ""));

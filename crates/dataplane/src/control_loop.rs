@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use hafleet_api::v1::trace_part::Work;
-use hafleet_cluster::Cluster;
+use hafleet_cluster::{Cluster, View};
 use hafleet_haproxy::{
     ApplyError, ApplyOutcome, Hang, Inspector, Plan, ProcessId, Proxy, RestoreOutcome,
 };
@@ -24,7 +24,7 @@ use hafleet_kit::{Backoff, Stopwatch, block_in_place};
 use hafleet_model::report::{ApplyMethod, ApplyState, DataPlane, DataPlaneHealth, EndpointsState};
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, with_causes};
 use hafleet_state::{
-    Activation, EndpointsRevision, Outcome, Reconcile, Schedule, Traces, wait_until,
+    Activation, EndpointsRevision, Outcome, Reconcile, Schedule, Traces, wait_until, watch_for,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -47,6 +47,9 @@ pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(15_000, 300_
 
 /// The backoff for retrying a rejected spec. Meanwhile, rounds apply the running spec and do not fail.
 const RETRY_BACKOFF: Backoff = Backoff::new(SCHEDULE.initial_backoff, SCHEDULE.max_backoff);
+
+/// The longest backoff while HAProxy is not serving. The cause, such as a lack of memory, may end at any time.
+const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(14);
 
 /// The interval between checks for *drift*: changes that were made to HAProxy outside hafleet. Each check is a full
 /// comparison with HAProxy's running state.
@@ -121,10 +124,33 @@ pub struct DataPlaneLoop {
     observed_process: Option<ProcessId>,
     /// Whether `observed_process` was serving at the last health check.
     was_serving: bool,
-    /// Whether the loop woke up because `observed_process` has exited, hung or recovered.
+    /// Whether the loop woke up because of the health of HAProxy or of the agent, rather than because of an input.
     has_health_changed: bool,
     /// Changes when HAProxy hangs, and when the hang ends.
     hang: watch::Receiver<Option<Hang>>,
+    shortage: DescriptorShortage,
+}
+
+/// Tracks whether the agent lacks file descriptors. Any failure during such a shortage may have been caused by it.
+struct DescriptorShortage {
+    view: watch::Receiver<Arc<View>>,
+    has_started: bool,
+}
+
+impl DescriptorShortage {
+    /// Waits for the end of the current or next shortage. Cancel-safe.
+    async fn ended(&mut self) {
+        let is_short = |view: &Arc<View>| {
+            view.local_member()
+                .is_some_and(|local| local.report.is_outdated())
+        };
+        if !self.has_started {
+            watch_for(&mut self.view, is_short).await;
+            self.has_started = true;
+        }
+        watch_for(&mut self.view, |view| !is_short(view)).await;
+        self.has_started = false;
+    }
 }
 
 impl DataPlaneLoop {
@@ -164,6 +190,10 @@ impl DataPlaneLoop {
             candidate: None,
             running_candidate: None,
             hang: proxy.watch_hang(),
+            shortage: DescriptorShortage {
+                view: cluster.view(),
+                has_started: false,
+            },
             proxy,
             cluster,
             spec,
@@ -851,6 +881,7 @@ impl Reconcile for DataPlaneLoop {
             () = wait_until(self.composer.next_expiry()) => false,
             Some(()) = exited => true,
             Ok(()) = self.hang.changed() => true,
+            () = self.shortage.ended() => true,
             is_health = poll_local_state(self.proxy.inspector(), self.was_serving, &self.composer) => is_health,
         };
     }
@@ -881,15 +912,18 @@ async fn report_hangs(mut hangs: watch::Receiver<Option<Hang>>, cluster: Cluster
     std::future::pending().await
 }
 
-/// Waits until HAProxy stops or resumes serving, or a node-local address list changes. Returns `true` in the first case.
+/// Waits until HAProxy stops or resumes serving, or a node-local address list changes. Returns `true` in the first case,
+/// and also once HAProxy has not served for [`MAX_OUTAGE_BACKOFF`].
 ///
 /// Normally the loop's timer checks both. The timer does not run while an apply is deferred or backs off, which can
 /// take minutes. This function polls during such a wait. At other times it never polls: it first sleeps for two timer
 /// intervals, and the next round cancels it after one.
 async fn poll_local_state(haproxy: Inspector, was_serving: bool, composer: &Composer) -> bool {
+    let started_at = Instant::now();
     loop {
         tokio::time::sleep(2 * SCHEDULE.interval).await;
-        if haproxy.is_serving().await != was_serving {
+        let is_restart_due = !was_serving && started_at.elapsed() >= MAX_OUTAGE_BACKOFF;
+        if is_restart_due || haproxy.is_serving().await != was_serving {
             return true;
         }
         if block_in_place(|| composer.has_outdated_lists()) {
