@@ -232,6 +232,26 @@ fn haproxy_restarts_as_soon_as_its_agent_has_descriptors_again() {
 
 #[test]
 #[ignore = "needs root"]
+fn watched_change_is_not_blamed_for_a_lack_of_descriptors() {
+    let fleet = Fleet::builder().start();
+    fleet.apply_and_wait(1, &fleet.spec("before"));
+    let pid = fleet.node(2).agent_process().pid.to_string();
+    let limit = ["--pid", &pid, "--nofile=3:"];
+    fleet.outside().output(Command::new("prlimit").args(limit));
+    wait_problem_reported(&fleet, 1, "descriptors-exhausted");
+    wait_problem_reported(&fleet, 3, "descriptors-exhausted");
+    fleet.wait_leader_among(&[1, 3]);
+    let watch = ["--rollback-on-failure", "--wait", "8s"];
+    let output = fleet.client_for(1).apply(&fleet.spec("after"), &watch);
+    // The command fails because n2 does not run the change, but the other nodes keep it.
+    assert_eq!(output.code, Some(1), "{output}");
+    assert!(output.stderr.contains("Too many open files"), "{output}");
+    assert!(!output.stderr.contains("recovered"), "{output}");
+    fleet.wait_served_by(&[1, 3], "after");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn agent_without_descriptors_reports_the_last_known_health_of_haproxy() {
     let fleet = Fleet::builder().settings(crate::keep_hung_haproxy).start();
     fleet.apply_and_wait(1, &crate::rollout_verdicts::spec("", ""));

@@ -456,9 +456,15 @@ fn may_hold_vip(view: &View, silent: &NodeReport) -> bool {
 /// Returns a failure if a node has rejected `revision`, and `None` once all nodes run it or a later revision.
 fn assess_progress(view: &View, revision: Revision, depth: Depth) -> Option<Assessment> {
     let mut pending = None;
-    for NodeReport { id, apply, .. } in balancers(view) {
+    for report in balancers(view) {
+        let NodeReport { id, apply, .. } = report;
         match apply {
             _ if apply.running() >= Some(revision) => {}
+            // Such an agent fails to apply any spec, which is no reason to revert this one.
+            _ if depth == Depth::Traffic && report.is_outdated() => {
+                let reason = format!("waiting for {id}, whose agent lacks file descriptors");
+                pending = Some(Assessment::Pending(reason));
+            }
             ApplyState::Failed {
                 revision: failed,
                 error,
