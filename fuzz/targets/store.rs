@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use hafleet_cluster::machines::{
-    Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
+    Admission, Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
 };
 use hafleet_cluster::{ConflictReason, Store, StoreError};
 use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, RevisionId, Term};
@@ -83,7 +83,9 @@ impl SampleStore {
             storage
                 .begin_generation(&node, SAMPLE_TIME_MS)
                 .expect("write failed");
-            storage.establish().expect("write failed");
+            storage
+                .set_admission(Admission::Confirmed)
+                .expect("write failed");
             let member = KnownMember {
                 report: blank_report(node.clone(), 1, ([192, 0, 2, 1], 7440).into()),
                 last_seen_ms: SAMPLE_TIME_MS,
@@ -288,7 +290,7 @@ fn exercise_store(store: &Arc<Store>) {
     if let Err(error) = &generation {
         assert_error_mentions_file(error);
     }
-    let _ = (storage.members(), storage.is_established());
+    let _ = (storage.members(), storage.admission());
     let term = storage.highest_term();
     if let (Ok(before), Ok(after)) = (term, storage.promise(Term(9), &node)) {
         assert!(

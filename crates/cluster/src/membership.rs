@@ -33,7 +33,7 @@ use crate::leadership::{Decision, Leadership, Observation, Presence, Role, respo
 use crate::links::LinkStatus;
 use crate::roster::{GossipState, RemovedNodes, Roster, highest_term};
 use crate::seeds::ResolvedSeeds;
-use crate::storage::Storage;
+use crate::storage::{Admission, Storage};
 use crate::store::StoreError;
 use crate::succession::rules::SuccessionOutcome;
 use crate::terms;
@@ -98,9 +98,8 @@ pub struct Membership {
     leader_evidence: LeaderEvidence,
     /// How long this node waits for an observation to be confirmed, for example before it admits a new node.
     confirmation_delay: Duration,
-    /// When this node founded a fleet. [`Membership::confirm_founding`] persists the founding, and resets this to
-    /// `None`. A node that restarts before then is new again.
-    founded_at: Option<Instant>,
+    /// When this node founded a fleet or started, whichever is later. Used until the founding is confirmed.
+    founding_since: Instant,
     /// For each peer that is still new, the time since which that peer has been live.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The Unix time at which this node started.
@@ -145,6 +144,7 @@ impl Membership {
         Ok(Self {
             local_id: config.local_id,
             started_at_ms: clock.now_ms(),
+            founding_since: clock.now(),
             clock,
             removed: RemovedNodes::new(Arc::clone(&documents), config.parse_removed),
             documents,
@@ -154,7 +154,6 @@ impl Membership {
             reachable_leader: None,
             leader_evidence: LeaderEvidence::None,
             confirmation_delay: config.timing.election_delay,
-            founded_at: None,
             joining_since: BTreeMap::new(),
             store_error: None,
             deferral_reason: None,
@@ -314,7 +313,8 @@ impl Membership {
     fn admit_new_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         self.track_joining_nodes(view, now);
-        let may_admit = self.is_established() && view.leadership.is_leader() && view.has_quorum();
+        let may_admit =
+            self.roster.is_established() && view.leadership.is_leader() && view.has_quorum();
         if !may_admit {
             return BTreeSet::new();
         }
@@ -365,7 +365,7 @@ impl Membership {
         {
             return Some(UNFIT_OTHER_FLEET);
         }
-        let is_new = !self.is_established();
+        let is_new = !self.roster.is_established();
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
     }
 
@@ -523,7 +523,7 @@ impl Membership {
             .collect();
         let has_established_peers = !terms.is_empty();
         // Include this node's own term, unless this node is new and can rely on the terms of established peers.
-        if self.is_established() || !has_established_peers {
+        if self.roster.is_established() || !has_established_peers {
             terms.push(local_term);
         }
         let majority_term = terms::majority_term(terms);
@@ -567,10 +567,6 @@ impl Membership {
         }
     }
 
-    fn is_established(&self) -> bool {
-        self.roster.is_established() || self.founded_at.is_some()
-    }
-
     /// Marks this node as established if a leader has admitted it, or if it can found a fleet.
     ///
     /// Returns the status of the missing seeds, which count as dead members in this node's quorum. An admitted node
@@ -580,12 +576,12 @@ impl Membership {
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,
     ) -> SeedStatus {
-        if self.is_established() {
+        if self.roster.is_established() {
             return self.confirm_founding(observations, inputs);
         }
         let seed_status = SeedStatus::evaluate(observations, inputs);
         if inputs.gossip.has_admitted(&self.local_id) {
-            return self.establish(seed_status);
+            return self.set_admission(Admission::Confirmed, seed_status);
         }
 
         // If a fleet is already running, wait for its leader to admit this node. A majority of live seeds is not
@@ -611,8 +607,8 @@ impl Membership {
         if !is_majority_live || seed_status.seed_shortfall.is_some() {
             return seed_status;
         }
-        self.founded_at = Some(self.clock.now());
-        self.confirm_founding(observations, inputs)
+        self.founding_since = self.clock.now();
+        self.set_admission(Admission::Founding, seed_status)
     }
 
     /// Returns the seed status of an established node. The status is empty unless the node has just founded a fleet.
@@ -629,12 +625,15 @@ impl Membership {
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,
     ) -> SeedStatus {
-        let Some(founded_at) = self.founded_at else {
+        if !self.roster.is_founding() {
             return SeedStatus::default();
-        };
+        }
         let seed_shortfall = SeedStatus::evaluate(observations, inputs).seed_shortfall;
-        let has_delay_passed =
-            self.clock.now().saturating_duration_since(founded_at) >= self.confirmation_delay;
+        let has_delay_passed = self
+            .clock
+            .now()
+            .saturating_duration_since(self.founding_since)
+            >= self.confirmation_delay;
         let has_received_change = self.leadership.claim().is_none()
             && self
                 .documents
@@ -650,7 +649,7 @@ impl Membership {
             ..SeedStatus::default()
         };
         match is_confirmed {
-            true => self.establish(seed_status),
+            true => self.set_admission(Admission::Confirmed, seed_status),
             false => seed_status,
         }
     }
@@ -658,12 +657,9 @@ impl Membership {
     /// Marks this node as established, so that its quorum is computed from the stored member list.
     ///
     /// Returns an empty status, or the unchanged `seed_status` if the write fails.
-    fn establish(&mut self, seed_status: SeedStatus) -> SeedStatus {
-        match self.roster.establish() {
-            Ok(()) => {
-                self.founded_at = None;
-                SeedStatus::default()
-            }
+    fn set_admission(&mut self, admission: Admission, seed_status: SeedStatus) -> SeedStatus {
+        match self.roster.set_admission(admission) {
+            Ok(()) => SeedStatus::default(),
             Err(error) => {
                 let now = self.clock.now();
                 let message = error.to_string();
@@ -809,7 +805,7 @@ impl Membership {
         report.unfit_reason = self.unfit_reason();
         // A *settling* node is still discovering its peers after a start or a stall.
         report.is_settling = self.leadership.is_settling(self.clock.now());
-        report.is_new = !self.is_established();
+        report.is_new = !self.roster.is_established();
         report.fleet_id = self.documents.fleet_id();
         report.fleet_rank = Some(self.fleet_rank);
         report.supports_fleet_ids = true;

@@ -185,7 +185,7 @@ fn founder_that_restarts_before_the_confirmation_still_needs_its_seeds() {
     drop((membership, documents));
     let others = [peer_facts("c", 8, None), peer_facts("d", 9, None)];
     let update = start(&directory).0.refresh(&inputs_with(&others));
-    assert!(!update.view.has_quorum());
+    assert!(!update.facts.report.is_new && !update.view.has_quorum());
 }
 
 #[test]

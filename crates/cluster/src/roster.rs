@@ -20,7 +20,7 @@ use crate::config::RemovedNodesParser;
 use crate::documents::Documents;
 use crate::facts::Facts;
 use crate::links::LinkStatus;
-use crate::storage::Storage;
+use crate::storage::{Admission, Storage};
 use crate::store::{KnownMember, StoreError};
 use crate::view::{LinkState, PeerObservation};
 
@@ -98,7 +98,7 @@ pub(crate) struct Roster {
     /// The exact Unix time at which each member was last live. The persisted `last_seen_ms` in `stored_members` is an
     /// approximation of this time, and may lag by [`LAST_SEEN_PERSIST_INTERVAL`].
     last_live_at_ms: BTreeMap<NodeId, i64>,
-    is_established: bool,
+    admission: Admission,
 }
 
 impl Roster {
@@ -120,7 +120,10 @@ impl Roster {
             && stored_members
                 .values()
                 .all(|member| is_older_than(member.last_seen_ms, retention, now_ms));
-        let is_established = storage.is_established()? && !is_outdated;
+        let admission = match is_outdated {
+            true => Admission::New,
+            false => storage.admission()?,
+        };
         Ok(Self {
             storage,
             clock,
@@ -128,7 +131,7 @@ impl Roster {
             refusal_precedence: gossip_interval * REFUSAL_PRECEDENCE_INTERVALS,
             stored_members,
             last_live_at_ms: BTreeMap::new(),
-            is_established,
+            admission,
         })
     }
 
@@ -138,12 +141,16 @@ impl Roster {
     /// never reached counts as a dead member. Afterwards, only the stored members determine the quorum, and seeds serve
     /// only to find peers.
     pub(crate) fn is_established(&self) -> bool {
-        self.is_established
+        self.admission != Admission::New
     }
 
-    pub(crate) fn establish(&mut self) -> Result<(), StoreError> {
-        self.storage.establish()?;
-        self.is_established = true;
+    pub(crate) fn is_founding(&self) -> bool {
+        self.admission == Admission::Founding
+    }
+
+    pub(crate) fn set_admission(&mut self, admission: Admission) -> Result<(), StoreError> {
+        self.storage.set_admission(admission)?;
+        self.admission = admission;
         Ok(())
     }
 
@@ -459,7 +466,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());
-        load(&store).establish().unwrap();
+        load(&store).set_admission(Admission::Confirmed).unwrap();
         // An empty member list is never outdated.
         assert!(load(&store).is_established(), "a single node is a fleet");
         store_member(&store, RETENTION / 2);

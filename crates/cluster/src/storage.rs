@@ -24,6 +24,17 @@ pub(crate) async fn offload<T: Send + 'static>(
     task.await.ok()
 }
 
+/// A node's progress towards membership. A node that is no longer `New` is *established*.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Admission {
+    #[default]
+    New,
+    /// The node has founded a fleet, but its quorums must still include most of its seeds.
+    Founding,
+    /// A leader has admitted the node, or its founding is confirmed.
+    Confirmed,
+}
+
 /// A node's durable state: its term, generation, documents and member list.
 ///
 /// Every method may block on an fsync, and fails if the storage cannot be read or written.
@@ -39,10 +50,9 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Ensures that the next run's generation exceeds `generation`.
     fn raise_generation(&self, generation: u64) -> Result<(), StoreError>;
 
-    /// Returns whether this node is *established*: a leader has admitted it to a fleet, or it has founded one.
-    fn is_established(&self) -> Result<bool, StoreError>;
+    fn admission(&self) -> Result<Admission, StoreError>;
 
-    fn establish(&self) -> Result<(), StoreError>;
+    fn set_admission(&self, admission: Admission) -> Result<(), StoreError>;
 
     fn highest_term(&self) -> Result<Term, StoreError>;
 
@@ -155,12 +165,12 @@ impl Storage for Store {
         Self::raise_generation(self, generation)
     }
 
-    fn is_established(&self) -> Result<bool, StoreError> {
-        Self::is_established(self)
+    fn admission(&self) -> Result<Admission, StoreError> {
+        Self::admission(self)
     }
 
-    fn establish(&self) -> Result<(), StoreError> {
-        Self::establish(self)
+    fn set_admission(&self, admission: Admission) -> Result<(), StoreError> {
+        Self::set_admission(self, admission)
     }
 
     fn highest_term(&self) -> Result<Term, StoreError> {

@@ -15,7 +15,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hafleet_cluster::machines::{HistoryRecord, KnownMember, Promises, Storage, StoreChange};
+use hafleet_cluster::machines::{
+    Admission, HistoryRecord, KnownMember, Promises, Storage, StoreChange,
+};
 use hafleet_cluster::{Conflict, ConflictReason, StoreError};
 use hafleet_model::{Document, DocumentKind, FleetId, Header, NodeId, RevisionId, Term};
 use parking_lot::{Mutex, MutexGuard};
@@ -56,8 +58,7 @@ struct DiskContent {
     term: Term,
     /// The node's latest promise. In this term, the node accepts writes only from this leader.
     last_promise: Option<(Term, NodeId)>,
-    /// Whether the node has founded a fleet or been admitted to one.
-    is_established: bool,
+    admission: Admission,
     fleet_id: Option<FleetId>,
     members: BTreeMap<String, KnownMember>,
     documents: BTreeMap<DocumentKind, DocumentTables>,
@@ -331,12 +332,12 @@ impl Storage for MemoryStorage {
         self.write(|content| content.generation = content.generation.max(generation))
     }
 
-    fn is_established(&self) -> Result<bool, StoreError> {
-        self.read(|content| content.is_established)
+    fn admission(&self) -> Result<Admission, StoreError> {
+        self.read(|content| content.admission)
     }
 
-    fn establish(&self) -> Result<(), StoreError> {
-        self.write(|content| content.is_established = true)
+    fn set_admission(&self, admission: Admission) -> Result<(), StoreError> {
+        self.write(|content| content.admission = admission)
     }
 
     fn fleet_id(&self) -> Result<Option<FleetId>, StoreError> {

@@ -18,6 +18,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     ),
     (63, "the same bug as seed 3647, where it was first found"),
     (
+        118_013_205,
+        "a founder was new again after a restart, and no eligible leader could admit it",
+    ),
+    (
         2009058,
         "a missing ancestor was never fetched, because one peer did not have it yet and the other \
          was disconnected and never queried",

@@ -27,11 +27,11 @@ use redb::{
 pub use documents::{Conflict, ConflictReason, HistoryRecord, StoreChange};
 pub use members::KnownMember;
 
-use crate::storage::Promises;
+use crate::storage::{Admission, Promises};
 use reopen_guard::ReopenGuard;
 
 /// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established`. The key `established` is absent
-/// until the node is a confirmed member of a fleet, and is then 1.
+/// for a new node, 0 for an unconfirmed founder and otherwise 1. Releases before 0.5.0 only test whether it exists.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// String metadata: `node` (the store's owner), `promised_to` (the leader to which this node promised `promised_term`)
 /// and `origin` (the fleet ID).
@@ -212,17 +212,27 @@ impl Store {
         })
     }
 
-    /// Returns whether this node has ever been a confirmed member of a fleet.
-    pub(crate) fn is_established(&self) -> Result<bool, StoreError> {
+    pub(crate) fn admission(&self) -> Result<Admission, StoreError> {
         self.read(|transaction| {
             let integer_meta = transaction.open_table(META)?;
-            Ok(integer_meta.get(ESTABLISHED)?.is_some())
+            Ok(
+                match integer_meta.get(ESTABLISHED)?.map(|value| value.value()) {
+                    None => Admission::New,
+                    Some(0) => Admission::Founding,
+                    Some(_) => Admission::Confirmed,
+                },
+            )
         })
     }
 
-    pub(crate) fn establish(&self) -> Result<(), StoreError> {
+    pub(crate) fn set_admission(&self, admission: Admission) -> Result<(), StoreError> {
         self.write(|transaction, _| {
-            transaction.open_table(META)?.insert(ESTABLISHED, 1)?;
+            let mut integer_meta = transaction.open_table(META)?;
+            match admission {
+                Admission::New => integer_meta.remove(ESTABLISHED)?,
+                Admission::Founding => integer_meta.insert(ESTABLISHED, 0)?,
+                Admission::Confirmed => integer_meta.insert(ESTABLISHED, 1)?,
+            };
             Ok(())
         })
     }
