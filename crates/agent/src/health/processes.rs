@@ -167,7 +167,7 @@ impl HealthSnapshot<'_> {
         let symptom = "All load balancers are drained or down".to_owned();
         Some(Problem {
             nodes: node_ids(balancers),
-            cause: "DNS records are never emptied, so clients still connect to the last published nodes"
+            cause: "DNS records are never emptied, so clients connect to a drained node that can serve, or else to the last published nodes"
                 .to_owned(),
             remedy: format!("hafleet node undrain {}", drained.report.id),
             ..problem("none-in-service", Level::Warning, symptom)
