@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use hafleet_cluster::machines::{
-    Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
+    Admission, Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
 };
 use hafleet_cluster::{ConflictReason, Store, StoreError};
 use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, RevisionId, Term};
@@ -64,9 +64,11 @@ fn terms_and_generations_are_monotonic() {
 #[test]
 fn joining_a_fleet_is_recorded() {
     for storage in implementations() {
-        assert!(!storage.is_established().unwrap());
-        storage.establish().unwrap();
-        assert!(storage.is_established().unwrap());
+        assert_eq!(storage.admission().unwrap(), Admission::New);
+        for admission in [Admission::Founding, Admission::Confirmed] {
+            storage.set_admission(admission).unwrap();
+            assert_eq!(storage.admission().unwrap(), admission);
+        }
     }
 }
 
