@@ -268,10 +268,16 @@ fn posted_config_becomes_the_spec_unless_invalid() {
         .run(&["audit", "--output", "json"])
         .expect_code(0);
     assert!(audit.stdout.contains("POST /reloadHaproxy"), "{audit}");
+}
 
-    // A fleet with teams rejects a posted file, because the file would replace the spec and remove the teams' services.
+/// The file would replace the spec, and remove the teams' services.
+#[test]
+#[ignore = "needs root"]
+fn posted_config_is_rejected_in_a_fleet_with_teams() {
+    let fleet = start_fleet(3, "certificate = \"{pki}/ada/cert.pem\"");
+    let follower = fleet.wait_follower();
     fleet.apply_and_wait(follower, &fleet.spec_with_teams("teams", &["shop"]));
-    let rejected = post(&fleet, follower, &first, &[]);
+    let rejected = post(&fleet, follower, &fleet_config(&fleet, "first", 8001), &[]);
     assert!(
         rejected.status == 400 && error_of(&rejected).contains("remove `teams`"),
         "{rejected:?}"
