@@ -18,6 +18,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     ),
     (63, "the same bug as seed 3647, where it was first found"),
     (
+        120_011_868,
+        "the checker expected an admission while no established node could lead",
+    ),
+    (
         118_013_205,
         "a founder was new again after a restart, and no eligible leader could admit it",
     ),
