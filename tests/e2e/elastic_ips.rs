@@ -173,14 +173,20 @@ fn node_without_its_private_address_is_reported_and_avoided() {
 fn holder_without_its_private_address_is_reported_and_replaced() {
     let elastic = ElasticIpFleet::start(ELASTIC_IP_COUNT);
     place_on_first_node(&elastic);
-    // Remove the secondary private IPs from n1's operating system.
-    elastic.set_configured(1, false);
+    // Remove the secondary private IPs from every node's operating system.
+    for number in [3, 2, 1] {
+        elastic.set_configured(number, false);
+    }
     assert!(!elastic.responds(&elastic.allocation_ids[0]));
     wait_reported(
         &elastic,
         STRANDED,
         &["n1 holds it, but its operating system lacks"],
     );
+    // A drained node is better than none.
+    elastic.set_configured(2, true);
+    wait_responding_on(&elastic, &[2]);
+    elastic.set_configured(3, true);
     run_node_command(&elastic, "undrain", 3);
     wait_responding_on(&elastic, &[3]);
     elastic.wait_problem(1, STRANDED, None);
