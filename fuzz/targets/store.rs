@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use hafleet_cluster::machines::{
-    Admission, Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
+    Clock, Documents, Establishment, KnownMember, Storage, StoreChange, blank_report,
 };
 use hafleet_cluster::{ConflictReason, Store, StoreError};
 use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, RevisionId, Term};
@@ -84,7 +84,7 @@ impl SampleStore {
                 .begin_generation(&node, SAMPLE_TIME_MS)
                 .expect("write failed");
             storage
-                .set_admission(Admission::Confirmed)
+                .set_establishment(Establishment::Confirmed)
                 .expect("write failed");
             let member = KnownMember {
                 report: blank_report(node.clone(), 1, ([192, 0, 2, 1], 7440).into()),
@@ -290,7 +290,7 @@ fn exercise_store(store: &Arc<Store>) {
     if let Err(error) = &generation {
         assert_error_mentions_file(error);
     }
-    let _ = (storage.members(), storage.admission());
+    let _ = (storage.members(), storage.establishment());
     let term = storage.highest_term();
     if let (Ok(before), Ok(after)) = (term, storage.promise(Term(9), &node)) {
         assert!(

@@ -105,7 +105,7 @@ pub mod machines {
     pub use crate::repair::{RepairError, rules as repair};
     pub use crate::roster::{GossipNode, GossipState};
     pub use crate::seeds::ResolvedSeeds;
-    pub use crate::storage::{Admission, Promises, Storage};
+    pub use crate::storage::{Establishment, Promises, Storage};
     pub use crate::store::{HistoryRecord, KnownMember, StoreChange};
     pub use crate::succession::rules as succession;
     pub use crate::terms::{MAX_TERM_STEP, is_far_above};

@@ -33,7 +33,7 @@ use crate::leadership::{Decision, Leadership, Observation, Presence, Role, respo
 use crate::links::LinkStatus;
 use crate::roster::{GossipState, RemovedNodes, Roster, highest_term};
 use crate::seeds::ResolvedSeeds;
-use crate::storage::{Admission, Storage};
+use crate::storage::{Establishment, Storage};
 use crate::store::StoreError;
 use crate::succession::rules::SuccessionOutcome;
 use crate::terms;
@@ -581,7 +581,7 @@ impl Membership {
         }
         let seed_status = SeedStatus::evaluate(observations, inputs);
         if inputs.gossip.has_admitted(&self.local_id) {
-            return self.set_admission(Admission::Confirmed, seed_status);
+            return self.set_establishment(Establishment::Confirmed, seed_status);
         }
 
         // If a fleet is already running, wait for its leader to admit this node. A majority of live seeds is not
@@ -608,7 +608,7 @@ impl Membership {
             return seed_status;
         }
         self.founding_since = self.clock.now();
-        self.set_admission(Admission::Founding, seed_status)
+        self.set_establishment(Establishment::Founding, seed_status)
     }
 
     /// Returns the seed status of an established node. The status is empty unless the node has just founded a fleet.
@@ -649,7 +649,7 @@ impl Membership {
             ..SeedStatus::default()
         };
         match is_confirmed {
-            true => self.set_admission(Admission::Confirmed, seed_status),
+            true => self.set_establishment(Establishment::Confirmed, seed_status),
             false => seed_status,
         }
     }
@@ -657,8 +657,12 @@ impl Membership {
     /// Marks this node as established, so that its quorum is computed from the stored member list.
     ///
     /// Returns an empty status, or the unchanged `seed_status` if the write fails.
-    fn set_admission(&mut self, admission: Admission, seed_status: SeedStatus) -> SeedStatus {
-        match self.roster.set_admission(admission) {
+    fn set_establishment(
+        &mut self,
+        establishment: Establishment,
+        seed_status: SeedStatus,
+    ) -> SeedStatus {
+        match self.roster.set_establishment(establishment) {
             Ok(()) => SeedStatus::default(),
             Err(error) => {
                 let now = self.clock.now();

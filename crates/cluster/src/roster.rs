@@ -20,7 +20,7 @@ use crate::config::RemovedNodesParser;
 use crate::documents::Documents;
 use crate::facts::Facts;
 use crate::links::LinkStatus;
-use crate::storage::{Admission, Storage};
+use crate::storage::{Establishment, Storage};
 use crate::store::{KnownMember, StoreError};
 use crate::view::{LinkState, PeerObservation};
 
@@ -98,7 +98,7 @@ pub(crate) struct Roster {
     /// The exact Unix time at which each member was last live. The persisted `last_seen_ms` in `stored_members` is an
     /// approximation of this time, and may lag by [`LAST_SEEN_PERSIST_INTERVAL`].
     last_live_at_ms: BTreeMap<NodeId, i64>,
-    admission: Admission,
+    establishment: Establishment,
 }
 
 impl Roster {
@@ -120,9 +120,9 @@ impl Roster {
             && stored_members
                 .values()
                 .all(|member| is_older_than(member.last_seen_ms, retention, now_ms));
-        let admission = match is_outdated {
-            true => Admission::New,
-            false => storage.admission()?,
+        let establishment = match is_outdated {
+            true => Establishment::New,
+            false => storage.establishment()?,
         };
         Ok(Self {
             storage,
@@ -131,7 +131,7 @@ impl Roster {
             refusal_precedence: gossip_interval * REFUSAL_PRECEDENCE_INTERVALS,
             stored_members,
             last_live_at_ms: BTreeMap::new(),
-            admission,
+            establishment,
         })
     }
 
@@ -141,16 +141,19 @@ impl Roster {
     /// never reached counts as a dead member. Afterwards, only the stored members determine the quorum, and seeds serve
     /// only to find peers.
     pub(crate) fn is_established(&self) -> bool {
-        self.admission != Admission::New
+        self.establishment != Establishment::New
     }
 
     pub(crate) fn is_founding(&self) -> bool {
-        self.admission == Admission::Founding
+        self.establishment == Establishment::Founding
     }
 
-    pub(crate) fn set_admission(&mut self, admission: Admission) -> Result<(), StoreError> {
-        self.storage.set_admission(admission)?;
-        self.admission = admission;
+    pub(crate) fn set_establishment(
+        &mut self,
+        establishment: Establishment,
+    ) -> Result<(), StoreError> {
+        self.storage.set_establishment(establishment)?;
+        self.establishment = establishment;
         Ok(())
     }
 
@@ -466,7 +469,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());
-        load(&store).set_admission(Admission::Confirmed).unwrap();
+        load(&store)
+            .set_establishment(Establishment::Confirmed)
+            .unwrap();
         // An empty member list is never outdated.
         assert!(load(&store).is_established(), "a single node is a fleet");
         store_member(&store, RETENTION / 2);

@@ -26,7 +26,7 @@ pub(crate) async fn offload<T: Send + 'static>(
 
 /// A node's progress towards membership. A node that is no longer `New` is *established*.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Admission {
+pub enum Establishment {
     #[default]
     New,
     /// The node has founded a fleet, but its quorums must still include most of its seeds.
@@ -50,9 +50,9 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Ensures that the next run's generation exceeds `generation`.
     fn raise_generation(&self, generation: u64) -> Result<(), StoreError>;
 
-    fn admission(&self) -> Result<Admission, StoreError>;
+    fn establishment(&self) -> Result<Establishment, StoreError>;
 
-    fn set_admission(&self, admission: Admission) -> Result<(), StoreError>;
+    fn set_establishment(&self, establishment: Establishment) -> Result<(), StoreError>;
 
     fn highest_term(&self) -> Result<Term, StoreError>;
 
@@ -165,12 +165,12 @@ impl Storage for Store {
         Self::raise_generation(self, generation)
     }
 
-    fn admission(&self) -> Result<Admission, StoreError> {
-        Self::admission(self)
+    fn establishment(&self) -> Result<Establishment, StoreError> {
+        Self::establishment(self)
     }
 
-    fn set_admission(&self, admission: Admission) -> Result<(), StoreError> {
-        Self::set_admission(self, admission)
+    fn set_establishment(&self, establishment: Establishment) -> Result<(), StoreError> {
+        Self::set_establishment(self, establishment)
     }
 
     fn highest_term(&self) -> Result<Term, StoreError> {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hafleet_cluster::machines::{
-    Admission, HistoryRecord, KnownMember, Promises, Storage, StoreChange,
+    Establishment, HistoryRecord, KnownMember, Promises, Storage, StoreChange,
 };
 use hafleet_cluster::{Conflict, ConflictReason, StoreError};
 use hafleet_model::{Document, DocumentKind, FleetId, Header, NodeId, RevisionId, Term};
@@ -58,7 +58,7 @@ struct DiskContent {
     term: Term,
     /// The node's latest promise. In this term, the node accepts writes only from this leader.
     last_promise: Option<(Term, NodeId)>,
-    admission: Admission,
+    establishment: Establishment,
     fleet_id: Option<FleetId>,
     members: BTreeMap<String, KnownMember>,
     documents: BTreeMap<DocumentKind, DocumentTables>,
@@ -332,12 +332,12 @@ impl Storage for MemoryStorage {
         self.write(|content| content.generation = content.generation.max(generation))
     }
 
-    fn admission(&self) -> Result<Admission, StoreError> {
-        self.read(|content| content.admission)
+    fn establishment(&self) -> Result<Establishment, StoreError> {
+        self.read(|content| content.establishment)
     }
 
-    fn set_admission(&self, admission: Admission) -> Result<(), StoreError> {
-        self.write(|content| content.admission = admission)
+    fn set_establishment(&self, establishment: Establishment) -> Result<(), StoreError> {
+        self.write(|content| content.establishment = establishment)
     }
 
     fn fleet_id(&self) -> Result<Option<FleetId>, StoreError> {

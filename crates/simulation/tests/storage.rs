@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use hafleet_cluster::machines::{
-    Admission, Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
+    Clock, Documents, Establishment, KnownMember, Storage, StoreChange, blank_report,
 };
 use hafleet_cluster::{ConflictReason, Store, StoreError};
 use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, RevisionId, Term};
@@ -64,10 +64,10 @@ fn terms_and_generations_are_monotonic() {
 #[test]
 fn joining_a_fleet_is_recorded() {
     for storage in implementations() {
-        assert_eq!(storage.admission().unwrap(), Admission::New);
-        for admission in [Admission::Founding, Admission::Confirmed] {
-            storage.set_admission(admission).unwrap();
-            assert_eq!(storage.admission().unwrap(), admission);
+        assert_eq!(storage.establishment().unwrap(), Establishment::New);
+        for establishment in [Establishment::Founding, Establishment::Confirmed] {
+            storage.set_establishment(establishment).unwrap();
+            assert_eq!(storage.establishment().unwrap(), establishment);
         }
     }
 }

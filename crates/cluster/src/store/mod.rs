@@ -27,7 +27,7 @@ use redb::{
 pub use documents::{Conflict, ConflictReason, HistoryRecord, StoreChange};
 pub use members::KnownMember;
 
-use crate::storage::{Admission, Promises};
+use crate::storage::{Establishment, Promises};
 use reopen_guard::ReopenGuard;
 
 /// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established`. The key `established` is absent
@@ -212,26 +212,26 @@ impl Store {
         })
     }
 
-    pub(crate) fn admission(&self) -> Result<Admission, StoreError> {
+    pub(crate) fn establishment(&self) -> Result<Establishment, StoreError> {
         self.read(|transaction| {
             let integer_meta = transaction.open_table(META)?;
             Ok(
                 match integer_meta.get(ESTABLISHED)?.map(|value| value.value()) {
-                    None => Admission::New,
-                    Some(0) => Admission::Founding,
-                    Some(_) => Admission::Confirmed,
+                    None => Establishment::New,
+                    Some(0) => Establishment::Founding,
+                    Some(_) => Establishment::Confirmed,
                 },
             )
         })
     }
 
-    pub(crate) fn set_admission(&self, admission: Admission) -> Result<(), StoreError> {
+    pub(crate) fn set_establishment(&self, establishment: Establishment) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut integer_meta = transaction.open_table(META)?;
-            match admission {
-                Admission::New => integer_meta.remove(ESTABLISHED)?,
-                Admission::Founding => integer_meta.insert(ESTABLISHED, 0)?,
-                Admission::Confirmed => integer_meta.insert(ESTABLISHED, 1)?,
+            match establishment {
+                Establishment::New => integer_meta.remove(ESTABLISHED)?,
+                Establishment::Founding => integer_meta.insert(ESTABLISHED, 0)?,
+                Establishment::Confirmed => integer_meta.insert(ESTABLISHED, 1)?,
             };
             Ok(())
         })

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hafleet_cluster::machines::{Admission, Clock, Documents, Storage};
+use hafleet_cluster::machines::{Clock, Documents, Establishment, Storage};
 use hafleet_cluster::{HISTORY_LIMIT, StoreError};
 use hafleet_model::{Digest, Document, DocumentKind, FleetId, Header, Revision, RevisionId, Term};
 
@@ -44,7 +44,7 @@ fn write_foreign_documents(
 ) -> Result<BTreeSet<RevisionId>, StoreError> {
     storage.raise_term(FOREIGN_TERM)?;
     // Mark the node as an established member of the foreign fleet. Otherwise it would start as a brand-new node.
-    storage.set_admission(Admission::Confirmed)?;
+    storage.set_establishment(Establishment::Confirmed)?;
     let documents = Documents::load(storage, clock, HISTORY_LIMIT, Arc::default())?;
     let mut revisions = BTreeSet::new();
     for kind in [DocumentKind::Spec, DocumentKind::Endpoints] {
