@@ -238,7 +238,10 @@ impl DataPlaneLoop {
         }
         if activation == Activation::Timer || has_health_changed {
             let is_up = self.check_health().await.health == DataPlaneHealth::Up;
+            // If HAProxy is up without a known process, another program has reloaded it. Waiting for the timer lets
+            // that reload finish.
             let is_apply_due = !is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL)
+                || (activation == Activation::Timer && self.observed_process.is_none())
                 || self.fallback.is_retry_due()
                 || self.proxy.newly_resolved_host().is_some();
             if is_up && !is_apply_due {

@@ -549,12 +549,15 @@ impl Inspector {
     /// Fails if HAProxy is running but does not respond.
     pub async fn plan(&self, rendered: &RenderedConfig) -> Result<Plan, PlanError> {
         let current = self.current.borrow().clone();
-        let was_replaced_externally = |current: &ActiveProcess| {
-            !current.process.is_alive() && self.external_replacement(current).is_some()
-        };
-        if current.as_ref().is_some_and(was_replaced_externally) {
+        let undo_external_reload = || {
             let reason = "HAProxy has loaded a configuration file that was changed outside hafleet";
-            return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
+            Ok(Plan::without_steps(ApplyMethod::Reload, reason))
+        };
+        let has_successor = |current: &ActiveProcess| {
+            !current.process.is_alive() && self.was_replaced_externally(current)
+        };
+        if current.as_ref().is_some_and(has_successor) {
+            return undo_external_reload();
         }
         let Some(current) = current.filter(|current| current.process.is_alive()) else {
             return Ok(plan::plan(None, rendered));
@@ -582,6 +585,7 @@ impl Inspector {
                     attached_files: self.attached_files_of(current.process),
                     ..running
                 },
+                Err(_) if self.was_replaced_externally(&current) => return undo_external_reload(),
                 Err(RuntimeError::Unreachable { .. }) => {
                     let reason = "HAProxy's runtime socket is unreachable";
                     return Ok(Plan::without_steps(ApplyMethod::Reload, reason));

@@ -316,14 +316,6 @@ impl Proxy {
         let Some(current) = current else {
             return report;
         };
-        if !current.process.is_alive() {
-            if self.inspector.external_replacement(&current).is_some() {
-                // An operator reloaded the service with a file that hafleet did not write. The new process is serving
-                // clients, and the next apply restores hafleet's configuration.
-                report.health = DataPlaneHealth::Up;
-            }
-            return report;
-        }
         report.pid = Some(current.process.pid);
         match self.inspector.check_active(&current).await {
             Ok(Some(info)) => {
@@ -332,6 +324,12 @@ impl Proxy {
                 self.report_versions(&mut report, info.version).await;
             }
             Ok(None) => report.health = DataPlaneHealth::Up,
+            // The new process is serving clients, and the next apply restores hafleet's configuration.
+            Err(_) if self.inspector.was_replaced_externally(&current) => {
+                report.health = DataPlaneHealth::Up;
+                report.pid = None;
+            }
+            Err(_) if !current.process.is_alive() => report.pid = None,
             Err(error) => {
                 tracing::warn!(error = %with_causes(&error), "HAProxy is not serving");
                 report.health = DataPlaneHealth::Down;

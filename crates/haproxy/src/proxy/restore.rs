@@ -122,7 +122,7 @@ impl Proxy {
         }
         let exited = self.current.borrow().clone();
         // Do not start a second process if another program has rewritten the configuration and restarted the service.
-        if exited.is_some_and(|exited| self.inspector.external_replacement(&exited).is_some()) {
+        if exited.is_some_and(|exited| self.inspector.was_replaced_externally(&exited)) {
             return Ok(None);
         }
         adopt::recover_config_file(self.inspector.files())?;

@@ -298,17 +298,18 @@ impl Inspector {
         processes.find(|process| !process.shares("mnt") && !process.shares("pid"))
     }
 
-    /// Returns the process, if any, that has taken over the listeners of `current`. This happens if another program
-    /// rewrites the configuration and reloads the service.
-    pub(super) fn external_replacement(&self, current: &ActiveProcess) -> Option<ProcessId> {
+    /// Returns whether a newer process has taken over the listeners of `current`, which may still be draining. This
+    /// happens if another program rewrites the configuration and reloads the service.
+    pub(super) fn was_replaced_externally(&self, current: &ActiveProcess) -> bool {
         if !self.settings().process.is_service() || current.sockets.is_empty() {
-            return None;
+            return false;
         }
-        let mut others = self.service_processes().into_iter();
-        others.find(|process| {
+        let processes = self.service_processes().into_iter();
+        let mut newer = processes.filter(|process| process.started > current.process.started);
+        newer.any(|process| {
             let addresses = listening_in_namespace(process.pid);
             let mut sockets = current.sockets.iter();
-            *process != current.process && sockets.all(|socket| addresses.contains(&socket.address))
+            sockets.all(|socket| addresses.contains(&socket.address))
         })
     }
 

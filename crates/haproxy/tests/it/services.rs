@@ -1,7 +1,8 @@
 //! HAProxy under a service manager: systemd, an init script or custom commands. For systemd, a fake systemctl drives a
 //! real HAProxy *master* process, which starts a new *worker* on each reload.
 
-use std::net::SocketAddr;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -272,6 +273,49 @@ fn hung_worker_and_master_are_replaced() {
             .await;
             assert_eq!(served_by(web(), "x", "/").await, "a");
         }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn external_reload_is_no_outage_while_the_old_worker_drains() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let (dir, config) = create_service_dir(&home);
+        if !install_fake_systemctl(&dir, &config, START_DAEMON) {
+            return;
+        }
+        let unit = "haproxy.service".to_owned();
+        let settings = settings(&home, &config, ProcessMode::Systemd { unit });
+        let mut proxy = Proxy::open(settings).await.unwrap();
+        let spec = spec(spawn_app("a").await.port(), 100, "");
+        let worker = apply(&mut proxy, &spec, 1).await.pid;
+        // An unfinished request keeps the worker alive. The next response shows that the worker has accepted it.
+        let mut client = TcpStream::connect(web()).unwrap();
+        client.write_all(b"GET / HTTP/1.1\r\n").unwrap();
+        assert_eq!(served_by(web(), "x", "/").await, "a");
+
+        let other_app = spawn_app("b").await;
+        let binds = "bind :8080\n  bind :::8080 v6only";
+        let foreign = format!("listen web\n  {binds}\n  mode http\n  server b {other_app}\n");
+        std::fs::write(&config, foreign).unwrap();
+        let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
+        let master = master.trim().parse().unwrap();
+        wait_until("the master accepts signals", async || {
+            let sleeps_in = std::fs::read_to_string(format!("/proc/{master}/wchan")).unwrap();
+            sleeps_in.contains("poll")
+        })
+        .await;
+        kill(master, Signal::USR2);
+        wait_until("the worker is replaced", async || {
+            let report = proxy.observe().await;
+            assert_eq!(report.health, DataPlaneHealth::Up, "{report:?}");
+            report.pid != Some(worker) && served_by(web(), "x", "/").await == "b"
+        })
+        .await;
+        assert!(is_running(worker));
+        let plan = proxy.plan(&render_spec(&proxy, &spec)).await.unwrap();
+        assert_eq!(plan.change, ApplyMethod::Reload);
     });
 }
 
