@@ -20,7 +20,9 @@ use hafleet_model::rollout::{
 };
 use hafleet_model::spec::Diagnostic;
 use hafleet_model::watch::{ChangeOutcome, OutcomeKind, Watch, Watches};
-use hafleet_model::{Attachments, Digest, Document, NodeId, Overrides, Revision, RevisionId};
+use hafleet_model::{
+    Attachments, Digest, Document, DocumentKind, NodeId, Overrides, Revision, RevisionId,
+};
 use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 
 /// The end of the last wave. All variants except `Completed` record a rollback, which older CLIs report as a failure.
@@ -140,13 +142,19 @@ impl RolloutStore {
     /// Ensures that writing `spec` cannot revive a candidate on any node. Returns a warning if `spec` ends a rollout.
     ///
     /// - If `spec` is the base of the stored candidate, rolls that candidate back.
-    /// - If this node stores no candidate, replicates this node's overrides to a quorum, unless the write is forced.
-    ///   Another node may have missed the end of a rollout, and may still store its candidate.
+    /// - Otherwise replicates this node's overrides to a quorum, unless the write is forced. Another node may have
+    ///   missed the end of a rollout, and may still store its candidate.
     pub(crate) async fn prepare_spec_write(
         &self,
         spec: &str,
         write_author: Author<'_>,
     ) -> Result<Option<Diagnostic>, Failure> {
+        // A leader that returns from a partition may have missed a whole rollout.
+        if !write_author.force {
+            let kinds = [DocumentKind::Spec, DocumentKind::Overrides];
+            let result = self.fleet.cluster.require_newest(&kinds).await;
+            result.map_err(write_failure)?;
+        }
         let current = self.fleet.specs.document();
         if current
             .as_ref()
@@ -156,16 +164,13 @@ impl RolloutStore {
         }
         let current_digest = current.map(|document| document.revision_id().digest);
         let stored = self.fleet.overrides.newest().value;
-        let Some(rollout) = stored.rollout.as_ref() else {
-            self.ensure_quorum_has_overrides(write_author).await?;
-            return Ok(None);
-        };
         let new_digest = Digest::of(spec.as_bytes());
-        let would_revive = rollout.patch_for(new_digest).is_some();
+        let would_revive = stored.rollout_for(new_digest).is_some();
         if would_revive {
             self.roll_back_inactive_candidate(write_author).await?;
             return Ok(None);
         }
+        self.ensure_quorum_has_overrides(write_author).await?;
         // Writing `spec` ends any active rollout. Warn about that, unless `spec` is the candidate of that rollout.
         let active = self.fleet.overrides.unexpired();
         Ok(current_digest.and_then(|current_digest| {

@@ -264,6 +264,15 @@ impl Cluster {
         self.shared.writer.catch_up().await;
     }
 
+    /// Ensures that this leader has every committed revision of `kinds`. A write checks only its own document, so call
+    /// this first if its safety depends on another document. Contacts the peers at most once per document and term.
+    ///
+    /// # Errors
+    /// See [`Cluster::write`].
+    pub async fn require_newest(&self, kinds: &[DocumentKind]) -> Result<(), WriteError> {
+        self.shared.writer.require_newest(kinds).await
+    }
+
     /// Writes a new revision of a document.
     ///
     /// # Errors

@@ -133,6 +133,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         115042219,
         "the checker counted a wave that only an isolated, replaced leader had stored",
     ),
+    (
+        120099654,
+        "a leader that had missed a whole rollout wrote its base again, and revived the candidate",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

@@ -84,6 +84,23 @@ pub struct WriteRequest {
     pub attachments: Attachments,
 }
 
+impl WriteRequest {
+    /// Returns a *read barrier*: a write that fetches the newest revision from a quorum, as every write does, and then
+    /// fails with [`WriteError::PreconditionFailed`] instead of storing anything.
+    pub fn read_barrier(kind: DocumentKind) -> Self {
+        Self {
+            kind,
+            body: Arc::default(),
+            // No history contains this revision.
+            expect: Expect::Revision(Revision::LOCAL),
+            author: String::new(),
+            comment: String::new(),
+            force: false,
+            attachments: Attachments::default(),
+        }
+    }
+}
+
 impl std::fmt::Debug for WriteRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("WriteRequest")

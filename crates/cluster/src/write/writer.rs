@@ -96,16 +96,45 @@ impl Writer {
         matches!(decided, Ok(Ok(view)) if can_peers_commit(&view))
     }
 
-    async fn write_as_leader(&self, request: WriteRequest) -> Result<WriteReceipt, WriteError> {
+    /// See [`Cluster::require_newest`](crate::Cluster::require_newest).
+    pub(crate) async fn require_newest(&self, kinds: &[DocumentKind]) -> Result<(), WriteError> {
+        // The attempt is repeated after a re-election, because another leader may have written in between.
+        loop {
+            let role = self.view().leadership.role.clone();
+            let barriers = kinds.iter().map(|kind| self.prepare_term(*kind, &role));
+            for result in join_all(barriers).await {
+                result?;
+            }
+            if self.view().leadership.role == role {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn prepare_term(&self, kind: DocumentKind, role: &Role) -> Result<(), WriteError> {
+        let prepared_term = *self.prepared_term(kind).lock().await;
+        if prepared_term.is_some_and(|term| *role == Role::Leader(term)) {
+            return Ok(());
+        }
+        match self.write_as_leader(WriteRequest::read_barrier(kind)).await {
+            Err(WriteError::PreconditionFailed { .. }) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    fn prepared_term(&self, kind: DocumentKind) -> &Mutex<Option<Term>> {
         let [spec, endpoints, overrides, secrets, blocks] = &self.prepared_terms;
-        let prepared_term = match request.kind {
+        match kind {
             DocumentKind::Spec => spec,
             DocumentKind::Endpoints => endpoints,
             DocumentKind::Overrides => overrides,
             DocumentKind::Secrets => secrets,
             DocumentKind::Blocks => blocks,
-        };
-        let mut prepared_term = prepared_term.lock().await;
+        }
+    }
+
+    async fn write_as_leader(&self, request: WriteRequest) -> Result<WriteReceipt, WriteError> {
+        let mut prepared_term = self.prepared_term(request.kind).lock().await;
         let deadline = tokio::time::Instant::now() + self.push_timeout;
         loop {
             let view = self.view();

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hafleet_cluster::machines::write;
-use hafleet_cluster::{Expect, WriteReceipt};
+use hafleet_cluster::{Expect, WriteError, WriteReceipt, WriteRequest};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{DesiredConfig, Rollout, RolloutPlan, SpecPatch, desired_config};
 use hafleet_model::spec::{RolloutRules, TimeSpan, Wave};
@@ -37,6 +37,8 @@ pub(super) struct RolloutState {
     /// The revision of the overrides that this node wrote last, and the nodes that acknowledged that write.
     last_write: Option<(RevisionId, BTreeSet<NodeId>)>,
     pending_spec: Option<PendingSpec>,
+    /// The command that waits for a read barrier on the overrides, with its write ID.
+    deferred_command: Option<(u64, RolloutCommand)>,
     /// The candidate of the last rollout that this node started.
     last_candidate: Option<String>,
     /// When this node first saw that the rollout had finished.
@@ -135,6 +137,13 @@ impl NodeProcess {
             return;
         }
 
+        let is_replace = matches!(command, RolloutCommand::Replace { .. });
+        if is_replace && !self.has_prepared_term(DocumentKind::Overrides) {
+            self.rollout_state.deferred_command = Some((write_id, command.clone()));
+            let barrier = WriteRequest::read_barrier(DocumentKind::Overrides);
+            return self.begin_request(write_id, barrier);
+        }
+
         // Find the active rollout and its candidate. An active rollout is unexpired and based on the current spec.
         let mut overrides = Overrides::clone(&stored);
         let body = spec.body();
@@ -198,7 +207,6 @@ impl NodeProcess {
             (RolloutCommand::Promote | RolloutCommand::Abort, ..) => return,
         };
 
-        let is_replace = matches!(command, RolloutCommand::Replace { .. });
         self.rollout_state.pending_spec = new_spec.map(|body| PendingSpec {
             write_id,
             body: body.into(),
@@ -276,7 +284,18 @@ impl NodeProcess {
         self.begin_conditional_write(write_id, kind, pending.expect, body, WriteMode::Normal);
     }
 
-    pub(crate) fn discard_pending_spec(&mut self, write_id: u64) {
+    /// Abandons the command whose write was rejected, unless that write was a read barrier that has served its purpose.
+    pub(crate) fn on_rejected(&mut self, write_id: u64, error: &WriteError, now: Millis) {
+        self.discard_pending_spec(write_id);
+        let deferred = &mut self.rollout_state.deferred_command;
+        if let Some((_, command)) = deferred.take_if(|(id, _)| *id == write_id)
+            && matches!(error, WriteError::PreconditionFailed { .. })
+        {
+            self.execute_command(write_id, &command, now);
+        }
+    }
+
+    pub(super) fn discard_pending_spec(&mut self, write_id: u64) {
         self.rollout_state
             .pending_spec
             .take_if(|pending| pending.write_id == write_id);

@@ -58,7 +58,11 @@ impl NodeProcess {
         kind_index.is_some_and(|kind_index| self.writes[kind_index].is_some())
     }
 
-    /// Starts a write. Drops the write if another write to the same document is in progress.
+    pub(super) fn has_prepared_term(&self, kind: DocumentKind) -> bool {
+        let mut prepared = KINDS.into_iter().zip(self.prepared_terms);
+        prepared.any(|entry| entry == (kind, Some(self.view.leadership.term)))
+    }
+
     pub(super) fn begin_conditional_write(
         &mut self,
         id: u64,
@@ -67,16 +71,6 @@ impl NodeProcess {
         body: String,
         mode: WriteMode,
     ) {
-        let Some(kind_index) = KINDS.iter().position(|other| *other == kind) else {
-            return;
-        };
-        if self.writes[kind_index].is_some() {
-            self.log(|| format!("drops write {id}: another write is in progress"));
-            // A rollout command may have queued a spec write to follow the dropped write. Discard that spec write too.
-            self.discard_pending_spec(id);
-            return;
-        }
-
         let request = WriteRequest {
             kind,
             body: body.into(),
@@ -86,6 +80,21 @@ impl NodeProcess {
             force: mode == WriteMode::Forced,
             attachments: Attachments::default(),
         };
+        self.begin_request(id, request);
+    }
+
+    /// Starts a write. Drops the write if another write to the same document is in progress.
+    pub(super) fn begin_request(&mut self, id: u64, request: WriteRequest) {
+        let Some(kind_index) = KINDS.iter().position(|kind| *kind == request.kind) else {
+            return;
+        };
+        if self.writes[kind_index].is_some() {
+            self.log(|| format!("drops write {id}: another write is in progress"));
+            // A rollout command may have queued a spec write to follow the dropped write. Discard that spec write too.
+            self.discard_pending_spec(id);
+            return;
+        }
+
         let now_ms = self.config.clock.now_ms();
         let injector = self.config.injector;
         let term = self.view.leadership.term;

@@ -544,7 +544,7 @@ impl<'p> World<'p> {
                     }
                     Err(error) => {
                         self.log(|| format!("write {id} is rejected: {error}"));
-                        process.discard_pending_spec(id);
+                        process.on_rejected(id, &error, self.now());
                     }
                 },
                 Effect::Trace(message) => self.log(|| format!("n{node} {message}")),
