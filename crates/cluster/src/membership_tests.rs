@@ -130,6 +130,22 @@ fn new_node_is_ineligible_until_admitted() {
 }
 
 #[test]
+fn fleet_with_retired_seeds_recovers_from_a_long_shutdown() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut peers = [peer_facts("a", 3, None), peer_facts("b", 4, None)];
+    peers[0].admitted.insert(id("me"));
+    start(&directory).0.refresh(&inputs_with(&peers));
+
+    peers[0].admitted.clear();
+    let next_week = || crate::clock::now_ms() + 7 * 24 * 3_600_000;
+    let (mut membership, _) = start_with_clock(&directory, Clock::new(Instant::now, next_week));
+    let update = membership.refresh(&inputs_with(&peers[..1]));
+    assert!(update.facts.report.is_new && !update.view.has_quorum());
+    let update = membership.refresh(&inputs_with(&peers));
+    assert!(!update.facts.report.is_new && update.view.has_quorum());
+}
+
+#[test]
 fn foreign_node_is_ineligible_although_most_of_the_fleet_is_dead() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);

@@ -99,6 +99,9 @@ pub(crate) struct Roster {
     /// approximation of this time, and may lag by [`LAST_SEEN_PERSIST_INTERVAL`].
     last_live_at_ms: BTreeMap<NodeId, i64>,
     establishment: Establishment,
+    /// Whether the stored members may no longer describe the fleet, because none had been seen for `member_retention`
+    /// when this agent started. The node then acts as if it had never joined.
+    is_outdated: bool,
 }
 
 impl Roster {
@@ -113,17 +116,12 @@ impl Roster {
             .into_iter()
             .map(|member| (member.report.id.clone(), member))
             .collect();
-        // If no member has been seen for the whole retention period, the stored list no longer describes the fleet. The
-        // node then starts as if it had never joined.
         let now_ms = clock.now_ms();
         let is_outdated = !stored_members.is_empty()
             && stored_members
                 .values()
                 .all(|member| is_older_than(member.last_seen_ms, retention, now_ms));
-        let establishment = match is_outdated {
-            true => Establishment::New,
-            false => storage.establishment()?,
-        };
+        let establishment = storage.establishment()?;
         Ok(Self {
             storage,
             clock,
@@ -132,7 +130,15 @@ impl Roster {
             stored_members,
             last_live_at_ms: BTreeMap::new(),
             establishment,
+            is_outdated,
         })
+    }
+
+    /// Trusts an outdated member list again once all members are live. The whole fleet was switched off in that case,
+    /// or the wall clock has jumped, and there may be no established leader to admit this node.
+    pub(crate) fn confirm_members(&mut self, observations: &BTreeMap<NodeId, PeerObservation>) {
+        let mut peers = observations.values();
+        self.is_outdated = self.is_outdated && peers.any(|peer| !peer.liveness().is_live());
     }
 
     /// Returns whether this node is *established*, which means that it has joined or founded a fleet.
@@ -141,11 +147,11 @@ impl Roster {
     /// never reached counts as a dead member. Afterwards, only the stored members determine the quorum, and seeds serve
     /// only to find peers.
     pub(crate) fn is_established(&self) -> bool {
-        self.establishment != Establishment::New
+        !self.is_outdated && self.establishment != Establishment::New
     }
 
     pub(crate) fn is_founding(&self) -> bool {
-        self.establishment == Establishment::Founding
+        !self.is_outdated && self.establishment == Establishment::Founding
     }
 
     pub(crate) fn set_establishment(
@@ -154,6 +160,7 @@ impl Roster {
     ) -> Result<(), StoreError> {
         self.storage.set_establishment(establishment)?;
         self.establishment = establishment;
+        self.is_outdated = false;
         Ok(())
     }
 

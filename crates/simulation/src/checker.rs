@@ -319,7 +319,7 @@ impl InvariantChecker {
     }
 
     /// Checks that the fleet still works after its configured seed nodes may have been replaced (I13). The leader must
-    /// have a quorum, and must have admitted every node as a member, unless no established node can lead.
+    /// have a quorum, and must have admitted every node as a member.
     fn check_quorum(&self, processes: &[&NodeProcess]) -> CheckResult {
         let mut leaders = processes.iter().filter(|process| process.is_leader());
         if let Some(leader) = leaders.find(|process| !process.view.has_quorum()) {
@@ -330,15 +330,7 @@ impl InvariantChecker {
             );
             return Err(("I13", message));
         }
-        // Only an established leader admits nodes. An implausible term keeps a node from leading until it is repaired.
-        let established = processes.iter().filter(|process| !process.is_unadmitted());
-        let mut reports = established
-            .filter_map(|process| process.view.local_member())
-            .peekable();
-        let needs_repair =
-            reports.peek().is_some() && reports.all(|local| local.report.unfit_reason.is_some());
-        let unadmitted = processes.iter().find(|process| process.is_unadmitted());
-        if let Some(process) = unadmitted.filter(|_| !needs_repair) {
+        if let Some(process) = processes.iter().find(|process| process.is_unadmitted()) {
             let message = format!("{} was never admitted to the quorum", process.id);
             return Err(("I13", message));
         }

@@ -19,7 +19,11 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (63, "the same bug as seed 3647, where it was first found"),
     (
         120_011_868,
-        "the checker expected an admission while no established node could lead",
+        "a clock jump made a member new again, and no established node could lead and admit it",
+    ),
+    (
+        120_069_866,
+        "as 120011868, but the leader also lacked a quorum",
     ),
     (
         118_013_205,
