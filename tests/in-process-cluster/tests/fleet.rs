@@ -223,6 +223,39 @@ async fn node_catches_up_although_the_transfer_takes_minutes() {
         .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn read_barrier_fails_until_an_outdated_leader_has_caught_up() {
+    let mut fleet =
+        MemoryFleet::start(3, Timing::default(), MemoryNetwork::with_uplinks(400_000)).await;
+    let outdated = fleet.wait_until_converged(TIMEOUT).await;
+    fleet.kill(outdated);
+    let writer = fleet.wait_until_converged(TIMEOUT).await;
+    let kind = DocumentKind::Overrides;
+    let written = fleet.write(writer, kind, &random_text(2_000_000)).await;
+    let newest = written.unwrap().header;
+    fleet.start_node(outdated).await;
+    fleet.wait_until_converged(TIMEOUT).await;
+    for node in fleet
+        .nodes()
+        .filter(|node| node.revision_id(kind).is_some())
+    {
+        let reason = Some("the outdated node should lead".to_owned());
+        node.cluster
+            .update_report(|report| report.unfit_reason = reason);
+    }
+    let leader = fleet.node(outdated);
+    let mut view = leader.cluster.view();
+    let election = view.wait_for(|view| view.leadership.is_leader());
+    drop(tokio::time::timeout(TIMEOUT, election).await.unwrap());
+
+    leader.cluster.catch_up().await;
+    assert_eq!(leader.revision_id(kind), None);
+    leader.cluster.require_newest(&[kind]).await.unwrap_err();
+    fleet.wait_until_stored(&newest, 5 * TIMEOUT).await;
+    leader.cluster.require_newest(&[kind]).await.unwrap();
+    assert_eq!(leader.revision_id(kind), Some(newest.id));
+}
+
 /// An isolated node leads alone, so it dials every member. The fleet must shed those links once the network heals.
 #[tokio::test(start_paused = true)]
 #[ignore = "takes up to 30 s"]
