@@ -348,10 +348,11 @@ impl Inspector {
         self.link_container_socket(socket);
         let client = RuntimeSocket::new(socket).with_timeout(QUERY_TIMEOUT);
         let info = client.info().await.ok().filter(|info| !info.is_stopping)?;
-        let processes = self.service_processes();
-        processes
-            .into_iter()
-            .find(|process| process.namespace_pid() == info.pid)
+        let has_responded = |process: &ProcessId| process.namespace_pid() == info.pid;
+        // Try the active process first, because listing the service's processes reads all of `/proc`.
+        let active = self.live_process().filter(|active| active.socket == socket);
+        let active = active.map(|active| active.process).filter(has_responded);
+        active.or_else(|| self.service_processes().into_iter().find(has_responded))
     }
 }
 
