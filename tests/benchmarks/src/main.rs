@@ -147,6 +147,7 @@ impl Group {
     fn measure(self, arguments: &Arguments) -> Vec<Measurement> {
         let scale = |full: u32| (full / arguments.divide).max(1);
         match self {
+            Self::Fleet if arguments.part == "idle" => idle::measure(),
             Self::Fleet => [
                 apply_latency::measure(scale(100)),
                 reloads::measure(scale(100)),
