@@ -138,7 +138,10 @@ impl Roster {
     /// or the wall clock has jumped, and there may be no established leader to admit this node.
     pub(crate) fn confirm_members(&mut self, observations: &BTreeMap<NodeId, PeerObservation>) {
         let mut peers = observations.values();
-        self.is_outdated = self.is_outdated && peers.any(|peer| !peer.liveness().is_live());
+        // A node that has removed all its peers has no evidence: they may have continued without it.
+        if !observations.is_empty() && peers.all(|peer| peer.liveness().is_live()) {
+            self.is_outdated = false;
+        }
     }
 
     /// Returns whether this node is *established*, which means that it has joined or founded a fleet.
@@ -484,7 +487,10 @@ mod tests {
         store_member(&store, RETENTION / 2);
         assert!(load(&store).is_established());
         store_member(&store, RETENTION * 2);
-        assert!(!load(&store).is_established());
+        let mut roster = load(&store);
+        assert!(!roster.is_established());
+        roster.confirm_members(&BTreeMap::new());
+        assert!(!roster.is_established(), "no peer has confirmed the list");
     }
 
     #[test]
