@@ -105,6 +105,10 @@ const VERSION_WITH_EARLY_DETACH: Version = Version::new(3, 1, 0);
 /// How long [`Proxy::observe`] caches the result of a host scan.
 const HOST_SCAN_TTL: Duration = Duration::from_secs(10);
 
+/// How long a process that has loaded another program's configuration counts as serving. The agent cannot query that
+/// process, and normally replaces it much sooner.
+const EXTERNAL_CONFIG_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
 /// The cached result of [`Proxy::scan_host`].
 #[derive(Debug)]
 struct HostScan {
@@ -150,6 +154,8 @@ pub struct Proxy {
     has_unsaved_changes: bool,
     restarts: RestartBackoff,
     exits: ExitHistory,
+    /// When [`Self::observe`] first found that another program had replaced the active process.
+    replaced_at: Option<Instant>,
     watchdog: Watchdog,
     /// The cached version of the binary on disk, which a package upgrade can change while HAProxy runs.
     installed_version: InstalledVersion,
@@ -224,6 +230,7 @@ impl Proxy {
             has_unsaved_changes: false,
             restarts: RestartBackoff::default(),
             exits: ExitHistory::default(),
+            replaced_at: None,
             installed_version: InstalledVersion::default(),
             stopwatch: Stopwatch::default(),
             host_scan: None,
@@ -317,6 +324,7 @@ impl Proxy {
             return report;
         };
         report.pid = Some(current.process.pid);
+        let replaced_at = self.replaced_at.take().unwrap_or_else(Instant::now);
         match self.inspector.check_active(&current).await {
             Ok(Some(info)) => {
                 report.health = DataPlaneHealth::Up;
@@ -326,8 +334,11 @@ impl Proxy {
             Ok(None) => report.health = DataPlaneHealth::Up,
             // The new process is serving clients, and the next apply restores hafleet's configuration.
             Err(_) if self.inspector.was_replaced_externally(&current) => {
-                report.health = DataPlaneHealth::Up;
+                self.replaced_at = Some(replaced_at);
                 report.pid = None;
+                if replaced_at.elapsed() < EXTERNAL_CONFIG_GRACE_PERIOD {
+                    report.health = DataPlaneHealth::Up;
+                }
             }
             Err(_) if !current.process.is_alive() => report.pid = None,
             Err(error) => {
@@ -369,8 +380,11 @@ impl Proxy {
 
     /// Reaps the active process if it has exited, and records the exit for the detection of crash loops.
     fn record_exit(&mut self) {
-        if let Some(process) = self.process().filter(|process| !process.is_alive()) {
-            self.exits.record(process, process.reap());
+        let current = self.current.borrow().clone();
+        if let Some(exited) = current.filter(|current| !current.process.is_alive())
+            && !self.inspector.was_reloaded_by_master(&exited)
+        {
+            self.exits.record(exited.process, exited.process.reap());
         }
     }
 

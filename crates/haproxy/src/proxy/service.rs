@@ -9,6 +9,7 @@
 
 use hafleet_kit::file;
 use hafleet_model::with_causes;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use super::prepare::PreparedHandover;
 use super::replace::{CLOSE_TIMEOUT, NextProcess, describe_handover};
 use super::{ApplyError, Inspector, Proxy, verify};
 use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, settle_time};
+use crate::instances::is_master;
 use crate::process::{
     ProcessId, ProcessMode, ServiceError, StartError, call_service, find_by_config, listening,
     listening_in_namespace, reload_master,
@@ -298,7 +300,7 @@ impl Inspector {
         processes.find(|process| !process.shares("mnt") && !process.shares("pid"))
     }
 
-    /// Returns whether a newer process has taken over the listeners of `current`, which may still be draining. This
+    /// Returns whether a newer process has taken over the ports of `current`, which may still be draining. This
     /// happens if another program rewrites the configuration and reloads the service.
     pub(super) fn was_replaced_externally(&self, current: &ActiveProcess) -> bool {
         if !self.settings().process.is_service() || current.sockets.is_empty() {
@@ -308,9 +310,18 @@ impl Inspector {
         let mut newer = processes.filter(|process| process.started > current.process.started);
         newer.any(|process| {
             let addresses = listening_in_namespace(process.pid);
+            let ports: BTreeSet<u16> = addresses.iter().map(SocketAddr::port).collect();
             let mut sockets = current.sockets.iter();
-            sockets.all(|socket| addresses.contains(&socket.address))
+            sockets.all(|socket| ports.contains(&socket.address.port()))
         })
+    }
+
+    /// Returns whether the master of `worker` has replaced it in a reload. After a crash, the master exits too.
+    pub(super) fn was_reloaded_by_master(&self, worker: &ActiveProcess) -> bool {
+        let is_its_master =
+            |process: ProcessId| process.started <= worker.process.started && is_master(process);
+        self.was_replaced_externally(worker)
+            && self.service_processes().into_iter().any(is_its_master)
     }
 
     /// Translates `path` in HAProxy's file system to a path that this process can open.

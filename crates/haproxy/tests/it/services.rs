@@ -276,6 +276,17 @@ fn hung_worker_and_master_are_replaced() {
     });
 }
 
+async fn reload_master(dir: &Path) {
+    let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
+    let master = master.trim().parse().unwrap();
+    wait_until("the master accepts signals", async || {
+        let sleeps_in = std::fs::read_to_string(format!("/proc/{master}/wchan")).unwrap();
+        sleeps_in.contains("poll")
+    })
+    .await;
+    kill(master, Signal::USR2);
+}
+
 #[test]
 #[ignore = "needs root"]
 fn external_reload_is_no_outage_while_the_old_worker_drains() {
@@ -289,24 +300,28 @@ fn external_reload_is_no_outage_while_the_old_worker_drains() {
         let settings = settings(&home, &config, ProcessMode::Systemd { unit });
         let mut proxy = Proxy::open(settings).await.unwrap();
         let spec = spec(spawn_app("a").await.port(), 100, "");
-        let worker = apply(&mut proxy, &spec, 1).await.pid;
+        let mut worker = apply(&mut proxy, &spec, 1).await.pid;
+        // Reloads of hafleet's own file are not crashes.
+        for _ in 0..3 {
+            reload_master(&dir).await;
+            wait_until("the worker exits", async || !is_running(worker)).await;
+            wait_until("the next worker is found", async || {
+                let report = proxy.observe().await;
+                assert_eq!(report.crash_loop, None);
+                report.pid.inspect(|pid| worker = *pid).is_some()
+            })
+            .await;
+        }
+
         // An unfinished request keeps the worker alive. The next response shows that the worker has accepted it.
         let mut client = TcpStream::connect(web()).unwrap();
         client.write_all(b"GET / HTTP/1.1\r\n").unwrap();
         assert_eq!(served_by(web(), "x", "/").await, "a");
 
         let other_app = spawn_app("b").await;
-        let binds = "bind :8080\n  bind :::8080 v6only";
-        let foreign = format!("listen web\n  {binds}\n  mode http\n  server b {other_app}\n");
+        let foreign = format!("listen web\n  bind :8080\n  mode http\n  server b {other_app}\n");
         std::fs::write(&config, foreign).unwrap();
-        let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
-        let master = master.trim().parse().unwrap();
-        wait_until("the master accepts signals", async || {
-            let sleeps_in = std::fs::read_to_string(format!("/proc/{master}/wchan")).unwrap();
-            sleeps_in.contains("poll")
-        })
-        .await;
-        kill(master, Signal::USR2);
+        reload_master(&dir).await;
         wait_until("the worker is replaced", async || {
             let report = proxy.observe().await;
             assert_eq!(report.health, DataPlaneHealth::Up, "{report:?}");
@@ -316,6 +331,11 @@ fn external_reload_is_no_outage_while_the_old_worker_drains() {
         assert!(is_running(worker));
         let plan = proxy.plan(&render_spec(&proxy, &spec)).await.unwrap();
         assert_eq!(plan.change, ApplyMethod::Reload);
+        wait_until("the foreign process is no longer trusted", async || {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            proxy.observe().await.health == DataPlaneHealth::Down
+        })
+        .await;
     });
 }
 
