@@ -119,6 +119,27 @@ fn identical_spec_creates_no_revision() {
 
 #[test]
 #[ignore = "needs root"]
+fn isolated_leader_does_not_confirm_its_outdated_spec() {
+    let (fleet, _) = Fleet::start_serving();
+    let isolated = fleet.wait_leader();
+    let majority = fleet.all_except(&[isolated]);
+    for other in &majority {
+        let [one, other] = [isolated, *other].map(|number| fleet.node(number).address());
+        fleet.network().partition_one_way(one, other);
+        fleet.network().partition_one_way(other, one);
+    }
+    let successor = fleet.client_for(fleet.wait_leader_among(&majority));
+    successor.apply(&fleet.spec("second"), &[]).expect_code(0);
+    fleet.wait_served_by(&majority, "second");
+
+    let client = fleet.client_for(isolated);
+    client
+        .apply(&fleet.spec("first"), &[])
+        .expect_code(EXIT_REFUSED);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn history_records_author_and_comment_and_allows_rollback() {
     let (fleet, first) = Fleet::start_serving();
     let client = fleet.client();

@@ -273,6 +273,12 @@ impl Cluster {
         self.shared.writer.require_newest(kinds).await
     }
 
+    /// Polls a quorum, and returns whether no other leader has replaced `read`, the revision that this leader has read.
+    /// Call this before reporting that a request changes nothing.
+    pub async fn confirm_newest(&self, kind: DocumentKind, read: Option<RevisionId>) -> bool {
+        self.shared.writer.confirm_newest(kind, read).await
+    }
+
     /// Writes a new revision of a document.
     ///
     /// # Errors

@@ -39,17 +39,28 @@ impl WriteResult {
     ///
     /// Normally a quorum has already stored `current`, and nothing is written. If that cannot be confirmed, a fork
     /// could still replace `current`. This function then writes the same content as a new revision by `author`, and
-    /// returns that revision.
+    /// returns that revision. The result is not committed if another leader may have replaced `current`.
     pub async fn confirm_existing(cluster: &Cluster, current: &Document, author: &str) -> Self {
         let confirmed = cluster
             .ensure_committed(current, author, CONFIRM_TIMEOUT)
             .await;
         let ConfirmedRevision {
             header,
-            replication,
+            mut replication,
         } = confirmed;
+        let is_unchanged = header.id == current.revision_id();
+        if is_unchanged
+            && replication.is_committed
+            && !cluster.confirm_newest(header.kind, Some(header.id)).await
+        {
+            let view = cluster.view().borrow().clone();
+            replication.is_committed = false;
+            replication
+                .nodes
+                .retain(|id| view.member(id).is_some_and(|member| member.is_self));
+        }
         Self {
-            is_unchanged: header.id == current.revision_id(),
+            is_unchanged,
             header,
             stored_by: replication.nodes,
             known_nodes: replication.known_members,

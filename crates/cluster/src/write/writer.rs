@@ -111,6 +111,22 @@ impl Writer {
         }
     }
 
+    /// See [`Cluster::confirm_newest`](crate::Cluster::confirm_newest).
+    pub(crate) async fn confirm_newest(
+        &self,
+        kind: DocumentKind,
+        read: Option<RevisionId>,
+    ) -> bool {
+        let term = self.view().leadership.term;
+        // Earlier promises do not show that this node still leads.
+        *self.prepared_term(kind).lock().await = None;
+        if self.require_newest(&[kind]).await.is_err() {
+            return false;
+        }
+        let head = self.documents.newest(kind).map(|head| head.revision_id());
+        head == read || head.is_some_and(|head| head.revision.term == term)
+    }
+
     async fn prepare_term(&self, kind: DocumentKind, role: &Role) -> Result<(), WriteError> {
         let prepared_term = *self.prepared_term(kind).lock().await;
         if prepared_term.is_some_and(|term| *role == Role::Leader(term)) {

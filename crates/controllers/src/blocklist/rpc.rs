@@ -291,10 +291,14 @@ impl BlocklistHandle {
         audit: &AuditContext,
     ) -> RpcResult<v1::WriteBlocksResponse> {
         let Some(current) = current else {
+            let confirmation = self
+                .fleet
+                .cluster
+                .confirm_newest(DocumentKind::Blocks, None);
             let known_nodes = self.fleet.view().known_count();
             return Ok(Response::new(v1::WriteBlocksResponse {
                 known_nodes: u32::try_from(known_nodes).unwrap_or(u32::MAX),
-                committed: true,
+                committed: confirmation.await,
                 unchanged: true,
                 ..v1::WriteBlocksResponse::default()
             }));

@@ -260,11 +260,15 @@ pub(crate) async fn write_override(
     }
     // Nothing changed, so confirm that a quorum has stored the existing revision.
     let Some(current) = overrides.document() else {
-        // No overrides were ever written, so there is nothing to commit.
+        // No overrides were ever written, unless this leader has been replaced.
+        let confirmation = local
+            .fleet
+            .cluster
+            .confirm_newest(DocumentKind::Overrides, None);
         let known_nodes = local.fleet.view().known_count();
         return Ok(Response::new(v1::WriteOverrideResponse {
             known_nodes: u32::try_from(known_nodes).unwrap_or(u32::MAX),
-            committed: true,
+            committed: confirmation.await,
             unchanged: true,
             ..v1::WriteOverrideResponse::default()
         }));
