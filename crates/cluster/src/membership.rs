@@ -193,7 +193,8 @@ impl Membership {
             .roster
             .observe(&inputs.gossip, &inputs.links, removed, now);
         self.leader_evidence.apply_to(&mut observations, now);
-        self.roster.confirm_members(&observations);
+        self.roster
+            .confirm_members(&observations, removed.contains(&self.local_id));
         self.persist_members(&observations, now);
         let mut addresses: HashSet<_> = observations
             .values()

@@ -102,6 +102,8 @@ pub(crate) struct Roster {
     /// Whether the stored members may no longer describe the fleet, because none had been seen for `member_retention`
     /// when this agent started. The node then acts as if it had never joined.
     is_outdated: bool,
+    /// See [`Self::confirm_members`].
+    is_confirmed: bool,
 }
 
 impl Roster {
@@ -131,17 +133,22 @@ impl Roster {
             last_live_at_ms: BTreeMap::new(),
             establishment,
             is_outdated,
+            is_confirmed: false,
         })
     }
 
     /// Trusts an outdated member list again once all members are live. The whole fleet was switched off in that case,
-    /// or the wall clock has jumped, and there may be no established leader to admit this node.
-    pub(crate) fn confirm_members(&mut self, observations: &BTreeMap<NodeId, PeerObservation>) {
+    /// or the wall clock has jumped, and there may be no established leader to admit this node. If this node
+    /// `is_removed`, the fleet has instead continued without it.
+    pub(crate) fn confirm_members(
+        &mut self,
+        observations: &BTreeMap<NodeId, PeerObservation>,
+        is_removed: bool,
+    ) {
         let mut peers = observations.values();
         // A node that has removed all its peers has no evidence: they may have continued without it.
-        if !observations.is_empty() && peers.all(|peer| peer.liveness().is_live()) {
-            self.is_outdated = false;
-        }
+        let are_all_live = !observations.is_empty() && peers.all(|peer| peer.liveness().is_live());
+        self.is_confirmed = (self.is_confirmed || are_all_live) && !is_removed;
     }
 
     /// Returns whether this node is *established*, which means that it has joined or founded a fleet.
@@ -150,11 +157,11 @@ impl Roster {
     /// never reached counts as a dead member. Afterwards, only the stored members determine the quorum, and seeds serve
     /// only to find peers.
     pub(crate) fn is_established(&self) -> bool {
-        !self.is_outdated && self.establishment != Establishment::New
+        (!self.is_outdated || self.is_confirmed) && self.establishment != Establishment::New
     }
 
     pub(crate) fn is_founding(&self) -> bool {
-        !self.is_outdated && self.establishment == Establishment::Founding
+        self.is_established() && self.establishment == Establishment::Founding
     }
 
     pub(crate) fn set_establishment(
@@ -489,8 +496,17 @@ mod tests {
         store_member(&store, RETENTION * 2);
         let mut roster = load(&store);
         assert!(!roster.is_established());
-        roster.confirm_members(&BTreeMap::new());
+        roster.confirm_members(&BTreeMap::new(), false);
         assert!(!roster.is_established(), "no peer has confirmed the list");
+        let (gossip, links) = (GossipState::default(), HashMap::new());
+        let mut peers = roster.observe(&gossip, &links, &BTreeSet::new(), Instant::now());
+        for peer in peers.values_mut() {
+            (peer.is_current, peer.is_alive_in_gossip) = (true, true);
+        }
+        for is_removed in [false, true] {
+            roster.confirm_members(&peers, is_removed);
+            assert_eq!(roster.is_established(), !is_removed);
+        }
     }
 
     #[test]
