@@ -123,11 +123,7 @@ fn isolated_leader_does_not_confirm_its_outdated_spec() {
     let (fleet, _) = Fleet::start_serving();
     let isolated = fleet.wait_leader();
     let majority = fleet.all_except(&[isolated]);
-    for other in &majority {
-        let [one, other] = [isolated, *other].map(|number| fleet.node(number).address());
-        fleet.network().partition_one_way(one, other);
-        fleet.network().partition_one_way(other, one);
-    }
+    fleet.partition(isolated);
     let successor = fleet.client_for(fleet.wait_leader_among(&majority));
     successor.apply(&fleet.spec("second"), &[]).expect_code(0);
     fleet.wait_served_by(&majority, "second");
@@ -135,6 +131,19 @@ fn isolated_leader_does_not_confirm_its_outdated_spec() {
     let client = fleet.client_for(isolated);
     client
         .apply(&fleet.spec("first"), &[])
+        .expect_code(EXIT_REFUSED);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rollout_that_only_the_leader_stores_is_not_a_success() {
+    let fleet = start_fleet_with_slow_gossip();
+    let leader = fleet.wait_leader();
+    fleet.partition(leader);
+    let spec = format!("{}\nrollout: {{}}\n", fleet.spec("second"));
+    fleet
+        .client_for(leader)
+        .apply(&spec, &[])
         .expect_code(EXIT_REFUSED);
 }
 

@@ -175,7 +175,7 @@ impl Changes {
                                written: Option<WriteReceipt>,
                                warnings: Vec<Diagnostic>| {
             let overrides_revision = written.as_ref().map(|written| written.header.id.revision);
-            let mut response = rollouts.apply_response(current, rollout, written);
+            let mut response = rollouts.apply_response(current, rollout, written.map(Into::into));
             response.warnings = warnings.into_iter().map(Into::into).collect();
             response.sign_in_changes = self.validator.files.sign_in_changes(Some(current), text);
             response.exposures = self.validator.files.exposures(Some(current), text);

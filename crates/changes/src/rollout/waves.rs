@@ -12,7 +12,6 @@ use std::sync::Arc;
 use hafleet_api::call::{WriteIntent, optional};
 use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::WriteReceipt;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{Rollout, RolloutPlan};
 use hafleet_model::spec::{Discovery, Publication, Then};
@@ -358,14 +357,13 @@ impl Rollouts {
         &self,
         current: &Document,
         rollout: &Rollout,
-        written: Option<WriteReceipt>,
+        written: Option<WriteResult>,
     ) -> v1::WriteSpecResponse {
-        let written =
-            written.map(|written| v1::WriteSpecResponse::from(WriteResult::from(written)));
+        let written = written.map(v1::WriteSpecResponse::from);
         let view = self.fleet.view();
         v1::WriteSpecResponse {
             revision: Some(current.header().clone().into()),
-            committed: true,
+            committed: written.as_ref().is_none_or(|written| written.committed),
             rollout: Some(rollout_message(&view, rollout)),
             ..written.unwrap_or_default()
         }

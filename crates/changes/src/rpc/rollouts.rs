@@ -255,9 +255,11 @@ pub async fn promote(
     audit.set_revision(written.header.kind, Some(written.header.id.revision));
     // Read the rollout again, so that the response shows the new wave.
     let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
-    Ok(Response::new(
-        rollouts.apply_response(&base, &rollout, None),
-    ))
+    Ok(Response::new(rollouts.apply_response(
+        &base,
+        &rollout,
+        Some(written),
+    )))
 }
 
 pub async fn pause(

@@ -104,6 +104,10 @@ pub(crate) async fn finish(
         let waves = format!("rolling out in waves: {}", rollout.waves.join(", then "));
         with_access_changes(&waves, &response.exposures, &response.sign_in_changes)
     })?;
+    // With `--wait`, the rollout's outcome decides instead.
+    if write.wait.is_none() {
+        write_watcher::ensure_committed(response, write)?;
+    }
     follow(client, &rollout, write).await?;
     if write.explain && write.wait.is_some() {
         let latest_revision = "";
