@@ -96,6 +96,7 @@ const GONE: &str = "gone";
 /// See [`Facts::admitted`].
 const ADMITTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
+const MINORITY_OF: &str = "minority_of";
 
 /// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
 const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR];
@@ -125,6 +126,9 @@ pub struct Facts {
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
+    /// The number of members that this node counts, if at most half of them are live. It tells a peer that has missed
+    /// some joins that its own majority is too small.
+    pub minority_of: Option<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -284,6 +288,10 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (GONE, Some(encode_gone(&facts.gone))),
         (ADMITTED, Some(encode_admitted(&facts.admitted))),
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
+        (
+            MINORITY_OF,
+            facts.minority_of.map(|count| count.to_string()),
+        ),
     ];
     let optional = empty_if_absent.map(|(key, value)| (key, value.unwrap_or_default()));
     let values = required.into_iter().chain(optional);
@@ -362,6 +370,7 @@ pub(crate) fn from_gossip<'a>(
     let mut gone = BTreeMap::new();
     let mut admitted = BTreeSet::new();
     let mut successor = None;
+    let mut minority_of = None;
     let mut missing_documents = "";
     for (key, value) in values {
         match key {
@@ -425,6 +434,7 @@ pub(crate) fn from_gossip<'a>(
             GONE => gone = parse_gone(value)?,
             ADMITTED => admitted = parse_admitted(value)?,
             SUCCESSOR => successor = parse_optional(key, value)?,
+            MINORITY_OF => minority_of = parse_optional(key, value)?,
             MISSING_DOCUMENTS => missing_documents = value,
             _ if key.starts_with(EARLIER_ANALYSIS_PREFIX) => {
                 if !value.is_empty() && report.earlier_analyses.len() < ChangeReport::MAX_EARLIER {
@@ -458,6 +468,7 @@ pub(crate) fn from_gossip<'a>(
         gone,
         admitted,
         successor,
+        minority_of,
     })
 }
 

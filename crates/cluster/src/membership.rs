@@ -50,7 +50,8 @@ const STORE_ERROR_COOLDOWN: Duration = Duration::from_secs(10);
 const UNFIT_NOT_ADMITTED: &str =
     "the node is new, and can lead once an established leader with a quorum has admitted it";
 const UNFIT_IMPLAUSIBLE_TERM: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";
-
+const UNFIT_MISSED_JOINS: &str =
+    "it has missed the joins of nodes that are now unreachable, and would need too small a quorum";
 const UNFIT_OTHER_FLEET: &str =
     "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
 
@@ -232,6 +233,8 @@ impl Membership {
         // Build this node's gossip state and its view.
         let mut facts = self.local_facts();
         facts.successor = self.successor(&observations);
+        let (live, members) = self.count_members(&observations);
+        facts.minority_of = (live * 2 <= members).then_some(members);
         let view = self.view(observations, seed_status, &facts, highest);
         facts.admitted = self.admit_new_nodes(&view);
         MembershipUpdate {
@@ -367,8 +370,39 @@ impl Membership {
         {
             return Some(UNFIT_OTHER_FLEET);
         }
+        if self.has_missed_joins(observations) {
+            return Some(UNFIT_MISSED_JOINS);
+        }
         let is_new = !self.roster.is_established();
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
+    }
+
+    /// Returns the `(live, total)` numbers of members, including this node.
+    fn count_members(&self, observations: &BTreeMap<NodeId, PeerObservation>) -> (usize, usize) {
+        let removed = self.removed.nodes();
+        let peers = observations.iter().filter(|(id, _)| !removed.contains(*id));
+        let live = peers.clone().filter(|(_, peer)| peer.liveness().is_live());
+        let local_count = usize::from(!removed.contains(&self.local_id));
+        (local_count + live.count(), local_count + peers.count())
+    }
+
+    /// Returns whether the live nodes are a majority of this node's members, but not of those of a peer that can lead.
+    fn has_missed_joins(&self, observations: &BTreeMap<NodeId, PeerObservation>) -> bool {
+        let (live, members) = self.count_members(observations);
+        let fleet_id = self.documents.fleet_id();
+        let knows_more_members = |(id, peer): (&NodeId, &PeerObservation)| {
+            let report = &peer.report;
+            let overrides = report.stored_revisions.get(&DocumentKind::Overrides);
+            peer.minority_of.is_some_and(|count| live * 2 <= count)
+                && peer.liveness().is_live()
+                && !self.removed.nodes().contains(id)
+                && report.fleet_id.zip(fleet_id).is_none_or(|(other, own)| other == own)
+                // A peer with older overrides may still count removed nodes.
+                && overrides.copied() >= self.removed.revision()
+                // An unadmitted peer becomes eligible as soon as no other node is.
+                && matches!(report.unfit_reason.as_deref(), None | Some(UNFIT_NOT_ADMITTED))
+        };
+        live * 2 > members && observations.iter().any(knows_more_members)
     }
 
     /// Returns this node's rank. The fleet ID does not suffice, because a fleet may have grown since generating it.
@@ -599,12 +633,8 @@ impl Membership {
         }
 
         // No fleet is running yet, so this node founds one as soon as most known nodes and seeds are live.
-        let removed = self.removed.nodes();
-        let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
-        let local_count = usize::from(!removed.contains(&self.local_id));
-        let known_count = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
-        let live = counted.filter(|(_, observation)| observation.liveness().is_live());
-        let is_majority_live = (local_count + live.count()) * 2 > known_count;
+        let (live, members) = self.count_members(observations);
+        let is_majority_live = live * 2 > members + seed_status.unreached_seeds.len();
         // `seed_shortfall` is set if too few of the seeds are live.
         if !is_majority_live || seed_status.seed_shortfall.is_some() {
             return seed_status;

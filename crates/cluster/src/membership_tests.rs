@@ -82,6 +82,7 @@ fn peer_facts(name: &str, last_octet: u8, claim: Option<Term>) -> Facts {
         gone: BTreeMap::new(),
         admitted: BTreeSet::new(),
         successor: None,
+        minority_of: None,
     }
 }
 
@@ -143,6 +144,23 @@ fn fleet_with_retired_seeds_recovers_from_a_long_shutdown() {
     assert!(update.facts.report.is_new && !update.view.has_quorum());
     let update = membership.refresh(&inputs_with(&peers));
     assert!(!update.facts.report.is_new && update.view.has_quorum());
+}
+
+#[test]
+fn outdated_member_list_stays_distrusted_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut peers = [peer_facts("a", 3, None), peer_facts("b", 4, None)];
+    peers[0].admitted.insert(id("me"));
+    start(&directory).0.refresh(&inputs_with(&peers));
+
+    peers[0].admitted.clear();
+    let next_week = || crate::clock::now_ms() + 7 * 24 * 3_600_000;
+    for generation in [2, 3] {
+        Arc::make_mut(&mut peers[0].report).generation = generation;
+        let (mut membership, _) = start_with_clock(&directory, Clock::new(Instant::now, next_week));
+        let update = membership.refresh(&inputs_with(&peers[..1]));
+        assert!(update.facts.report.is_new && !update.view.has_quorum());
+    }
 }
 
 #[test]

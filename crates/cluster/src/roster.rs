@@ -157,7 +157,11 @@ impl Roster {
     /// never reached counts as a dead member. Afterwards, only the stored members determine the quorum, and seeds serve
     /// only to find peers.
     pub(crate) fn is_established(&self) -> bool {
-        (!self.is_outdated || self.is_confirmed) && self.establishment != Establishment::New
+        self.is_trusted() && self.establishment != Establishment::New
+    }
+
+    fn is_trusted(&self) -> bool {
+        !self.is_outdated || self.is_confirmed
     }
 
     pub(crate) fn is_founding(&self) -> bool {
@@ -232,6 +236,7 @@ impl Roster {
             has_recent_heartbeat: false,
             has_left: false,
             successor: None,
+            minority_of: None,
             is_refusal_outweighed: false,
             link,
             conflict_digests: BTreeMap::new(),
@@ -258,6 +263,7 @@ impl Roster {
             has_recent_heartbeat: node.has_recent_heartbeat,
             has_left: node.facts.has_left,
             successor: node.facts.successor.clone(),
+            minority_of: node.facts.minority_of,
             is_refusal_outweighed: refused_for > self.refusal_precedence,
             link,
             conflict_digests: node.facts.conflict_digests.clone(),
@@ -292,7 +298,13 @@ impl Roster {
         removed: &BTreeSet<NodeId>,
     ) -> Result<(), StoreError> {
         let now_ms = self.clock.now_ms();
-        let is_old = |last_seen_ms, limit| is_older_than(last_seen_ms, limit, now_ms);
+        // A distrusted list keeps its age, so that it is still outdated after a restart.
+        let stored_times = self.stored_members.values().map(|known| known.last_seen_ms);
+        let list_time_ms = match self.is_trusted() {
+            true => now_ms,
+            false => stored_times.max().unwrap_or(now_ms),
+        };
+        let is_old = |last_seen_ms, limit| is_older_than(last_seen_ms, limit, list_time_ms);
 
         let mut updated = Vec::new();
         for (id, observation) in observations
@@ -309,7 +321,7 @@ impl Roster {
             if !is_up_to_date {
                 updated.push(KnownMember {
                     report: NodeReport::clone(&observation.report),
-                    last_seen_ms: now_ms,
+                    last_seen_ms: list_time_ms,
                 });
             }
         }
@@ -413,6 +425,10 @@ impl RemovedNodes {
         }
     }
 
+    pub(crate) fn revision(&self) -> Option<RevisionId> {
+        self.parsed_revision
+    }
+
     pub(crate) fn nodes(&self) -> &BTreeSet<NodeId> {
         &self.nodes
     }
@@ -476,7 +492,10 @@ mod tests {
             !roster.addresses().is_empty(),
             "the address is retained in case the node returns"
         );
-        // The next write deletes the removed member, because its retention period has already passed.
+        roster.persist(&BTreeMap::new(), &removed).unwrap();
+        assert!(load(&store).is_outdated, "an empty list would be trusted");
+        // Once the list is trusted, the removed member is deleted, because its retention period has already passed.
+        roster.set_establishment(Establishment::Confirmed).unwrap();
         roster.persist(&BTreeMap::new(), &removed).unwrap();
         assert!(roster.addresses().is_empty() && load(&store).addresses().is_empty());
     }
@@ -526,6 +545,7 @@ mod tests {
                     gone: BTreeMap::new(),
                     admitted: BTreeSet::new(),
                     successor: None,
+                    minority_of: None,
                 }),
                 is_alive: true,
                 has_recent_heartbeat: true,

@@ -91,8 +91,9 @@ impl MemoryFleet {
         fleet
     }
 
-    /// Starts node `number`, reusing its store if it has run before.
+    /// Starts node `number`, reusing its store if it has run before. A higher number than any before grows the fleet.
     pub async fn start_node(&mut self, number: usize) {
+        self.size = self.size.max(number);
         let (id, address) = (node_id(number), node_address(number));
         // Reset the connections of the node's previous run. They are still open if `lose_machine` stopped that run.
         self.network.kill(address);

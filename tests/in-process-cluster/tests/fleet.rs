@@ -256,6 +256,60 @@ async fn read_barrier_fails_until_an_outdated_leader_has_caught_up() {
     assert_eq!(leader.revision_id(kind), Some(newest.id));
 }
 
+#[tokio::test(start_paused = true)]
+async fn node_that_missed_joins_forms_no_second_quorum() {
+    let mut fleet = MemoryFleet::start(3, Timing::default(), MemoryNetwork::default()).await;
+    let leader = fleet.wait_until_converged(TIMEOUT).await;
+    fleet.write(leader, DocumentKind::Spec, "a").await.unwrap();
+    fleet.kill(1);
+    for number in [4, 5] {
+        fleet.start_node(number).await;
+        let is_admitted = || {
+            !fleet
+                .node(number)
+                .view()
+                .local_member()
+                .unwrap()
+                .report
+                .is_new
+        };
+        fleet.wait_until_converged(TIMEOUT).await;
+        wait_until("the node is admitted", TIMEOUT, || {
+            is_admitted().then_some(())
+        })
+        .await;
+    }
+    // After its restart, node 2 still counts the new nodes, but no longer gossips about them.
+    fleet.kill(2);
+    let majority: Vec<_> = fleet.nodes().map(|node| node.address).collect();
+    let other_side = 1;
+    fleet.network().partition(&majority, other_side);
+    for number in [1, 2] {
+        fleet.start_node(number).await;
+        let leads = || {
+            let view = fleet.node(1).view();
+            assert!(
+                !(view.leadership.is_leader() && view.has_quorum()),
+                "{view:?}"
+            );
+            fleet
+                .node(number)
+                .view()
+                .leadership
+                .is_leader()
+                .then_some(())
+        };
+        wait_until("the node leads the minority", TIMEOUT, leads).await;
+    }
+    let error = fleet.write(2, DocumentKind::Spec, "b").await.unwrap_err();
+    assert!(error.contains("only 2 of 5"), "{error}");
+
+    fleet.network().heal();
+    let leader = fleet.wait_until_converged(TIMEOUT).await;
+    let written = fleet.write(leader, DocumentKind::Spec, "c").await;
+    assert!(written.unwrap().committed);
+}
+
 /// An isolated node leads alone, so it dials every member. The fleet must shed those links once the network heals.
 #[tokio::test(start_paused = true)]
 #[ignore = "takes up to 30 s"]

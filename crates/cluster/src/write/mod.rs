@@ -183,8 +183,8 @@ pub enum WriteError {
     },
     #[error("{0} attached files exceed the limit of {MAX_ATTACHMENTS}")]
     TooManyAttachments(usize),
-    /// This leader's term was superseded while the write was being prepared.
-    #[error("another node has become the leader: try again")]
+    /// This leader's term was superseded while the write was being prepared, or it could not fetch a newer revision.
+    #[error("another node has become the leader, or has a newer revision: try again")]
     Superseded,
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -73,6 +73,7 @@ impl World<'_> {
             gone: BTreeMap::new(),
             admitted: BTreeSet::new(),
             successor: None,
+            minority_of: None,
         };
         let entry = GossipEntry {
             node,
