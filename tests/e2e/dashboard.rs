@@ -5,10 +5,13 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use hafleet_tests::agent::AgentSettings;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
+
+use crate::writes::slow_down_gossip;
 
 #[test]
 #[ignore = "needs root"]
@@ -79,15 +82,55 @@ fn run_browser_test(fleet: &Fleet, python: &Path, scenario: &str) {
     fleet.client().run_command(command).expect_code(0);
 }
 
-/// Starts a fleet whose agents serve the dashboard on port 7443.
+/// Configures an agent to serve the dashboard on port 7443.
+fn serve_dashboard(settings: &mut AgentSettings) {
+    let listen = format!("{}:7443", settings.address);
+    settings.extra_sections.push(format!(
+        "[http]\nlisten = \"{listen}\"\ntls = true\ndashboard = true\n"
+    ));
+}
+
 fn start_fleet_with_dashboards(nodes: u8) -> Fleet {
-    let fleet = Fleet::builder().nodes(nodes).settings(|settings| {
-        let listen = format!("{}:7443", settings.address);
-        settings.extra_sections.push(format!(
-            "[http]\nlisten = \"{listen}\"\ntls = true\ndashboard = true\n"
-        ));
+    Fleet::builder()
+        .nodes(nodes)
+        .settings(serve_dashboard)
+        .start()
+}
+
+/// Requests `page` from the dashboard of node `number`, as the user whose certificate is in `identity`.
+fn fetch_page(fleet: &Fleet, number: usize, identity: &Path, page: &str, args: &[&str]) -> String {
+    let origin = format!("https://{}:7443", fleet.node(number).address());
+    let mut curl = Command::new("curl");
+    curl.args(["-sk", "-H", &format!("Origin: {origin}")]);
+    curl.arg("--cert").arg(identity.join("cert.pem"));
+    curl.arg("--key").arg(identity.join("key.pem"));
+    curl.args(args).arg(format!("{origin}/{page}"));
+    fleet.outside().output(&mut curl)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn change_without_a_quorum_is_not_shown_as_a_success() {
+    let fleet = Fleet::builder().settings(|settings| {
+        serve_dashboard(settings);
+        slow_down_gossip(settings);
     });
-    fleet.start()
+    let fleet = fleet.start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let admin = fleet.ca().issue_user("boss", "admin");
+    let leader = fleet.wait_leader();
+    fleet.partition(leader);
+    let page = fetch_page(
+        &fleet,
+        leader,
+        &admin,
+        "do/drain-node",
+        &["-L", "--data", "node=n2"],
+    );
+    assert!(
+        page.contains("no quorum") && !page.contains("it is removed from DNS"),
+        "{page}"
+    );
 }
 
 #[test]
@@ -99,15 +142,7 @@ fn spec_page_shows_plan_warnings_and_a_paused_rollout() {
     let sticky = format!("{sticky}rollout: {{settle: 5m}}\n");
     fleet.apply_and_wait(1, &sticky);
     let admin = fleet.ca().issue_user("boss", "admin");
-    let origin = format!("https://{}:7443", fleet.node(1).address());
-    let fetch_spec_page = |args: &[&str]| {
-        let mut curl = Command::new("curl");
-        curl.args(["-sk", "-H", &format!("Origin: {origin}")]);
-        curl.arg("--cert").arg(admin.join("cert.pem"));
-        curl.arg("--key").arg(admin.join("key.pem"));
-        curl.args(args).arg(format!("{origin}/spec"));
-        fleet.outside().output(&mut curl)
-    };
+    let fetch_spec_page = |args: &[&str]| fetch_page(&fleet, 1, &admin, "spec", args);
     // A server's name is its cookie value, so renaming the server breaks sticky sessions and causes a warning.
     let renamed = sticky.replace("name: s0", "name: renamed");
     let form = format!("spec={renamed}");

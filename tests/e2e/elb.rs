@@ -17,6 +17,7 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 use serde_json::Value;
 
+use crate::writes::slow_down_gossip;
 use crate::{ANSWER_NO, EXIT_REFUSED};
 
 fn start_fleet() -> Fleet {
@@ -98,6 +99,47 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
     assert!(audit.stdout.contains("ApplySpec"), "{audit}");
     let audit_records = audit.stdout.matches("AKIANOBODY").count();
     assert!((1..30).contains(&audit_records), "{audit_records}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn change_without_a_quorum_fails_even_if_it_is_repeated() {
+    let fleet = Fleet::builder().settings(|settings| {
+        elb::enable_listener(settings);
+        slow_down_gossip(settings);
+    });
+    let fleet = fleet.start();
+    let spec = "version: 1\nload_balancers: [{name: shop, listeners: [{port: 8081, instance_port: 8101}]}]\n";
+    fleet.apply_and_wait(1, spec);
+    let key = elb::create_key(&fleet, "deploy", "admin");
+    let leader = fleet.wait_leader();
+    fleet.partition(leader);
+    // AWS clients retry, and the second attempt finds nothing to change.
+    for _ in 0..2 {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sk",
+            "--aws-sigv4",
+            "aws:amz:eu-west-1:elasticloadbalancing",
+        ]);
+        curl.args(["--user", &key.join(":"), "--data"]);
+        curl.arg("Action=DeleteLoadBalancer&Version=2012-06-01&LoadBalancerName=shop");
+        curl.arg(format!("https://{}:7442/", fleet.node(leader).address()));
+        let output = fleet.client_for(leader).run_command(curl);
+        assert!(output.stdout.contains("ServiceUnavailable"), "{output}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn key_removal_without_a_quorum_fails() {
+    let fleet = Fleet::builder().settings(slow_down_gossip).start();
+    let [id, _] = elb::create_key(&fleet, "deploy", "admin");
+    let leader = fleet.wait_leader();
+    fleet.partition(leader);
+    let output = fleet.client_for(leader).run(&["elb", "key", "remove", &id]);
+    assert!(output.stderr.contains("no quorum"), "{output}");
+    output.expect_code(EXIT_REFUSED);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
+use hafleet_tests::agent::AgentSettings;
 use hafleet_tests::fleet::expect_committed;
 
 use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
@@ -59,14 +60,15 @@ fn elect_n1_after_missed_write(fleet: &Fleet, write: impl FnOnce()) {
     fleet.kill_agent(leader);
 }
 
+/// Delays failure detection, so that an isolated leader still counts on its quorum when it receives a write.
+pub(crate) fn slow_down_gossip(settings: &mut AgentSettings) {
+    settings
+        .top_level_lines
+        .push("gossip_interval = \"3s\"".into());
+}
+
 fn start_fleet_with_slow_gossip() -> Fleet {
-    let fleet = Fleet::builder()
-        .settings(|settings| {
-            settings
-                .top_level_lines
-                .push("gossip_interval = \"3s\"".into());
-        })
-        .start();
+    let fleet = Fleet::builder().settings(slow_down_gossip).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet
 }
@@ -141,10 +143,25 @@ fn rollout_that_only_the_leader_stores_is_not_a_success() {
     let leader = fleet.wait_leader();
     fleet.partition(leader);
     let spec = format!("{}\nrollout: {{}}\n", fleet.spec("second"));
-    fleet
+    // The second attempt finds the rollout in progress.
+    for _ in 0..2 {
+        let client = fleet.client_for(leader);
+        client.apply(&spec, &[]).expect_code(EXIT_REFUSED);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn canary_that_only_the_leader_stores_is_not_a_success() {
+    let fleet = start_fleet_with_slow_gossip();
+    let leader = fleet.wait_leader();
+    fleet.partition(leader);
+    let canary = format!("--nodes=n{leader}");
+    let output = fleet
         .client_for(leader)
-        .apply(&spec, &[])
-        .expect_code(EXIT_REFUSED);
+        .apply(&fleet.spec("second"), &[&canary]);
+    assert!(output.stderr.contains("no quorum"), "{output}");
+    output.expect_code(EXIT_REFUSED);
 }
 
 #[test]

@@ -188,6 +188,11 @@ pub enum Failure {
     /// There is no leader, or the node that must handle the call is unreachable.
     #[error("the request was not executed: {reason}; try again in a few seconds")]
     NoLeader { reason: String },
+    #[error(
+        "stored by {stored} of {known} known nodes only (no quorum): the change is not undone and can still take \
+         effect, but may be lost if the other nodes accept another write first; see `hafleet status`"
+    )]
+    NotCommitted { stored: usize, known: u32 },
     #[error("{0}")]
     TimedOut(String),
     /// The call was not started because a resource is in use. It is safe to retry.
@@ -293,6 +298,7 @@ impl From<Failure> for Status {
             | Failure::NoRollout
             | Failure::OnHold
             | Failure::LocksOut { .. }
+            | Failure::NotCommitted { .. }
             | Failure::NoWaves
             | Failure::ClientLacksRollouts
             | Failure::PreviouslyRolledBack(_)

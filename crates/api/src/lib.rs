@@ -40,6 +40,7 @@ pub mod service;
 mod status;
 pub mod traffic;
 pub mod watch;
+mod write_response;
 
 pub use failure::Failure;
 pub use gate::{Gate, Gated};
@@ -47,6 +48,7 @@ pub use reflection::reflection_routes;
 pub use relay::{Relay, Relayed};
 pub use rollback::RollbackScope;
 pub use service::{client, server};
+pub use write_response::WriteResponse;
 
 /// The generated messages, client and server of the administration API.
 #[allow(unreachable_pub, clippy::all, clippy::pedantic, rust_2018_idioms)]

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use hafleet_api::call::WriteIntent;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::WriteReceipt;
 use hafleet_dataplane::{LocalNode, SpecOrigin};
 use hafleet_model::rollout::Rollout;
 use hafleet_model::spec::{Diagnostic, SpecPermission};
@@ -121,18 +120,15 @@ impl Changes {
     /// Parses and validates a proposal, and then commits it or starts its rollout.
     ///
     /// This method commits through [`SpecWriter::replace`], which calls [`SpecWriter::commit`]. All other spec changes
-    /// call `commit` too. A commit makes up to four writes. Their order matters, because the leader may fail midway:
+    /// call `commit` too. A commit has up to four steps. Their order matters, because the leader may fail midway:
     ///
-    /// 1. **Overrides.** If they contain a candidate, one of two things may happen:
-    ///    - A candidate is active only while the spec has the text on which the candidate is based. If the commit
-    ///      restores that text, it would reactivate an old candidate. That candidate is rolled back (invariant I16).
-    ///    - An *edit*, such as `hafleet file put`, is also applied to the running candidate. The overrides keep both
-    ///      the unedited and the edited candidate, so that canaries never miss an edit (I19).
+    /// 1. **Overrides.** An *edit*, such as `hafleet file put`, is also applied to any running candidate. The overrides
+    ///    keep both the unedited and the edited candidate, so that canaries never miss an edit (invariant I19).
     /// 2. **Endpoints.** The new spec's sources are read, and static servers that they replace are copied to the
     ///    endpoints, so that no backend starts empty.
-    /// 3. **Spec.** This write is the commit. If the caller asks the leader to watch the change, the watch is stored
-    ///    in the overrides just before it.
-    /// 4. **Overrides.** If the new spec ended a rollout, that is recorded. A failure here is harmless, because write 3
+    /// 3. **Spec.** This write is the commit. Just before it, the overrides receive any watch that the caller requests,
+    ///    and lose any old candidate that is based on the new text and would become active again (I16).
+    /// 4. **Overrides.** If the new spec ended a rollout, that is recorded. A failure here is harmless, because step 3
     ///    has already ended the rollout.
     pub(crate) async fn apply(
         &self,
@@ -172,10 +168,10 @@ impl Changes {
         // Builds the result for a proposal that is a rollout's candidate. The rollout controller commits it later.
         let staged_response = |current: &Document,
                                rollout: &Rollout,
-                               written: Option<WriteReceipt>,
+                               written: WriteResult,
                                warnings: Vec<Diagnostic>| {
-            let overrides_revision = written.as_ref().map(|written| written.header.id.revision);
-            let mut response = rollouts.apply_response(current, rollout, written.map(Into::into));
+            let overrides_revision = (!written.is_unchanged).then_some(written.header.id.revision);
+            let mut response = rollouts.apply_response(current, rollout, written);
             response.warnings = warnings.into_iter().map(Into::into).collect();
             response.sign_in_changes = self.validator.files.sign_in_changes(Some(current), text);
             response.exposures = self.validator.files.exposures(Some(current), text);
@@ -187,7 +183,10 @@ impl Changes {
         // Start a rollout if the proposal needs one.
         let last_wave_plan = match rollouts.delivery(text, &intent, proposal.options).await? {
             Delivery::InProgress(current, rollout) => {
-                return staged_response(&current, &rollout, None, warnings);
+                let overrides = self.fleet.overrides.document().ok_or(Failure::NoRollout)?;
+                let confirmed =
+                    WriteResult::confirm_existing(&self.fleet.cluster, &overrides, author).await;
+                return staged_response(&current, &rollout, confirmed, warnings);
             }
             Delivery::Waves(current, new_rollout) => {
                 // If the previous rollout's last wave is still being monitored, the new rollout interrupts that wave.

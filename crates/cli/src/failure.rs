@@ -118,6 +118,12 @@ impl From<Status> for Failure {
     }
 }
 
+impl From<hafleet_api::Failure> for Failure {
+    fn from(failure: hafleet_api::Failure) -> Self {
+        Status::from(failure).into()
+    }
+}
+
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         Self::new(Exit::Failed, format!("{error:#}"))

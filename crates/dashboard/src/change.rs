@@ -138,7 +138,7 @@ impl Session {
         let drain = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.drain_node(request).await
         };
-        let min_revision = written_revision(&self.fleet.call(drain).await?);
+        let min_revision = written_revision(&self.fleet.write(drain).await?);
         let message = format!(
             "{node} is drained: it is removed from DNS, and its health endpoint reports the drain."
         );
@@ -178,7 +178,7 @@ impl Session {
         let undrain = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.undrain_node(request).await
         };
-        self.fleet.call(undrain).await?;
+        self.fleet.write(undrain).await?;
         Ok(Notice::success(format!("{node} is back in service.")))
     }
 
@@ -192,7 +192,7 @@ impl Session {
         let forget = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.forget_node(request).await
         };
-        self.fleet.call(forget).await?;
+        self.fleet.write(forget).await?;
         Ok(Notice::success(format!(
             "{node} was removed and no longer counts toward the quorum."
         )))
@@ -208,7 +208,7 @@ impl Session {
         let leave = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.leave_fleet(request).await
         };
-        self.fleet.call(leave).await?;
+        self.fleet.write(leave).await?;
         Ok(Notice::success(format!(
             "{node} has left the fleet. Its HAProxy keeps running, and its agent rejoins if restarted."
         )))
@@ -342,7 +342,7 @@ impl Session {
                 let set = |mut admin: v1::admin_client::AdminClient<_>| async move {
                     admin.set_server_state(request).await
                 };
-                self.fleet.call(set).await?
+                self.fleet.write(set).await?
             }
             ServerChange::Weight(weight) => {
                 let request = v1::SetServerWeightRequest {
@@ -356,7 +356,7 @@ impl Session {
                 let set = |mut admin: v1::admin_client::AdminClient<_>| async move {
                     admin.set_server_weight(request).await
                 };
-                self.fleet.call(set).await?
+                self.fleet.write(set).await?
             }
         };
         Ok(written_revision(&response))
@@ -372,7 +372,7 @@ impl Session {
         let rollback = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.rollback_spec(request).await
         };
-        let response = self.fleet.call(rollback).await?;
+        let response = self.fleet.write(rollback).await?;
         let message = format!("Rolled back to {}.", fields.text("revision"));
         Ok(spec_notice(response, &message))
     }

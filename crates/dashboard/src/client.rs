@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hafleet_api::query::{self, QueryOptions};
 use hafleet_api::v1::{self, admin_client::AdminClient, node_status::Liveness};
-use hafleet_api::{failure, v1::query_client::QueryClient};
+use hafleet_api::{WriteResponse, failure, v1::query_client::QueryClient};
 use hafleet_model::Revision;
 use hafleet_model::spec::{Diagnostic, Frontend};
 use hafleet_query::{
@@ -300,6 +300,20 @@ impl FleetClient {
         }
         let result = result.map_err(|_| RequestError::from(timeout_message()))?;
         Ok(result?.into_inner())
+    }
+
+    /// Like [`Self::call`], but also fails if no quorum has confirmed the write.
+    pub(crate) async fn write<T, F>(
+        &self,
+        call: impl FnOnce(AdminClient<Connection>) -> F,
+    ) -> Result<T, RequestError>
+    where
+        T: WriteResponse,
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let response = self.call(call).await?;
+        response.require_commit().map_err(Status::from)?;
+        Ok(response)
     }
 
     async fn connection(&self) -> Result<Connection, RequestError> {

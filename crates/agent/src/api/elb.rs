@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hafleet_api::query::{QueryHandler as _, QueryOptions};
-use hafleet_api::{Failure, Gate, v1};
+use hafleet_api::{Failure, Gate, WriteResponse as _, v1};
 use hafleet_aws::{Ec2Api, Ec2Factory, Ec2Settings};
 use hafleet_changes::EMPTY_SPEC;
 use hafleet_gateways::elb::{Elb, FleetSnapshot, Settings, stats_request};
@@ -138,6 +138,7 @@ impl Elb for ElbAdapter {
         };
         let (newest_revision, is_written) = match self.api.client().edit_spec(request).await {
             Ok(written) => {
+                written.get_ref().require_commit()?;
                 let revision = written.into_inner().revision.unwrap_or_default();
                 (revision.revision.parse().ok(), true)
             }
@@ -242,6 +243,7 @@ impl ElbAdapter {
         response: Result<tonic::Response<v1::WriteCertificateResponse>, tonic::Status>,
     ) -> Result<(), Failure> {
         let response = response.map_err(|status| Failure::Remote(Box::new(status)))?;
+        response.get_ref().require_commit()?;
         let revision = response.into_inner().revision.unwrap_or_default().revision;
         if let Ok(revision) = revision.parse() {
             self.wait_for_revision(DocumentKind::Secrets, revision)

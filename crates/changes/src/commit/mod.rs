@@ -294,7 +294,7 @@ impl SpecWriter {
         rollout: &Arc<Rollout>,
         files: &Attachments,
         expected: Revision,
-    ) -> Result<Option<hafleet_cluster::WriteReceipt>, Failure> {
+    ) -> Result<WriteResult, Failure> {
         let author = &rollout.provenance.author;
         // Without the lock, a concurrent edit would not be applied to the candidate.
         let _lock = self.edit_lock.lock().await;
@@ -317,6 +317,7 @@ impl SpecWriter {
             }))
         };
         let overrides = &self.fleet.overrides;
-        overrides.rewrite(Author::named(author), rewrite).await
+        let written = overrides.rewrite(Author::named(author), rewrite).await?;
+        written.map(WriteResult::from).ok_or(Failure::NoRollout)
     }
 }

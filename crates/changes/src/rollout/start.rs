@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hafleet_api::Failure;
-use hafleet_cluster::{Member, WriteReceipt};
+use hafleet_cluster::Member;
 use hafleet_dataplane::SpecOrigin;
 
 use hafleet_kit::{Stopwatch, block_in_place};
@@ -12,7 +12,7 @@ use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{Rollout, RolloutPlan, SpecPatch};
 use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, NodeId, Revision};
-use hafleet_state::now_ms;
+use hafleet_state::{WriteResult, now_ms};
 
 use super::Rollouts;
 use crate::commit::endpoints::{read_new_sources, retain_static_servers};
@@ -36,7 +36,7 @@ impl Rollouts {
         origin: SpecOrigin,
         expected: Option<Revision>,
         new_rollout: NewRollout,
-    ) -> Result<(Arc<Rollout>, Option<WriteReceipt>, Vec<Diagnostic>), Failure> {
+    ) -> Result<(Arc<Rollout>, WriteResult, Vec<Diagnostic>), Failure> {
         let base = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let expected = expected.unwrap_or_else(|| base.revision());
         expect_spec(expected, &base)?;
@@ -81,7 +81,7 @@ impl Rollouts {
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
 
-        let receipt = self
+        let written = self
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
@@ -91,7 +91,7 @@ impl Rollouts {
         {
             warnings.push(Diagnostic::new("", canary_ended_message(&previous)));
         }
-        Ok((rollout, receipt, warnings))
+        Ok((rollout, written, warnings))
     }
 
     /// Returns the nodes in `names`, which must all be eligible as canaries. If `names` is empty, selects the one node

@@ -357,15 +357,14 @@ impl Rollouts {
         &self,
         current: &Document,
         rollout: &Rollout,
-        written: Option<WriteResult>,
+        written: WriteResult,
     ) -> v1::WriteSpecResponse {
-        let written = written.map(v1::WriteSpecResponse::from);
         let view = self.fleet.view();
         v1::WriteSpecResponse {
             revision: Some(current.header().clone().into()),
-            committed: written.as_ref().is_none_or(|written| written.committed),
+            unchanged: false,
             rollout: Some(rollout_message(&view, rollout)),
-            ..written.unwrap_or_default()
+            ..written.into()
         }
     }
 }

@@ -16,7 +16,7 @@ use hafleet_api::call::{RpcResult, WriteIntent, optional, required, split_write_
 use hafleet_api::convert::timestamp;
 use hafleet_api::overrides::parse_duration;
 use hafleet_api::v1::get_change_outcome_request::Checks;
-use hafleet_api::{Failure, v1};
+use hafleet_api::{Failure, WriteResponse as _, v1};
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::block_in_place;
 use hafleet_model::DocumentKind;
@@ -83,8 +83,8 @@ pub async fn start(
         .await
         .map_err(|failure| resolved.line_shift.remap_failure(failure))?;
     let warnings = resolved.line_shift.remap_diagnostics(warnings);
-    let revision = written.map(|written| written.header.id.revision);
-    audit.set_revision(DocumentKind::Overrides, revision);
+    audit.set_revision(DocumentKind::Overrides, Some(written.header.id.revision));
+    v1::WriteOverrideResponse::from(written).require_commit()?;
     Ok(Response::new(v1::StartRolloutResponse {
         rollout: Some(rollout_message(&rollouts.fleet.view(), &rollout)),
         warnings: warnings.into_iter().map(Into::into).collect(),
@@ -255,11 +255,9 @@ pub async fn promote(
     audit.set_revision(written.header.kind, Some(written.header.id.revision));
     // Read the rollout again, so that the response shows the new wave.
     let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
-    Ok(Response::new(rollouts.apply_response(
-        &base,
-        &rollout,
-        Some(written),
-    )))
+    Ok(Response::new(
+        rollouts.apply_response(&base, &rollout, written),
+    ))
 }
 
 pub async fn pause(

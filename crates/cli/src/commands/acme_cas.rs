@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hafleet_api::v1;
+use hafleet_api::{WriteResponse as _, v1};
 
 use super::read_text_limited;
 use crate::client::{Client, into_message};
@@ -44,21 +44,15 @@ pub(super) async fn run(
             let mut client = Client::connect(target).await?;
             let request = client.request(message);
             let response = into_message(client.admin.put_certificate_issuer(request).await)?;
-            printer.print(&response, |response| match response.unchanged {
-                true => "the fleet already has these credentials; nothing was written".to_owned(),
-                false => format!("stored by {}", response.stored_by.join(", ")),
-            })?;
-            match response.committed {
-                true => Ok(()),
-                false => {
-                    let is_forced = false;
-                    Failure::report_not_committed(
-                        response.stored_by.len(),
-                        response.known_nodes,
-                        is_forced,
-                    )
+            printer.print(&response, |response| {
+                match response.unchanged && response.committed {
+                    true => {
+                        "the fleet already has these credentials; nothing was written".to_owned()
+                    }
+                    false => format!("stored by {}", response.stored_by.join(", ")),
                 }
-            }
+            })?;
+            Ok(response.require_commit()?)
         }
     }
 }

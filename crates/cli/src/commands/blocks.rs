@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 
 use super::overrides::format_expiry_countdown;
 use super::traffic::share::TrafficShare;
+use super::write_output::check_commit;
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::{BasicWriteArgs, Expiry, Target, expiry};
@@ -380,12 +381,7 @@ fn report_write(
     unreachable.iter().for_each(|node| note(&describe(node)));
     if !response.committed {
         live_pending.iter().for_each(|node| note(&describe(node)));
-        let stored = response.stored_by.len();
-        return Failure::report_not_committed(
-            stored,
-            response.known_nodes,
-            write.force_without_majority,
-        );
+        return check_commit(response, write.force_without_majority);
     }
     if live_pending.is_empty() {
         return Ok(());

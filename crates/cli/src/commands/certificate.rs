@@ -9,6 +9,7 @@ use hafleet_model::secrets::{CertificateName, MAX_PEM_BYTES};
 use jiff::Timestamp;
 
 use super::certificate_format::{format_domains, format_expiry, format_used_by};
+use super::write_output::check_commit;
 use super::{acme_cas, certificate_orders as orders, read_bytes, read_text_limited, secrets};
 use crate::client::{Client, into_message};
 use crate::commands::args::CertificateCommand;
@@ -195,18 +196,11 @@ fn report_write(
     printer: Printer,
 ) -> Result<(), Failure> {
     printer.print(response, |response| format_write(response, name))?;
-    if response.committed {
-        return Ok(());
-    }
-    Failure::report_not_committed(
-        response.stored_by.len(),
-        response.known_nodes,
-        write.force_without_majority,
-    )
+    check_commit(response, write.force_without_majority)
 }
 
 fn format_write(response: &v1::WriteCertificateResponse, name: &CertificateName) -> String {
-    if response.unchanged {
+    if response.unchanged && response.committed {
         return format!("{name} already matches this certificate; nothing was written");
     }
     format!(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use hafleet_api::v1;
+use hafleet_api::{WriteResponse as _, v1};
 use hafleet_identity::{IssueRequest, Principal, Role, UserName};
 use serde::Serialize;
 
@@ -87,6 +87,7 @@ pub(crate) async fn run(
                 comment: String::new(),
             });
             let response = into_message(client.admin.remove_access_key(request).await)?;
+            response.require_commit()?;
             printer.print(&response, |_| format!("removed access key {id}"))
         }
     }
@@ -122,7 +123,7 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
         certificate: issued.certificate_pem,
         comment: format!("access key of {principal}"),
     });
-    into_message(client.admin.put_access_key(request).await)?;
+    into_message(client.admin.put_access_key(request).await)?.require_commit()?;
     printer.print(&key, |key| {
         format!(
             "export AWS_ACCESS_KEY_ID={}\nexport AWS_SECRET_ACCESS_KEY={}",

@@ -9,6 +9,7 @@ use tonic::Request;
 use super::members_args::{LeaveArgs, RemoveNodeArgs};
 use super::node_drain::{self, DrainStage};
 use super::overrides::report_override_write;
+use super::write_output::check_commit;
 use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::BasicWriteArgs;
@@ -87,7 +88,8 @@ async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(),
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
     });
-    into_message(client.admin.drain_node(request).await)?;
+    let response = into_message(client.admin.drain_node(request).await)?;
+    check_commit(&response, args.write.force_without_majority)?;
     let stage = match args.stop_haproxy {
         true => DrainStage::Stoppable,
         false => DrainStage::OutOfDns,

@@ -4,6 +4,7 @@ use hafleet_api::v1;
 use hafleet_kit::display::format_seconds;
 use jiff::Timestamp;
 
+use super::write_output::check_commit;
 use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::BasicWriteArgs;
@@ -27,15 +28,11 @@ pub(crate) fn report_override_write(
     printer: Printer,
 ) -> Result<(), Failure> {
     printer.print(response, |response| format_write_result(response, summary))?;
-    if response.committed {
-        return Ok(());
-    }
-    let (stored, known) = (response.stored_by.len(), response.known_nodes);
-    Failure::report_not_committed(stored, known, write.force_without_majority)
+    check_commit(response, write.force_without_majority)
 }
 
 fn format_write_result(response: &v1::WriteOverrideResponse, summary: &str) -> String {
-    if response.unchanged {
+    if response.unchanged && response.committed {
         return format!("{summary}; no change was needed");
     }
     let until = response.until.as_ref();

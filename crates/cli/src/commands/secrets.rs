@@ -2,6 +2,7 @@
 
 use hafleet_api::v1;
 
+use super::write_output::check_commit;
 use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::{BasicWriteArgs, Target};
@@ -19,14 +20,7 @@ pub(crate) async fn rotate_key(
     });
     let response = into_message(client.admin.rotate_secrets_key(request).await)?;
     printer.print(&response, format_result)?;
-    if response.committed {
-        return Ok(());
-    }
-    Failure::report_not_committed(
-        response.stored_by.len(),
-        response.known_nodes,
-        write.force_without_majority,
-    )
+    check_commit(&response, write.force_without_majority)
 }
 
 fn format_result(response: &v1::WriteCertificateResponse) -> String {

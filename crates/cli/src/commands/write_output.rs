@@ -1,11 +1,11 @@
 //! Formats the responses, warnings and errors of spec writes.
 
 use hafleet_api::failure::diagnostics;
-use hafleet_api::v1;
+use hafleet_api::{WriteResponse, v1};
 use hafleet_model::spec::Diagnostic;
 use tonic::Status;
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::print;
 use crate::spec_file::SpecFile;
 
@@ -46,7 +46,7 @@ pub(super) fn print_fleet_warnings(response: &v1::WriteSpecResponse) {
 
 pub(super) fn format_write(response: &v1::WriteSpecResponse) -> String {
     let revision = response.revision.clone().unwrap_or_default().revision;
-    if response.unchanged {
+    if response.unchanged && response.committed {
         return format!("revision {revision} already matches this spec; nothing was written");
     }
     let stored = format!(
@@ -82,33 +82,24 @@ pub(super) fn with_access_changes(
     sections.join("\n")
 }
 
-impl Failure {
-    /// Reports a write that did not reach a quorum: as a warning if the write was forced, otherwise as an error.
-    pub(crate) fn report_not_committed(
-        stored_count: usize,
-        known_nodes: u32,
-        is_forced: bool,
-    ) -> Result<(), Self> {
-        let message = format!(
-            "stored by {stored_count} of {known_nodes} known nodes only (no quorum): the change is not undone \
-             and can still take effect, but may be lost if the other nodes accept another write first; see `hafleet status`"
-        );
-        if is_forced {
-            print::note(&message);
-            return Ok(());
-        }
-        Err(Self::new(Exit::Refused, message))
+/// Fails unless a quorum has confirmed a write. A forced write only prints a warning.
+pub(super) fn check_commit(response: &impl WriteResponse, is_forced: bool) -> Result<(), Failure> {
+    match response.require_commit() {
+        Err(failure) if is_forced => print::note(&failure.to_string()),
+        result => result?,
     }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Exit;
 
     #[test]
     fn uncommitted_write_is_reported_as_possibly_effective() {
         let is_forced = false;
-        let failure = Failure::report_not_committed(1, 3, is_forced).unwrap_err();
+        let failure = check_commit(&v1::WriteSpecResponse::default(), is_forced).unwrap_err();
         assert_eq!(failure.exit, Exit::Refused);
         let message = failure.to_string();
         assert!(message.contains("can still take effect"), "{message}");

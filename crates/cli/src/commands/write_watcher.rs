@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::trace;
-use super::write_output::format_write;
+use super::write_output::{check_commit, format_write};
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::WriteArgs;
@@ -331,14 +331,7 @@ pub(super) fn ensure_committed(
     response: &v1::WriteSpecResponse,
     write: &WriteArgs,
 ) -> Result<(), Failure> {
-    if response.committed {
-        return Ok(());
-    }
-    Failure::report_not_committed(
-        response.stored_by.len(),
-        response.known_nodes,
-        write.force_without_majority,
-    )
+    check_commit(response, write.force_without_majority)
 }
 
 /// Returns a line with the `hafleet rollback` command that undoes the write, if there is a change to roll back.

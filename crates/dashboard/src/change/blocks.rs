@@ -26,7 +26,7 @@ impl Session {
         };
         let response = self
             .fleet
-            .call(|mut admin| async move { admin.block_networks(request).await });
+            .write(|mut admin| async move { admin.block_networks(request).await });
         let response = response.await?;
 
         let failing = response
@@ -64,7 +64,7 @@ impl Session {
             ..Default::default()
         };
         self.fleet
-            .call(|mut admin| async move { admin.unblock_networks(request).await })
+            .write(|mut admin| async move { admin.unblock_networks(request).await })
             .await?;
         Ok(Notice::success(format!("{network} is no longer blocked.")))
     }

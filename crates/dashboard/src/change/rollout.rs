@@ -26,7 +26,7 @@ impl Session {
                 };
                 let promote =
                     |mut admin: Admin| async move { admin.promote_rollout(request).await };
-                return Ok(spec_notice(self.fleet.call(promote).await?, "Applied."));
+                return Ok(spec_notice(self.fleet.write(promote).await?, "Applied."));
             }
             "pause" => {
                 let request = v1::PauseRolloutRequest {
@@ -34,7 +34,7 @@ impl Session {
                     comment,
                 };
                 let pause = |mut admin: Admin| async move { admin.pause_rollout(request).await };
-                self.fleet.call(pause).await?;
+                self.fleet.write(pause).await?;
                 "Rollout paused until it is resumed or aborted."
             }
             "resume" => {
@@ -43,7 +43,7 @@ impl Session {
                     comment,
                 };
                 let resume = |mut admin: Admin| async move { admin.resume_rollout(request).await };
-                self.fleet.call(resume).await?;
+                self.fleet.write(resume).await?;
                 "Rollout resumed."
             }
             "abort" => {
@@ -53,7 +53,7 @@ impl Session {
                     ..Default::default()
                 };
                 let abort = |mut admin: Admin| async move { admin.abort_rollout(request).await };
-                self.fleet.call(abort).await?;
+                self.fleet.write(abort).await?;
                 "Rollout aborted: all load balancers run the fleet's spec."
             }
             _ => return Err(RequestError::from("select an action".to_owned())),

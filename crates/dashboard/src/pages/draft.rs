@@ -74,7 +74,7 @@ impl Draft {
         let apply = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.apply_spec(request).await
         };
-        Ok(spec_notice(session.fleet.call(apply).await?, "Applied."))
+        Ok(spec_notice(session.fleet.write(apply).await?, "Applied."))
     }
 
     /// Starts a canary on one node, which the leader selects.

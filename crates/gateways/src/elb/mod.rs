@@ -371,7 +371,9 @@ impl ApiState {
             let mut balancers = snapshot.spec().load_balancers.clone();
             let result = change::apply_action(action, form, &snapshot, &mut balancers)?;
             let edits = change::edits(&snapshot.spec().load_balancers, &balancers);
-            if edits.is_empty() {
+            // The snapshot may be outdated or uncommitted, so the leader must confirm that there is nothing to change.
+            // Without a spec, however, it would store an empty one.
+            if edits.is_empty() && snapshot.revision.is_none() {
                 return Ok(result);
             }
             let changed = change::changed(&snapshot.spec().load_balancers, balancers);

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use hafleet_api::v1;
 use hafleet_api::v1::node_status::Liveness;
+use hafleet_api::{WriteResponse as _, v1};
 use hafleet_haproxy::text::split;
 use hafleet_model::Digest;
 use hafleet_model::spec::{self, AttachedFile, LoadedSpec, Spec, SpecFile};
@@ -265,10 +265,7 @@ pub(super) async fn apply_now(
     });
     let response = into_message(client.admin.apply_spec(request).await)?;
     print_fleet_warnings(&response);
-    if !response.committed {
-        let is_forced = false;
-        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, is_forced)?;
-    }
+    response.require_commit()?;
     Ok(response.revision.unwrap_or_default().revision)
 }
 

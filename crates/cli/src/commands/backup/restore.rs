@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use hafleet_api::relay::RESTORE_TIMEOUT;
-use hafleet_api::v1;
+use hafleet_api::{WriteResponse as _, v1};
 use hafleet_model::backup::Backup;
 use hafleet_model::secrets::Confidential;
 use hafleet_model::spec::Diagnostic;
@@ -145,13 +145,10 @@ async fn restore(
     let response = into_message(client.admin.restore_backup(request).await)?;
     drop(progress);
     let written = response.spec.clone().unwrap_or_default();
-    for warning in written.warnings {
-        print::note(&format!("warning: {}", Diagnostic::from(warning)));
+    for warning in &written.warnings {
+        print::note(&format!("warning: {}", Diagnostic::from(warning.clone())));
     }
-    if !written.committed {
-        let is_forced = false;
-        Failure::report_not_committed(written.stored_by.len(), written.known_nodes, is_forced)?;
-    }
+    written.require_commit()?;
     let revision = written.revision.unwrap_or_default().revision;
     let revision = revision.parse().map_err(anyhow::Error::from)?;
     wait_for_revision(client, revision, RESTORE_TIMEOUT).await?;

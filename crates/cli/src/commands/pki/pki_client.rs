@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hafleet_api::v1;
+use hafleet_api::{WriteResponse as _, v1};
 use hafleet_identity::certificate::Serial;
 use hafleet_identity::revocation::CaId;
 use hafleet_identity::{Holder, IssuedCertificate, UserName};
@@ -153,14 +153,15 @@ impl PkiClient {
         &mut self,
         intermediate: &IssuedCertificate,
         replace: bool,
-    ) -> Result<v1::WriteCertificateResponse, Failure> {
+    ) -> Result<(), Failure> {
         let request = self.client.request(v1::PutIssuerRequest {
             certificate_pem: intermediate.certificate_pem.clone(),
             key_pem: intermediate.key_pem.clone(),
             replace,
             comment: String::new(),
         });
-        into_message(self.client.admin.put_issuer(request).await)
+        let response = into_message(self.client.admin.put_issuer(request).await)?;
+        Ok(response.require_commit()?)
     }
 
     async fn nodes(&mut self) -> Result<Vec<v1::NodeStatus>, Failure> {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use hafleet_api::WriteResponse as _;
 use hafleet_api::query::QueryOptions;
 use hafleet_api::v1::{self, ServerState};
 use hafleet_query::{Check, CheckResult, Expression};
@@ -131,10 +132,6 @@ impl<'a> FleetClient<'a> {
             force_without_majority: false,
         });
         let response = into_message(client.admin.set_server_state(request).await)?;
-        if response.committed {
-            return Ok(());
-        }
-        let is_forced = false;
-        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, is_forced)
+        Ok(response.require_commit()?)
     }
 }

@@ -12,6 +12,7 @@ mod table;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use hafleet_api::WriteResponse as _;
 use hafleet_api::query::QueryOptions;
 use hafleet_api::v1::{self, ServerState};
 use hafleet_query::{Expression, Overview, PerformanceTracker};
@@ -265,7 +266,7 @@ async fn execute_and_report(action: Action, target: Target, outcome_sender: mpsc
 async fn execute(action: &Action, target: &Target) -> Result<v1::WriteOverrideResponse, Failure> {
     let mut client = Client::connect(target).await?;
     let comment = OVERRIDE_COMMENT.to_owned();
-    match (&action.subject, action.is_drain) {
+    let response = match (&action.subject, action.is_drain) {
         (Subject::Node(node), true) => {
             let request = client.request(v1::DrainNodeRequest {
                 node_id: node.clone(),
@@ -300,5 +301,7 @@ async fn execute(action: &Action, target: &Target) -> Result<v1::WriteOverrideRe
         (Subject::Backend(name), _) => Err(Failure::invalid(format!(
             "{name}: a backend cannot be drained"
         ))),
-    }
+    }?;
+    response.require_commit()?;
+    Ok(response)
 }
