@@ -139,6 +139,17 @@ impl RolloutStore {
         Ok(Diagnostic::new("", canary_ended_message(rollout)))
     }
 
+    /// Fetches the newest spec and overrides from a quorum, unless the write is forced. A leader that returns from a
+    /// partition may have missed a whole rollout.
+    pub(crate) async fn require_newest(&self, author: Author<'_>) -> Result<(), Failure> {
+        if author.force {
+            return Ok(());
+        }
+        let kinds = [DocumentKind::Spec, DocumentKind::Overrides];
+        let result = self.fleet.cluster.require_newest(&kinds).await;
+        result.map_err(write_failure)
+    }
+
     /// Ensures that writing `spec` cannot revive a candidate on any node. Returns a warning if `spec` ends a rollout.
     ///
     /// - If `spec` is the base of the stored candidate, rolls that candidate back.
@@ -149,12 +160,7 @@ impl RolloutStore {
         spec: &str,
         write_author: Author<'_>,
     ) -> Result<Option<Diagnostic>, Failure> {
-        // A leader that returns from a partition may have missed a whole rollout.
-        if !write_author.force {
-            let kinds = [DocumentKind::Spec, DocumentKind::Overrides];
-            let result = self.fleet.cluster.require_newest(&kinds).await;
-            result.map_err(write_failure)?;
-        }
+        self.require_newest(write_author).await?;
         let current = self.fleet.specs.document();
         if current
             .as_ref()

@@ -1,6 +1,7 @@
 //! Tests commits and rollouts in a single-node fleet, without RPC handlers.
 
 use std::collections::{BTreeSet, HashMap};
+use std::pin::pin;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -245,6 +246,27 @@ async fn revert_also_undoes_the_change_in_the_candidate() {
     assert_eq!(current_spec(&changes), BASE);
     let (_, text) = changes.fleet.rollout().expect("the canary continues");
     assert_eq!(text, candidate());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_commit_does_not_revive_a_canary_that_ended_meanwhile() {
+    let (node, changes) = start_leader().await;
+    // Nothing reads this source, so the commit waits for it.
+    let text = format!("{BASE}    sources: [{{file: {{path: /etc/app.json}}}}]\n");
+    let mut proposals = changes.fleet.proposals.watch_specs();
+    let writer = &changes.writer;
+    let mut commit = pin!(writer.commit_stored(&text, CommitCause::Replace, Expect::Any, intent()));
+    tokio::select! {
+        result = &mut commit => panic!("the commit did not wait: {result:?}"),
+        _ = proposals.changed() => {}
+    }
+    node.write(DocumentKind::Spec, &text).await;
+    start_canary(&changes).await;
+    node.write(DocumentKind::Spec, BASE).await;
+
+    commit.await.unwrap();
+    assert_eq!(current_spec(&changes), text);
+    assert!(changes.fleet.rollout().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]

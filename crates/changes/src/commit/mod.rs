@@ -21,11 +21,12 @@ use std::sync::Arc;
 use hafleet_api::call::WriteIntent;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::{Expect, WriteRequest};
+use hafleet_cluster::{Expect, WriteError, WriteRequest};
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::feed::RevisionLabel;
 use hafleet_model::rollout::Rollout;
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::spec::PartSelection;
 use hafleet_model::{Attachments, Document, DocumentKind, Header, Overrides, Revision, feed};
 use hafleet_state::{Author, Fleet, OverridesUpdate, Traces, WriteResult, now_ms};
@@ -56,9 +57,9 @@ pub(crate) struct SpecWriter {
     /// Part changes queue on this lock before they acquire `parts_lock`. An admin's write skips this queue, so it waits
     /// for at most one part change.
     team_queue: tokio::sync::Mutex<()>,
-    /// A watch names the revision that its change replaces. A watched commit holds this lock exclusively, so that no
-    /// other commit comes between the watch and the change. Acquire this lock last.
-    watch_lock: tokio::sync::RwLock<()>,
+    /// Keeps other commits from replacing the spec between the preparation of the overrides and the spec write. Acquire
+    /// this lock last.
+    write_lock: tokio::sync::Mutex<()>,
 }
 
 /// The relation of a committed spec to the previous spec.
@@ -90,7 +91,7 @@ impl SpecWriter {
             pending_edits: Mutex::default(),
             parts_lock: tokio::sync::Mutex::default(),
             team_queue: tokio::sync::Mutex::default(),
-            watch_lock: tokio::sync::RwLock::default(),
+            write_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -127,7 +128,7 @@ impl SpecWriter {
             cause => cause,
         };
 
-        // 1a. If a rollout has a candidate, apply the same edits or part change to it, and store it in the overrides.
+        // 1. If a rollout has a candidate, apply the same edits or part change to it, and store it in the overrides.
         let candidate_effect = match (&current, cause) {
             (Some(current), CommitCause::Edits(edits)) => {
                 self.edit_candidate(current, text, edits, &intent).await?
@@ -173,21 +174,14 @@ impl SpecWriter {
         let replaced_rollout = last_wave_rollout
             .filter(|_| matches!(cause, CommitCause::Replace) && self.changes_meaning(text));
 
-        // If the text is unchanged, skip steps 1b to 4a, and only confirm that the current revision is replicated.
+        // If the text is unchanged, skip steps 2 to 4a, and only confirm that the current revision is replicated.
         let mut written = if let Some(current) = current.filter(is_unchanged) {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. A candidate is a patch against one spec text, and is active whenever the spec has that text. The
-            // overrides may still hold an old, inactive candidate that was made against `text`. Roll that candidate
-            // back now, so that step 3 does not reactivate it.
-            if let CandidateEffect::None = candidate_effect {
-                spec.warnings.extend(
-                    self.store
-                        .prepare_spec_write(text, Author::from_intent(&intent))
-                        .await?,
-                );
-            }
+            self.store
+                .require_newest(Author::from_intent(&intent))
+                .await?;
             // 2. Prepare the endpoints: copy the static servers that discovery replaces, and read the new sources.
             retain_static_servers(&self.fleet, text, author).await;
             // An edit, such as the registration of an instance, moves no requests to a new source, so it need not wait.
@@ -205,8 +199,10 @@ impl SpecWriter {
                 force: intent.force,
                 attachments: spec.files,
             };
-            let written = self.write_spec(request, &intent).await?;
-            // 4a. If step 1a could not apply the change to the candidate, the rollout ends. Record that.
+            let written = self
+                .write_spec(request, &candidate_effect, &intent, &mut spec.warnings)
+                .await?;
+            // 4a. If step 1 could not apply the change to the candidate, the rollout ends. Record that.
             if let CandidateEffect::Ends(ending) = candidate_effect {
                 spec.warnings.push(self.end_canary(ending, author).await);
             }
@@ -236,23 +232,37 @@ impl SpecWriter {
         }
     }
 
-    /// Writes the spec. Any watch that `intent` requests is stored first, so the change is never in effect without it.
+    /// Prepares the overrides for the spec, and writes it.
     async fn write_spec(
         &self,
         mut request: WriteRequest,
+        candidate_effect: &CandidateEffect,
         intent: &WriteIntent,
+        warnings: &mut Vec<Diagnostic>,
     ) -> Result<WriteResult, Failure> {
-        let (_shared, _exclusive);
-        let mut watched_parent = None;
-        if intent.watch.is_some() {
-            _exclusive = self.watch_lock.write().await;
-            watched_parent = self.store.start_watch(&request, intent).await?;
-        } else {
-            _shared = self.watch_lock.read().await;
+        let _lock = self.write_lock.lock().await;
+        // The preparation is valid only for the current spec, which another leader could replace meanwhile.
+        let is_pinned = request.expect == Expect::Any && !intent.force;
+        if is_pinned {
+            request.expect = Expect::unchanged(self.fleet.specs.document().as_deref());
         }
+        // A candidate is a patch against one spec text, and is active whenever the spec has that text. Roll back any
+        // old candidate that this write would reactivate.
+        if let CandidateEffect::None = candidate_effect {
+            let author = Author::from_intent(intent);
+            warnings.extend(self.store.prepare_spec_write(&request.body, author).await?);
+        }
+        // A caller that has set no precondition expects no conflict. `Superseded` makes it retry.
+        let as_requested = |failure: Failure| match is_pinned && failure.is_conflict() {
+            true => write_failure(WriteError::Superseded),
+            false => failure,
+        };
+        // Store any watch first, so that the change is never in effect without it.
+        let watch = self.store.start_watch(&request, intent);
+        let watched_parent = watch.await.map_err(as_requested)?;
         request.expect = watched_parent.map_or(request.expect, Expect::Exactly);
         let written = self.fleet.cluster.write(request).await;
-        let mut written = WriteResult::from(written.map_err(write_failure)?);
+        let mut written = WriteResult::from(written.map_err(write_failure).map_err(as_requested)?);
         written.is_watched = watched_parent.is_some();
         Ok(written)
     }
