@@ -101,7 +101,7 @@ mod tests {
             has_recent_heartbeat: live.contains(&number),
             has_left: false,
             successor: None,
-            minority_of: None,
+            quorum_size: None,
             is_refusal_outweighed: false,
             link: None,
             conflict_digests: BTreeMap::new(),

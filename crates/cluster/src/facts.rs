@@ -96,7 +96,7 @@ const GONE: &str = "gone";
 /// See [`Facts::admitted`].
 const ADMITTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
-const MINORITY_OF: &str = "minority_of";
+const QUORUM_SIZE: &str = "quorum_size";
 
 /// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
 const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR];
@@ -126,9 +126,8 @@ pub struct Facts {
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
-    /// The number of members that this node counts, if at most half of them are live. It tells a peer that has missed
-    /// some joins that its own majority is too small.
-    pub minority_of: Option<usize>,
+    /// The size of this node's quorum, if it counts members that peers cannot learn of through gossip.
+    pub quorum_size: Option<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -289,8 +288,8 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (ADMITTED, Some(encode_admitted(&facts.admitted))),
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
         (
-            MINORITY_OF,
-            facts.minority_of.map(|count| count.to_string()),
+            QUORUM_SIZE,
+            facts.quorum_size.map(|count| count.to_string()),
         ),
     ];
     let optional = empty_if_absent.map(|(key, value)| (key, value.unwrap_or_default()));
@@ -370,7 +369,7 @@ pub(crate) fn from_gossip<'a>(
     let mut gone = BTreeMap::new();
     let mut admitted = BTreeSet::new();
     let mut successor = None;
-    let mut minority_of = None;
+    let mut quorum_size = None;
     let mut missing_documents = "";
     for (key, value) in values {
         match key {
@@ -434,7 +433,7 @@ pub(crate) fn from_gossip<'a>(
             GONE => gone = parse_gone(value)?,
             ADMITTED => admitted = parse_admitted(value)?,
             SUCCESSOR => successor = parse_optional(key, value)?,
-            MINORITY_OF => minority_of = parse_optional(key, value)?,
+            QUORUM_SIZE => quorum_size = parse_optional(key, value)?,
             MISSING_DOCUMENTS => missing_documents = value,
             _ if key.starts_with(EARLIER_ANALYSIS_PREFIX) => {
                 if !value.is_empty() && report.earlier_analyses.len() < ChangeReport::MAX_EARLIER {
@@ -468,7 +467,7 @@ pub(crate) fn from_gossip<'a>(
         gone,
         admitted,
         successor,
-        minority_of,
+        quorum_size,
     })
 }
 

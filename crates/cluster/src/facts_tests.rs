@@ -205,7 +205,7 @@ fn full_facts() -> Facts {
         ]),
         admitted: ["lb4", "lb-5.y"].map(|id| NodeId::new(id).unwrap()).into(),
         successor: Some(NodeId::new("lb2").unwrap()),
-        minority_of: Some(5),
+        quorum_size: Some(5),
     }
 }
 
@@ -227,7 +227,7 @@ fn blank_facts_round_trip() {
         gone: BTreeMap::new(),
         admitted: BTreeSet::new(),
         successor: None,
-        minority_of: None,
+        quorum_size: None,
     };
     assert_eq!(decode(&to_gossip(&blank)).unwrap(), blank);
 }

@@ -14,6 +14,7 @@
 
 mod leader_evidence;
 mod local_report;
+mod missed_joins;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -233,8 +234,7 @@ impl Membership {
         // Build this node's gossip state and its view.
         let mut facts = self.local_facts();
         facts.successor = self.successor(&observations);
-        let (live, members) = self.count_members(&observations);
-        facts.minority_of = (live * 2 <= members).then_some(members);
+        facts.quorum_size = self.quorum_size_to_gossip(&observations, inputs);
         let view = self.view(observations, seed_status, &facts, highest);
         facts.admitted = self.admit_new_nodes(&view);
         MembershipUpdate {
@@ -375,34 +375,6 @@ impl Membership {
         }
         let is_new = !self.roster.is_established();
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
-    }
-
-    /// Returns the `(live, total)` numbers of members, including this node.
-    fn count_members(&self, observations: &BTreeMap<NodeId, PeerObservation>) -> (usize, usize) {
-        let removed = self.removed.nodes();
-        let peers = observations.iter().filter(|(id, _)| !removed.contains(*id));
-        let live = peers.clone().filter(|(_, peer)| peer.liveness().is_live());
-        let local_count = usize::from(!removed.contains(&self.local_id));
-        (local_count + live.count(), local_count + peers.count())
-    }
-
-    /// Returns whether the live nodes are a majority of this node's members, but not of those of a peer that can lead.
-    fn has_missed_joins(&self, observations: &BTreeMap<NodeId, PeerObservation>) -> bool {
-        let (live, members) = self.count_members(observations);
-        let fleet_id = self.documents.fleet_id();
-        let knows_more_members = |(id, peer): (&NodeId, &PeerObservation)| {
-            let report = &peer.report;
-            let overrides = report.stored_revisions.get(&DocumentKind::Overrides);
-            peer.minority_of.is_some_and(|count| live * 2 <= count)
-                && peer.liveness().is_live()
-                && !self.removed.nodes().contains(id)
-                && report.fleet_id.zip(fleet_id).is_none_or(|(other, own)| other == own)
-                // A peer with older overrides may still count removed nodes.
-                && overrides.copied() >= self.removed.revision()
-                // An unadmitted peer becomes eligible as soon as no other node is.
-                && matches!(report.unfit_reason.as_deref(), None | Some(UNFIT_NOT_ADMITTED))
-        };
-        live * 2 > members && observations.iter().any(knows_more_members)
     }
 
     /// Returns this node's rank. The fleet ID does not suffice, because a fleet may have grown since generating it.
@@ -633,8 +605,12 @@ impl Membership {
         }
 
         // No fleet is running yet, so this node founds one as soon as most known nodes and seeds are live.
-        let (live, members) = self.count_members(observations);
-        let is_majority_live = live * 2 > members + seed_status.unreached_seeds.len();
+        let removed = self.removed.nodes();
+        let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
+        let local_count = usize::from(!removed.contains(&self.local_id));
+        let known_count = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
+        let live = counted.filter(|(_, observation)| observation.liveness().is_live());
+        let is_majority_live = (local_count + live.count()) * 2 > known_count;
         // `seed_shortfall` is set if too few of the seeds are live.
         if !is_majority_live || seed_status.seed_shortfall.is_some() {
             return seed_status;

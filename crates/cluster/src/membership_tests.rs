@@ -82,7 +82,7 @@ fn peer_facts(name: &str, last_octet: u8, claim: Option<Term>) -> Facts {
         gone: BTreeMap::new(),
         admitted: BTreeSet::new(),
         successor: None,
-        minority_of: None,
+        quorum_size: None,
     }
 }
 

@@ -71,6 +71,11 @@ impl GossipState {
         claims.max_by_key(|(id, term)| (*term, Reverse(*id)))
     }
 
+    /// Returns whether gossip tells peers about the node `id`.
+    pub(crate) fn propagates(&self, id: &NodeId) -> bool {
+        self.nodes.get(id).is_some_and(|node| !node.is_expiring)
+    }
+
     /// Returns whether a leader has admitted the new node `local_id` to the fleet. Leaders announce that through
     /// gossip, and only the announcement of an alive leader counts.
     pub(crate) fn has_admitted(&self, local_id: &NodeId) -> bool {
@@ -236,7 +241,7 @@ impl Roster {
             has_recent_heartbeat: false,
             has_left: false,
             successor: None,
-            minority_of: None,
+            quorum_size: None,
             is_refusal_outweighed: false,
             link,
             conflict_digests: BTreeMap::new(),
@@ -263,7 +268,7 @@ impl Roster {
             has_recent_heartbeat: node.has_recent_heartbeat,
             has_left: node.facts.has_left,
             successor: node.facts.successor.clone(),
-            minority_of: node.facts.minority_of,
+            quorum_size: node.facts.quorum_size,
             is_refusal_outweighed: refused_for > self.refusal_precedence,
             link,
             conflict_digests: node.facts.conflict_digests.clone(),
@@ -545,7 +550,7 @@ mod tests {
                     gone: BTreeMap::new(),
                     admitted: BTreeSet::new(),
                     successor: None,
-                    minority_of: None,
+                    quorum_size: None,
                 }),
                 is_alive: true,
                 has_recent_heartbeat: true,

@@ -440,8 +440,8 @@ pub(crate) struct PeerObservation {
     pub(crate) has_left: bool,
     /// The node to which the peer wants to hand over leadership.
     pub(crate) successor: Option<NodeId>,
-    /// See [`Facts::minority_of`](crate::facts::Facts::minority_of).
-    pub(crate) minority_of: Option<usize>,
+    /// See [`Facts::quorum_size`](crate::facts::Facts::quorum_size).
+    pub(crate) quorum_size: Option<usize>,
     /// Whether to trust gossip even though the peer's port refuses connections. A refusal normally proves that the peer
     /// has exited, but a firewall can also cause it. This flag is set in two cases:
     ///
@@ -599,7 +599,7 @@ mod tests {
             has_recent_heartbeat: true,
             has_left: false,
             successor: None,
-            minority_of: None,
+            quorum_size: None,
             is_refusal_outweighed: false,
             link: Some(link),
             conflict_digests: BTreeMap::new(),

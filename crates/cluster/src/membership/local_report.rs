@@ -33,7 +33,7 @@ impl LocalReport {
                 gone: BTreeMap::new(),
                 admitted: BTreeSet::new(),
                 successor: None,
-                minority_of: None,
+                quorum_size: None,
             }),
             resigned: Mutex::default(),
             is_handing_over: AtomicBool::new(false),

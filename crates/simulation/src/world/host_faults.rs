@@ -73,7 +73,7 @@ impl World<'_> {
             gone: BTreeMap::new(),
             admitted: BTreeSet::new(),
             successor: None,
-            minority_of: None,
+            quorum_size: None,
         };
         let entry = GossipEntry {
             node,
