@@ -114,16 +114,23 @@ fn change_without_a_quorum_fails_even_if_it_is_repeated() {
     let key = elb::create_key(&fleet, "deploy", "admin");
     let leader = fleet.wait_leader();
     fleet.partition(leader);
-    // AWS clients retry, and the second attempt finds nothing to change.
-    for _ in 0..2 {
+    let balancer = (
+        "elasticloadbalancing",
+        "Action=DeleteLoadBalancer&Version=2012-06-01&LoadBalancerName=shop",
+    );
+    let certificate = (
+        "iam",
+        "Action=DeleteServerCertificate&Version=2010-05-08&ServerCertificateName=www",
+    );
+    // AWS clients retry, and then find nothing to delete.
+    for (service, form) in [balancer, balancer, certificate] {
         let mut curl = Command::new("curl");
         curl.args([
             "-sk",
             "--aws-sigv4",
-            "aws:amz:eu-west-1:elasticloadbalancing",
+            &format!("aws:amz:eu-west-1:{service}"),
         ]);
-        curl.args(["--user", &key.join(":"), "--data"]);
-        curl.arg("Action=DeleteLoadBalancer&Version=2012-06-01&LoadBalancerName=shop");
+        curl.args(["--user", &key.join(":"), "--data", form]);
         curl.arg(format!("https://{}:7442/", fleet.node(leader).address()));
         let output = fleet.client_for(leader).run_command(curl);
         assert!(output.stdout.contains("ServiceUnavailable"), "{output}");

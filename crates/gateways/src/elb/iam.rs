@@ -30,6 +30,7 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
         "UploadServerCertificate" => {
             let name = name?;
             if agent.snapshot()?.certificates.contains(name) {
+                super::catch_up(agent, action).await?;
                 let message = format!("The Server Certificate with name {name} already exists.");
                 return Err(ElbError::new(409, "EntityAlreadyExists", message));
             }
@@ -58,6 +59,8 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
             let name = name?;
             let fleet = agent.snapshot()?;
             if !fleet.certificates.contains(name) {
+                // Clients treat this error as a successful deletion.
+                super::catch_up(agent, action).await?;
                 return Err(not_found(name));
             }
             let result = agent.remove_certificate(name).await;

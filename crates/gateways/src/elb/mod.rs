@@ -365,16 +365,18 @@ impl ApiState {
         }
         let _guard = self.write_lock.lock().await;
         let mut attempts_left = MAX_ATTEMPTS;
+        let mut has_caught_up = false;
         loop {
-            attempts_left -= 1;
             let snapshot = self.agent.snapshot()?;
             let mut balancers = snapshot.spec().load_balancers.clone();
             let result = change::apply_action(action, form, &snapshot, &mut balancers)?;
             let edits = change::edits(&snapshot.spec().load_balancers, &balancers);
-            // The snapshot may be outdated or uncommitted, so the leader must confirm that there is nothing to change.
-            // Without a spec, however, it would store an empty one.
-            if edits.is_empty() && snapshot.revision.is_none() {
-                return Ok(result);
+            if edits.is_empty() {
+                if std::mem::replace(&mut has_caught_up, true) {
+                    return Ok(result);
+                }
+                catch_up(&*self.agent, action).await?;
+                continue;
             }
             let changed = change::changed(&snapshot.spec().load_balancers, balancers);
             change::validate(&changed)?;
@@ -386,6 +388,7 @@ impl ApiState {
             if is_written {
                 return Ok(result);
             }
+            attempts_left -= 1;
             if attempts_left == 0 {
                 let message =
                     "the spec is being changed concurrently; nothing was written, try again";
@@ -393,6 +396,16 @@ impl ApiState {
             }
         }
     }
+}
+
+/// Waits until a quorum confirms the leader and its spec, and this node has that spec. Call this before reporting that
+/// `action` has nothing to do: the snapshot may be outdated, or show an earlier attempt that no quorum has stored.
+async fn catch_up(agent: &dyn Elb, action: &str) -> Result<(), ElbError> {
+    // If there is no spec, the leader would store an empty one.
+    if agent.snapshot()?.revision.is_some() {
+        agent.edit(Vec::new(), None, action.to_owned()).await?;
+    }
+    Ok(())
 }
 
 fn has_expired(pem: &str) -> bool {
