@@ -10,6 +10,8 @@ use hafleet_tests::fault::{BrokenDisk, Fault};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{FaultRunner, Fleet, disk, wait_for};
 
+use crate::EXIT_REFUSED;
+
 fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
     Box::new(fault)
 }
@@ -26,6 +28,30 @@ fn disk_failure_loses_neither_traffic_nor_writes() {
         boxed(BrokenDisk::new(leader)),
         boxed(BrokenDisk::new(follower).with_restart()),
     ]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rollback_fails_if_no_quorum_stores_the_end_of_the_canary() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let fleet = Fleet::builder().nodes(2).breakable_disks().start();
+    let revision = fleet.apply_and_wait(1, &fleet.spec("first"));
+    let follower = fleet.wait_follower();
+    let client = fleet.client_for(fleet.wait_leader());
+    let canary = format!("--nodes=n{follower}");
+    client
+        .apply(&fleet.spec("second"), &[&canary])
+        .expect_code(0);
+    fleet.wait_served_by(&[follower], "second");
+    disk::abort_file_system(&fleet.node(follower).settings().data_dir());
+    // For the second attempt, the leader no longer has a canary.
+    for _ in 0..2 {
+        client
+            .run(&["rollback", &revision, "--yes"])
+            .expect_code(EXIT_REFUSED);
+    }
 }
 
 /// All nodes keep serving. The fleet also keeps a leader, because DNS publication and discovery need no disk.

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
-use hafleet_cluster::{WriteError, WriteReceipt, WriteRequest};
+use hafleet_api::{Failure, WriteResponse as _, v1};
+use hafleet_cluster::{AbsentNode, WriteError, WriteReceipt, WriteRequest};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{Capability, DataPlaneHealth};
 use hafleet_model::rollout::{
@@ -23,7 +23,7 @@ use hafleet_model::watch::{ChangeOutcome, OutcomeKind, Watch, Watches};
 use hafleet_model::{
     Attachments, Digest, Document, DocumentKind, NodeId, Overrides, Revision, RevisionId,
 };
-use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
+use hafleet_state::{Author, Fleet, OverridesUpdate, WriteResult, now_ms, write_failure};
 
 /// The end of the last wave. All variants except `Completed` record a rollback, which older CLIs report as a failure.
 #[derive(Debug, Clone)]
@@ -64,7 +64,7 @@ impl RolloutStore {
         comment: &str,
         files: &Attachments,
         change: impl Fn(&mut Overrides),
-    ) -> Result<(), Failure> {
+    ) -> Result<Option<WriteReceipt>, Failure> {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             if !stored.rollout.as_deref().is_some_and(&is_expected) {
                 return Ok(None);
@@ -78,10 +78,7 @@ impl RolloutStore {
             }))
         };
         let overrides = &self.fleet.overrides;
-        overrides
-            .rewrite(Author::named(author), rewrite)
-            .await
-            .map(drop)
+        overrides.rewrite(Author::named(author), rewrite).await
     }
 
     /// Applies `change` to the stored rollout and renews its deadline. Fails if `verify` rejects the stored rollout.
@@ -128,14 +125,18 @@ impl RolloutStore {
         let reason = format!("{author} applied the fleet's spec again");
         let is_expected = |stored: &Rollout| stored.has_same_candidate(rollout);
         let roll_back = |overrides: &mut Overrides| overrides.roll_back(reason.clone(), now_ms());
-        self.update_overrides(
-            is_expected,
-            author,
-            &reason,
-            &Attachments::default(),
-            roll_back,
-        )
-        .await?;
+        let written = self
+            .update_overrides(
+                is_expected,
+                author,
+                &reason,
+                &Attachments::default(),
+                roll_back,
+            )
+            .await?;
+        if let Some(written) = written {
+            v1::WriteOverrideResponse::from(WriteResult::from(written)).require_commit()?;
+        }
         Ok(Diagnostic::new("", canary_ended_message(rollout)))
     }
 
@@ -188,7 +189,10 @@ impl RolloutStore {
 
     /// Replicates the current overrides to a quorum, so that a node that missed the end of a rollout cannot revive the
     /// candidate. A forced write skips this step.
-    async fn ensure_quorum_has_overrides(&self, author: Author<'_>) -> Result<(), Failure> {
+    pub(crate) async fn ensure_quorum_has_overrides(
+        &self,
+        author: Author<'_>,
+    ) -> Result<(), Failure> {
         if author.force {
             return Ok(());
         }
@@ -201,7 +205,7 @@ impl RolloutStore {
                 .ensure_committed(&overrides, author.name, Duration::ZERO)
                 .await
                 .replication;
-            self.require_commit(replication.is_committed, replication.nodes.len())?;
+            self.require_commit(replication.is_committed, &replication.nodes)?;
         }
         Ok(())
     }
@@ -222,24 +226,34 @@ impl RolloutStore {
         if let Some(written) = written
             && !force
         {
-            self.require_commit(written.committed, written.stored_by.len())?;
+            self.require_commit(written.committed, &written.stored_by)?;
         }
         Ok(())
     }
 
     /// Requires that a quorum has stored the overrides that ended the most recent rollout (invariant I16). `stored_by`
-    /// is the number of nodes that have stored those overrides.
-    fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
+    /// lists the nodes that have stored those overrides.
+    fn require_commit(&self, is_committed: bool, stored_by: &[NodeId]) -> Result<(), Failure> {
         let view = self.fleet.view();
-        // If this node is not the leader or has no quorum, the spec write that follows will fail anyway. Succeed here,
-        // because that write reports a more precise error.
+        // If this node is not the leader or has no quorum, the step that follows will fail anyway. Succeed here,
+        // because that step reports a more precise error.
         if is_committed || !view.leadership.is_leader() || !view.has_quorum() {
             return Ok(());
         }
+        let live = view.live().map(|member| &member.report.id);
+        let mut missing = view.absent(now_ms());
+        missing.extend(
+            live.filter(|id| !stored_by.contains(id))
+                .map(|id| AbsentNode {
+                    name: id.to_string(),
+                    reason: "it did not store the overrides".to_owned(),
+                    last_seen_ago: None,
+                }),
+        );
         Err(write_failure(WriteError::NoQuorum {
-            live: stored_by,
+            live: stored_by.len(),
             known: view.known_count(),
-            missing: view.absent(now_ms()),
+            missing,
         }))
     }
 
@@ -337,6 +351,7 @@ impl RolloutStore {
         let (comment, files) = ("the last wave of a rollout", Attachments::default());
         self.update_overrides(is_unrecorded, author, comment, &files, change)
             .await
+            .map(drop)
     }
 
     /// Records how the promoted `rollout` ended. CLI commands that wait for the rollout read this record.

@@ -176,6 +176,10 @@ impl SpecWriter {
 
         // If the text is unchanged, skip steps 2 to 4a, and only confirm that the current revision is replicated.
         let mut written = if let Some(current) = current.filter(is_unchanged) {
+            // An earlier attempt may have ended a canary on this node only.
+            self.store
+                .ensure_quorum_has_overrides(Author::from_intent(&intent))
+                .await?;
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");

@@ -263,6 +263,7 @@ impl RolloutController {
             .store
             .update_overrides(is_expected, &author, comment, &files, change)
             .await
+            .map(drop)
     }
 
     /// Records the outcome of a rollout that has ended since the loop's previous iteration.
