@@ -1,5 +1,7 @@
 //! Network, address and disk faults on a node's host: the fleet works around them, reports them and loses no traffic.
 
+use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -279,4 +281,22 @@ fn agent_without_descriptors_reports_the_last_known_health_of_haproxy() {
     wait_problem_reported(&fleet, 1, "descriptors-exhausted");
     fleet.node(2).wait_single_haproxy().signal(Signal::KILL);
     wait_until("the crash is reported", FLEET_TIMEOUT, || !is_up(2));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn agent_whose_binary_is_replaced_at_startup_survives_a_broken_pipe() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let node = fleet.node(1);
+    let copy = fleet.scratch().directory("bin").join("hafleet");
+    fs::copy(&node.settings().binary, &copy).unwrap();
+    let binary = File::open(&copy).unwrap();
+    fs::remove_file(copy).unwrap();
+    let path = format!("/proc/{}/fd/{}", std::process::id(), binary.as_raw_fd());
+    node.restart_agent_with_binary(path.as_ref());
+    fleet.wait_leader();
+
+    node.agent_process().signal(Signal::PIPE);
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    node.terminate_agent();
 }

@@ -37,6 +37,9 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     // Register SIGHUP early, so that it cannot terminate the process. It later triggers a reload of HAProxy.
     let hangups = signal(SignalKind::hangup())?;
+    // Rust ignores SIGPIPE, but a failed `exec` makes it fatal again. The re-execution that tunes the allocator fails if
+    // an upgrade has just replaced the binary.
+    let _broken_pipes = signal(SignalKind::pipe())?;
     let stop = CancellationToken::new();
 
     notify::spawn_watchdog();
