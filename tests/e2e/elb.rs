@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use hafleet_api::v1;
 use hafleet_tests::certificate::TestCertificate;
@@ -66,6 +67,7 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         .settings(elb::enable_listener)
         .start();
     fleet.apply(1, &fleet.spec("first"));
+    let started_at = Instant::now();
     // curl expands `[1-N]` in a URL to N requests.
     let url = format!("https://{}:7442/?n=", fleet.node(1).address());
     let unknown_key = "aws:amz:eu-west-1:elasticloadbalancing --user AKIANOBODY:secret";
@@ -98,7 +100,9 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
     let audit = fleet.client().run(&audit_args).expect_code(0);
     assert!(audit.stdout.contains("ApplySpec"), "{audit}");
     let audit_records = audit.stdout.matches("AKIANOBODY").count();
-    assert!((1..30).contains(&audit_records), "{audit_records}");
+    // After the initial burst, the agent records one attempt every 6 s.
+    let limit = 20 + usize::try_from(started_at.elapsed().as_secs() / 6).unwrap();
+    assert!((1..limit).contains(&audit_records), "{audit_records}");
 }
 
 #[test]

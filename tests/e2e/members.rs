@@ -568,8 +568,9 @@ fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
         );
         fleet.assert_serves(1, "first");
     }
-    // The panic log contains backtrace addresses, which `addr2line` can resolve with the binary's symbols.
-    let log = fleet.node(1).log_tail(20);
+    // The panic log contains backtrace addresses, which `addr2line` can resolve with the binary's symbols. Other
+    // tasks keep logging after the panic.
+    let log = fleet.node(1).log_tail(1000);
     let addresses = log
         .split_once("for addr2line: ")
         .expect("the log has backtrace addresses")
