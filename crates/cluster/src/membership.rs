@@ -48,6 +48,7 @@ use leader_evidence::LeaderEvidence;
 /// How long a node stays ineligible to lead after it failed to persist a term.
 const STORE_ERROR_COOLDOWN: Duration = Duration::from_secs(10);
 
+/// Peers compare this text in `has_missed_joins`, so it is part of the protocol.
 const UNFIT_NOT_ADMITTED: &str =
     "the node is new, and can lead once an established leader with a quorum has admitted it";
 const UNFIT_IMPLAUSIBLE_TERM: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";

@@ -44,7 +44,7 @@ fn start_with_clock(directory: &TempDir, clock: Clock) -> (Membership, Arc<Docum
         local_id: id("me"),
         timing: Timing::default(),
         retention: MEMBER_RETENTION,
-        parse_removed: |_: &Document| None,
+        parse_removed: |overrides| Some(overrides.body().split_whitespace().map(id).collect()),
     };
     let local_report = LocalReport::new(blank_report(id("me"), 1, address(1)), Arc::default());
     let membership = Membership::new(config, store, Arc::clone(&documents), local_report, clock);
@@ -86,15 +86,12 @@ fn peer_facts(name: &str, last_octet: u8, claim: Option<Term>) -> Facts {
     }
 }
 
-#[test]
-fn restarted_node_never_seems_to_lack_its_spec() {
-    let directory = tempfile::tempdir().unwrap();
-    let (membership, documents) = start(&directory);
+fn store_revision(documents: &Documents, kind: DocumentKind, sequence: u64, body: &str) {
     let header = Header {
-        kind: DocumentKind::Spec,
+        kind,
         id: RevisionId {
-            revision: Revision::new(Term(1), 1),
-            digest: Digest::of(b"spec"),
+            revision: Revision::new(Term(1), sequence),
+            digest: Digest::of(body.as_bytes()),
         },
         parent: None,
         author: "ada".into(),
@@ -103,8 +100,30 @@ fn restarted_node_never_seems_to_lack_its_spec() {
         fleet_id: None,
         attachments: Vec::new(),
     };
-    let spec = Document::new(header, "spec").unwrap();
-    documents.adopt(spec, &[], true).unwrap();
+    let document = Document::new(header, body).unwrap();
+    documents.adopt(document, &[], true).unwrap();
+}
+
+#[test]
+fn larger_quorum_of_a_peer_counts_unless_it_has_missed_a_removal() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut membership, documents) = start(&directory);
+    let mut peer = peer_facts("a", 2, None);
+    peer.quorum_size = Some(3);
+    let inputs = inputs_with(&[peer]);
+    for (sequence, removed, defers) in [(1, "", true), (2, "b", false)] {
+        store_revision(&documents, DocumentKind::Overrides, sequence, removed);
+        let report = membership.refresh(&inputs).facts.report;
+        let reason = report.unfit_reason.as_deref();
+        assert_eq!(reason == Some(UNFIT_MISSED_JOINS), defers, "{reason:?}");
+    }
+}
+
+#[test]
+fn restarted_node_never_seems_to_lack_its_spec() {
+    let directory = tempfile::tempdir().unwrap();
+    let (membership, documents) = start(&directory);
+    store_revision(&documents, DocumentKind::Spec, 1, "spec");
     let view = membership.initial_view().unwrap();
     assert!(!view.local_member().unwrap().report.cannot_serve());
 }

@@ -400,6 +400,7 @@ pub(crate) struct RemovedNodes {
     documents: Arc<Documents>,
     parse: RemovedNodesParser,
     parsed_revision: Option<RevisionId>,
+    last_removal: Option<RevisionId>,
     nodes: BTreeSet<NodeId>,
 }
 
@@ -409,6 +410,7 @@ impl RemovedNodes {
             documents,
             parse,
             parsed_revision: None,
+            last_removal: None,
             nodes: BTreeSet::new(),
         }
     }
@@ -418,6 +420,7 @@ impl RemovedNodes {
             // The overrides disappear only when this node switches fleets.
             if self.parsed_revision.take().is_some() {
                 self.nodes.clear();
+                self.last_removal = None;
             }
             return;
         };
@@ -426,12 +429,16 @@ impl RemovedNodes {
         }
         self.parsed_revision = Some(document.revision_id());
         if let Some(nodes) = (self.parse)(&document) {
+            if !nodes.is_subset(&self.nodes) {
+                self.last_removal = self.parsed_revision;
+            }
             self.nodes = nodes;
         }
     }
 
-    pub(crate) fn revision(&self) -> Option<RevisionId> {
-        self.parsed_revision
+    /// Returns the revision of the overrides from which this agent last learned of a removal.
+    pub(crate) fn last_removal(&self) -> Option<RevisionId> {
+        self.last_removal
     }
 
     pub(crate) fn nodes(&self) -> &BTreeSet<NodeId> {

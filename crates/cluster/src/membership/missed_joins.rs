@@ -36,7 +36,7 @@ impl Membership {
             let size = peer.quorum_size?;
             // A peer with older overrides may still count removed nodes.
             let overrides = peer.report.stored_revisions.get(&DocumentKind::Overrides);
-            let is_informed = overrides.copied() >= self.removed.revision();
+            let is_informed = overrides.copied() >= self.removed.last_removal();
             // An unadmitted peer becomes eligible as soon as no other node is.
             let can_lead = matches!(
                 peer.report.unfit_reason.as_deref(),
