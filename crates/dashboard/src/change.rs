@@ -289,7 +289,10 @@ impl Session {
                 Err(error) if index == 0 => return Err(error),
                 Err(error) => {
                     let changed = formatting::names(servers.iter().copied().take(index));
-                    let message = format!("Changed {changed}, but not {server}: {}", error.message);
+                    let message = format!(
+                        "Changed {changed}, and stopped at {server}: {}",
+                        error.message
+                    );
                     return Ok(Notice::failure(message));
                 }
             }
