@@ -53,7 +53,7 @@ pub use sealing::SealingLoop;
 pub use time::{now_ms, wait_until};
 pub use traces::{TraceId, TraceRecord, Traces, step_start_time};
 pub use vault::{KeyChoice, SealedBody, Vault, VaultError};
-pub use write_result::{WriteResult, describe_role, quorum_size, write_failure};
+pub use write_result::{WriteResult, confirm_read, describe_role, quorum_size, write_failure};
 
 #[cfg(test)]
 mod fixture;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hafleet_api::gate::AuditContext;
-use hafleet_api::{Failure, v1};
+use hafleet_api::{Failure, WriteResponse as _, v1};
 use hafleet_cluster::{Cluster, ConfirmedRevision, Expect, Role, WriteError};
 use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, DocumentKind, Header, NodeId, RevisionId, with_causes};
@@ -169,6 +169,30 @@ impl From<WriteResult> for v1::WriteBlocksResponse {
             nodes: Vec::new(),
             remaining: Vec::new(),
         }
+    }
+}
+
+/// Confirms with a quorum that no other leader has replaced `read`, the revision that this leader has read. With an
+/// `author`, also commits it, as [`WriteResult::confirm_existing`] does.
+///
+/// # Errors
+/// Fails if no quorum confirms the revision.
+pub async fn confirm_read(
+    cluster: &Cluster,
+    kind: DocumentKind,
+    read: Option<&Document>,
+    author: Option<&str>,
+) -> Result<(), Failure> {
+    if let Some((document, author)) = read.zip(author) {
+        let confirmed = WriteResult::confirm_existing(cluster, document, author).await;
+        return v1::WriteSpecResponse::from(confirmed).require_commit();
+    }
+    let read = read.map(Document::revision_id);
+    match cluster.confirm_newest(kind, read).await {
+        true => Ok(()),
+        false => Err(Failure::NoLeader {
+            reason: "no quorum has confirmed the leader".to_owned(),
+        }),
     }
 }
 

@@ -13,10 +13,11 @@ use hafleet_identity::{Bundle, Credentials, IntermediateCa};
 use hafleet_model::report::Capability;
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential, IntermediateCaKey};
 use hafleet_model::spec::Diagnostic;
-use hafleet_model::{Document, Secrets, with_causes};
+use hafleet_model::{Document, DocumentKind, Secrets, with_causes};
 use hafleet_state::Content as _;
 use hafleet_state::{
     Author, Draft, Fleet, KeyChoice, SealedBody, SealedSecrets, UpdateError, WriteResult,
+    confirm_read,
 };
 use jiff::Timestamp;
 
@@ -115,8 +116,13 @@ impl CertificateWriter {
             last_read = current;
             ready(draft(last_read.as_deref()))
         });
-        let written = written.await?;
-        match (written, last_read) {
+        let written = written.await;
+        // A caller that repeats a removal treats "does not exist" as a success.
+        if !intent.force && written.as_ref().is_err_and(reports_absence) {
+            let (cluster, read) = (&self.fleet.cluster, last_read.as_deref());
+            confirm_read(cluster, DocumentKind::Secrets, read, Some(&intent.author)).await?;
+        }
+        match (written?, last_read) {
             (Some(written), _) => Ok(written.into()),
             // `modify` changed nothing.
             (None, Some(current)) => {
@@ -320,6 +326,17 @@ impl CertificateWriter {
         let vault = &self.fleet.secrets.vault;
         Ok(vault.seal(secrets, current, choice, &self.fleet.view())?)
     }
+}
+
+fn reports_absence(failure: &Failure) -> bool {
+    matches!(
+        failure,
+        Failure::UnknownCertificate(_)
+            | Failure::InvalidArgument {
+                field: "access_key_id",
+                ..
+            }
+    )
 }
 
 fn discard(secrets: &mut Secrets, name: &CertificateName) -> Result<bool, Failure> {
