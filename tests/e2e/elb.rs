@@ -15,7 +15,7 @@ use hafleet_tests::host::{python, repository_root};
 use hafleet_tests::request::{RESPONSE_TIMEOUT, http_get_from};
 use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::terminal::Terminal;
-use hafleet_tests::{Fleet, wait_for, wait_until};
+use hafleet_tests::{Fleet, disk, wait_for, wait_until};
 use serde_json::Value;
 
 use crate::writes::slow_down_gossip;
@@ -105,6 +105,40 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
     assert!((1..limit).contains(&audit_records), "{audit_records}");
 }
 
+const SHOP_SPEC: &str =
+    "version: 1\nload_balancers: [{name: shop, listeners: [{port: 8081, instance_port: 8101}]}]\n";
+
+/// An AWS service and a form.
+type Call = (&'static str, &'static str);
+
+const DELETE_BALANCER: Call = (
+    "elasticloadbalancing",
+    "Action=DeleteLoadBalancer&Version=2012-06-01&LoadBalancerName=shop",
+);
+const DELETE_LISTENER: Call = (
+    "elasticloadbalancing",
+    "Action=DeleteLoadBalancerListeners&Version=2012-06-01&LoadBalancerName=shop&LoadBalancerPorts.member.1=8081",
+);
+const DESCRIBE_BALANCER: Call = (
+    "elasticloadbalancing",
+    "Action=DescribeLoadBalancers&Version=2012-06-01&LoadBalancerNames.member.1=shop",
+);
+const DELETE_CERTIFICATE: Call = (
+    "iam",
+    "Action=DeleteServerCertificate&Version=2010-05-08&ServerCertificateName=www",
+);
+
+#[track_caller]
+fn assert_response(fleet: &Fleet, node: usize, key: &[String], call: Call, expected: &str) {
+    let (service, form) = call;
+    let mut curl = Command::new("curl");
+    curl.args(["-sk", "--user", &key.join(":"), "--data", form]);
+    curl.args(["--aws-sigv4", &format!("aws:amz:eu-west-1:{service}")]);
+    curl.arg(format!("https://{}:7442/", fleet.node(node).address()));
+    let output = fleet.client_for(node).run_command(curl);
+    assert!(output.stdout.contains(expected), "{output}");
+}
+
 #[test]
 #[ignore = "needs root"]
 fn change_without_a_quorum_fails_even_if_it_is_repeated() {
@@ -113,31 +147,63 @@ fn change_without_a_quorum_fails_even_if_it_is_repeated() {
         slow_down_gossip(settings);
     });
     let fleet = fleet.start();
-    let spec = "version: 1\nload_balancers: [{name: shop, listeners: [{port: 8081, instance_port: 8101}]}]\n";
-    fleet.apply_and_wait(1, spec);
+    fleet.apply_and_wait(1, SHOP_SPEC);
     let key = elb::create_key(&fleet, "deploy", "admin");
     let leader = fleet.wait_leader();
     fleet.partition(leader);
-    let balancer = (
-        "elasticloadbalancing",
-        "Action=DeleteLoadBalancer&Version=2012-06-01&LoadBalancerName=shop",
-    );
-    let certificate = (
-        "iam",
-        "Action=DeleteServerCertificate&Version=2010-05-08&ServerCertificateName=www",
-    );
     // AWS clients retry, and then find nothing to delete.
-    for (service, form) in [balancer, balancer, certificate] {
-        let mut curl = Command::new("curl");
-        curl.args([
-            "-sk",
-            "--aws-sigv4",
-            &format!("aws:amz:eu-west-1:{service}"),
-        ]);
-        curl.args(["--user", &key.join(":"), "--data", form]);
-        curl.arg(format!("https://{}:7442/", fleet.node(leader).address()));
-        let output = fleet.client_for(leader).run_command(curl);
-        assert!(output.stdout.contains("ServiceUnavailable"), "{output}");
+    for call in [
+        DELETE_BALANCER,
+        DELETE_BALANCER,
+        DELETE_LISTENER,
+        DELETE_CERTIFICATE,
+    ] {
+        assert_response(&fleet, leader, &key, call, "ServiceUnavailable");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn node_without_a_spec_confirms_a_deletion_only_with_a_quorum() {
+    let fleet = Fleet::builder().settings(elb::enable_listener).start();
+    let key = elb::create_key(&fleet, "deploy", "admin");
+    let leader = fleet.wait_leader();
+    assert_response(
+        &fleet,
+        leader,
+        &key,
+        DELETE_BALANCER,
+        "DeleteLoadBalancerResult",
+    );
+    assert_response(&fleet, leader, &key, DELETE_CERTIFICATE, "NoSuchEntity");
+    let viewer = elb::create_key(&fleet, "monitor", "viewer");
+    assert_response(
+        &fleet,
+        leader,
+        &viewer,
+        DESCRIBE_BALANCER,
+        "LoadBalancerNotFound",
+    );
+    assert_eq!(fleet.client_for(leader).status().unwrap().spec, None);
+    fleet.partition(leader);
+    assert_response(&fleet, leader, &key, DELETE_BALANCER, "ServiceUnavailable");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn node_that_cannot_store_the_spec_reports_nothing_as_missing() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let fleet = Fleet::builder().settings(elb::enable_listener);
+    let fleet = fleet.breakable_disks().start();
+    let key = elb::create_key(&fleet, "deploy", "admin");
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
+    disk::abort_file_system(&fleet.node(follower).settings().data_dir());
+    fleet.apply(leader, SHOP_SPEC);
+    for call in [DESCRIBE_BALANCER, DELETE_BALANCER] {
+        assert_response(&fleet, follower, &key, call, "has not stored revision");
     }
 }
 
@@ -148,9 +214,12 @@ fn key_removal_without_a_quorum_fails() {
     let [id, _] = elb::create_key(&fleet, "deploy", "admin");
     let leader = fleet.wait_leader();
     fleet.partition(leader);
-    let output = fleet.client_for(leader).run(&["elb", "key", "remove", &id]);
-    assert!(output.stderr.contains("no quorum"), "{output}");
-    output.expect_code(EXIT_REFUSED);
+    // The second attempt finds no such key.
+    for _ in 0..2 {
+        let output = fleet.client_for(leader).run(&["elb", "key", "remove", &id]);
+        assert!(output.stderr.contains("no quorum"), "{output}");
+        output.expect_code(EXIT_REFUSED);
+    }
 }
 
 #[test]

@@ -149,6 +149,7 @@ const ADMIN_METHODS: Methods = &[
     ("GetSpec", VIEWER, LOCAL),
     ("GetSpecFiles", VIEWER, LOCAL),
     ("ListSpecHistory", VIEWER, LOCAL),
+    ("ConfirmRevisions", VIEWER, LEADER_SPECS),
     ("DiffSpec", VIEWER, LOCAL),
     ("GetSpecSchema", VIEWER, LOCAL),
     ("ListCertificates", VIEWER, LOCAL),

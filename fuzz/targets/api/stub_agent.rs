@@ -216,6 +216,7 @@ stub_admin! {
         get_spec_schema(GetSpecSchemaRequest) -> GetSpecSchemaResponse;
         list_certificates(ListCertificatesRequest) -> ListCertificatesResponse;
         get_certificate(GetCertificateRequest) -> CertificateInfo;
+        confirm_revisions(ConfirmRevisionsRequest) -> ConfirmRevisionsResponse;
         list_certificate_orders(ListCertificateOrdersRequest) -> ListCertificateOrdersResponse;
         order_certificate(OrderCertificateRequest) -> OrderCertificateResponse;
         list_certificate_issuers(ListCertificateIssuersRequest) -> ListCertificateIssuersResponse;

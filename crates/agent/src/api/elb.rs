@@ -155,6 +155,28 @@ impl Elb for ElbAdapter {
         Ok(is_written)
     }
 
+    async fn catch_up(&self, commit: bool) -> Result<(), Failure> {
+        let request = v1::ConfirmRevisionsRequest { commit };
+        let newest = match self.api.client().confirm_revisions(request).await {
+            Ok(response) => response.into_inner(),
+            // Leaders before 0.5.0 cannot confirm revisions.
+            Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(()),
+            Err(status) => return Err(Failure::Remote(Box::new(status))),
+        };
+        for (kind, revision) in [
+            (DocumentKind::Spec, newest.spec),
+            (DocumentKind::Secrets, newest.secrets),
+        ] {
+            if let Ok(revision) = revision.parse()
+                && !self.wait_for_revision(kind, revision).await
+            {
+                let reason = format!("this node has not stored revision {revision} of the {kind}");
+                return Err(Failure::NoLeader { reason });
+            }
+        }
+        Ok(())
+    }
+
     async fn put_certificate(&self, name: &str, pem: String) -> Result<(), Failure> {
         let request = v1::PutCertificateRequest {
             name: name.to_owned(),
@@ -252,14 +274,15 @@ impl ElbAdapter {
         Ok(())
     }
 
-    /// Waits until this node has `revision` of a document, so that clients can read their own writes here.
-    async fn wait_for_revision(&self, kind: DocumentKind, revision: Revision) {
+    /// Waits until this node has `revision` of a document, so that clients can read their own writes here. Returns
+    /// whether the revision arrived in time. A committed write succeeds either way.
+    async fn wait_for_revision(&self, kind: DocumentKind, revision: Revision) -> bool {
         let mut documents = self.api.fleet.cluster.document(kind);
         let replicated = documents.wait_for(|document| {
             let document = document.as_ref();
             document.is_some_and(|document| document.revision() >= revision)
         });
-        // Ignore a timeout, because it only means that this node lags behind the leader.
-        let _ = tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await;
+        let result = tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await;
+        matches!(result, Ok(Ok(_)))
     }
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1;
 use hafleet_api::v1::admin_server::Admin;
-use hafleet_changes::rpc::{parts, plan, rollouts, routes, specs};
+use hafleet_changes::rpc::{confirm, parts, plan, rollouts, routes, specs};
 use hafleet_changes::{Changes, Rollouts};
 use hafleet_controllers::blocklist::controller::BlocklistHandle;
 use hafleet_controllers::certificates::acme::requests::AcmeHandle;
@@ -172,6 +172,7 @@ rpc_table! {
     get_spec(GetSpecRequest) -> GetSpecResponse: specs::get(fleet);
     get_spec_files(GetSpecFilesRequest) -> GetSpecFilesResponse: specs::files(fleet);
     list_spec_history(ListSpecHistoryRequest) -> ListSpecHistoryResponse: specs::history(changes);
+    confirm_revisions(ConfirmRevisionsRequest) -> ConfirmRevisionsResponse: confirm::revisions(changes);
     diff_spec(DiffSpecRequest) -> DiffSpecResponse: specs::diff(changes);
     get_spec_schema(GetSpecSchemaRequest) -> GetSpecSchemaResponse: specs::schema();
     list_certificates(ListCertificatesRequest) -> ListCertificatesResponse: certificates::rpc::list(certificates, permits, served);

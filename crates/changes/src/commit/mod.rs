@@ -47,7 +47,7 @@ pub(crate) struct SpecWriter {
     traces: Traces,
     /// Serialises edits, canary starts, promotions and rollbacks. This ensures that no candidate misses an edit
     /// (invariant I19), and that no rollback misses a feed update.
-    edit_lock: tokio::sync::Mutex<()>,
+    pub(crate) edit_lock: tokio::sync::Mutex<()>,
     /// Edits that are waiting for `edit_lock`. The holder of the lock may commit them together with its own edits.
     pending_edits: Mutex<Vec<PendingEdit>>,
     /// Held by each part change. An admin's apply or rollback holds this lock too, so that the parts do not change

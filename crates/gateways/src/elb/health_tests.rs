@@ -69,6 +69,10 @@ impl Elb for MockAgent {
         AddressContext::default()
     }
 
+    async fn catch_up(&self, _: bool) -> Result<(), Failure> {
+        Ok(())
+    }
+
     async fn edit(
         &self,
         _: Vec<v1::SpecEdit>,

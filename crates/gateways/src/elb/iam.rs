@@ -29,8 +29,10 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
     match action {
         "UploadServerCertificate" => {
             let name = name?;
+            // The leader would replace a certificate that this node has not received yet.
+            let commit = true;
+            agent.catch_up(commit).await?;
             if agent.snapshot()?.certificates.contains(name) {
-                super::catch_up(agent, action).await?;
                 let message = format!("The Server Certificate with name {name} already exists.");
                 return Err(ElbError::new(409, "EntityAlreadyExists", message));
             }
@@ -59,8 +61,6 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
             let name = name?;
             let fleet = agent.snapshot()?;
             if !fleet.certificates.contains(name) {
-                // Clients treat this error as a successful deletion.
-                super::catch_up(agent, action).await?;
                 return Err(not_found(name));
             }
             let result = agent.remove_certificate(name).await;

@@ -94,6 +94,13 @@ pub trait Elb: Send + Sync + 'static {
         comment: String,
     ) -> Result<bool, Failure>;
 
+    /// Waits until this node has the fleet's newest spec and secrets. Call this before a response that depends only on
+    /// the snapshot, which may be outdated. `commit` also commits what an earlier attempt stored without a quorum.
+    ///
+    /// # Errors
+    /// Fails if there is no quorum, or if this node stays behind.
+    async fn catch_up(&self, commit: bool) -> Result<(), Failure>;
+
     /// Stores a certificate and its private key, both in `pem`, in the fleet.
     ///
     /// # Errors
@@ -278,13 +285,22 @@ impl ApiState {
         self.gate.authorize(&caller, access_method)?;
         let audit = AuditContext::default();
         audit.set_subject(audit_subject(&action, &form));
-        let dispatch = async {
+        let attempt = || async {
             if is_iam {
                 iam::handle(&*self.agent, &action, &form).await
             } else if is_read_only {
                 self.describe(&action, &form).await
             } else {
                 self.change(&action, &form).await
+            }
+        };
+        let dispatch = async {
+            match attempt().await {
+                Err(error) if error.is_about_existence() => {
+                    self.agent.catch_up(!is_read_only).await?;
+                    attempt().await
+                }
+                result => result,
             }
         };
         let result = self
@@ -375,7 +391,8 @@ impl ApiState {
                 if std::mem::replace(&mut has_caught_up, true) {
                     return Ok(result);
                 }
-                catch_up(&*self.agent, action).await?;
+                let commit = true;
+                self.agent.catch_up(commit).await?;
                 continue;
             }
             let changed = change::changed(&snapshot.spec().load_balancers, balancers);
@@ -396,16 +413,6 @@ impl ApiState {
             }
         }
     }
-}
-
-/// Waits until a quorum confirms the leader and its spec, and this node has that spec. Call this before reporting that
-/// `action` has nothing to do: the snapshot may be outdated, or show an earlier attempt that no quorum has stored.
-async fn catch_up(agent: &dyn Elb, action: &str) -> Result<(), ElbError> {
-    // If there is no spec, the leader would store an empty one.
-    if agent.snapshot()?.revision.is_some() {
-        agent.edit(Vec::new(), None, action.to_owned()).await?;
-    }
-    Ok(())
 }
 
 fn has_expired(pem: &str) -> bool {

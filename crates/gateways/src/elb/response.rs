@@ -37,6 +37,23 @@ impl ElbError {
         }
     }
 
+    /// Returns whether the error says that a resource exists, or does not. Clients act on that: they consider a
+    /// deletion complete, or forget the resource.
+    pub(super) fn is_about_existence(&self) -> bool {
+        matches!(
+            self.code,
+            "LoadBalancerNotFound"
+                | "ListenerNotFound"
+                | "PolicyNotFound"
+                | "CertificateNotFound"
+                | "InvalidInstance"
+                | "NoSuchEntity"
+                | "DuplicateLoadBalancerName"
+                | "DuplicateListener"
+                | "DuplicatePolicyName"
+        )
+    }
+
     /// Creates the error for a missing or invalid parameter.
     pub(super) fn invalid(message: impl Into<String>) -> Self {
         Self::new(400, "ValidationError", message)
