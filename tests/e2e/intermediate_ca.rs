@@ -13,6 +13,7 @@ use hafleet_tests::site::Site;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 
+use crate::writes::slow_down_gossip;
 use crate::{ANSWER_NO, EXIT_FAILED, EXIT_REFUSED, EXIT_UNREACHABLE};
 
 fn path_str(path: &Path) -> &str {
@@ -43,6 +44,24 @@ fn assert_token_command_fails_if_join_port_is_in_use(fleet: &Fleet) {
             && rejected.stderr.contains("issuer.port"),
         "{port_holder:?} {rejected}"
     );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn creation_without_a_quorum_fails_even_if_it_is_repeated() {
+    let fleet = Fleet::builder().settings(slow_down_gossip).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    // After one write to the secrets, the leader stores the next one before it contacts its peers.
+    hafleet_tests::elb::create_key(&fleet, "deploy", "admin");
+    let leader = fleet.wait_leader();
+    fleet.partition(leader);
+    let ca_directory = fleet.ca().directory();
+    let root_ca = path_str(&ca_directory);
+    for _ in 0..2 {
+        let client = fleet.client_for(leader);
+        let output = client.run(&["pki", "intermediate", "--authority", root_ca]);
+        output.expect_code(EXIT_REFUSED);
+    }
 }
 
 #[test]

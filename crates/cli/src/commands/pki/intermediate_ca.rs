@@ -69,7 +69,9 @@ pub(super) async fn run(
                     note(&format!("warning: the count may be incomplete: {missing}"));
                 }
                 note(&client.ended_sessions.summary());
-            } else if !has_intermediate {
+            } else if has_intermediate {
+                client.confirm_intermediate().await?;
+            } else {
                 let intermediate = create(&root_ca, &ca_dir)?;
                 let overwrite = false;
                 client.put_intermediate(&intermediate, overwrite).await?;

@@ -164,6 +164,18 @@ impl PkiClient {
         Ok(response.require_commit()?)
     }
 
+    /// Fails unless a quorum has stored the secrets, which contain the fleet's intermediate CA.
+    pub(super) async fn confirm_intermediate(&mut self) -> Result<(), Failure> {
+        let request = self
+            .client
+            .request(v1::ConfirmRevisionsRequest { commit: true });
+        match self.client.admin.confirm_revisions(request).await {
+            // Agents before 0.5.0 cannot confirm it.
+            Err(status) if status.code() == Code::Unimplemented => Ok(()),
+            response => into_message(response).map(drop),
+        }
+    }
+
     async fn nodes(&mut self) -> Result<Vec<v1::NodeStatus>, Failure> {
         Ok(self.status().await?.nodes)
     }
