@@ -53,6 +53,7 @@ mod forged_gossip;
 mod git_ci;
 mod harness;
 mod host_faults;
+mod host_names;
 mod intended_states;
 mod intermediate_ca;
 mod kubernetes_control_plane;

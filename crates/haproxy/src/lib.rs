@@ -36,6 +36,7 @@ pub mod handover;
 pub mod import;
 pub mod instances;
 pub mod liveness;
+mod lookup;
 pub mod plan;
 pub mod process;
 pub mod proxy;

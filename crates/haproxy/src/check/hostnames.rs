@@ -6,13 +6,13 @@
 //! - Any other hostname, as in `log` or `peer`, makes HAProxy reject the line. The agent then replaces the hostname
 //!   with its address and runs the check again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hafleet_model::spec::{Diagnostic, SpecPermission};
 
 use super::Severity;
-use crate::text::is_host_name;
+use crate::lookup::{self, is_non_numeric_hostname};
 
 /// The address of every hostname if the user is not permitted to trigger DNS queries. RFC 5737 reserves this address.
 const PLACEHOLDER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
@@ -28,6 +28,8 @@ pub(super) struct HostnameResolver {
     queries_dns: bool,
     /// Every hostname looked up so far. `None` if it has no address.
     cache: BTreeMap<String, Option<IpAddr>>,
+    /// The server hostnames for which DNS did not respond. They are assumed to exist.
+    unanswered: BTreeSet<String>,
 }
 
 impl HostnameResolver {
@@ -37,6 +39,7 @@ impl HostnameResolver {
         Self {
             queries_dns: permission == SpecPermission::Apply,
             cache: BTreeMap::new(),
+            unanswered: BTreeSet::new(),
         }
     }
 
@@ -46,16 +49,7 @@ impl HostnameResolver {
             return *cached;
         }
         let address = match self.queries_dns {
-            true => {
-                let result = tokio::net::lookup_host((name, 0)).await;
-                let addresses: Vec<_> = result
-                    .into_iter()
-                    .flatten()
-                    .map(|address| address.ip())
-                    .collect();
-                let ipv4 = addresses.iter().find(|address| address.is_ipv4());
-                ipv4.or(addresses.first()).copied()
-            }
+            true => lookup::resolve(name).await,
             false => is_non_numeric_hostname(name).then_some(PLACEHOLDER_ADDRESS),
         };
         self.cache.insert(name.to_owned(), address);
@@ -101,36 +95,48 @@ impl HostnameResolver {
     /// Resolves the server hostnames that HAProxy could not resolve, and returns whether all of them exist. Does not
     /// stop at the first failure, because [`Self::adjust_messages`] needs every result in the cache.
     pub(super) async fn resolve_servers(&mut self, stderr: &str) -> bool {
+        let names: BTreeSet<_> = quoted_after(stderr, UNRESOLVED_SERVER)
+            .map(str::to_owned)
+            .collect();
+        if self.queries_dns {
+            self.cache
+                .extend(lookup::resolve_until_stalled(names.clone()).await);
+            let unanswered = names.iter().filter(|name| !self.cache.contains_key(*name));
+            self.unanswered = unanswered.cloned().collect();
+        }
         let mut all_resolved = true;
-        for name in quoted_after(stderr, UNRESOLVED_SERVER) {
-            all_resolved &= self.resolve(name).await.is_some();
+        for name in &names {
+            all_resolved &= self.unanswered.contains(name) || self.resolve(name).await.is_some();
         }
         all_resolved
     }
 
-    /// Removes the messages that HAProxy printed only because the sandbox has no network. If DNS queries are not
-    /// permitted, adds a warning for each hostname.
+    /// Removes the messages that HAProxy printed only because the sandbox has no network. Adds a warning for each
+    /// hostname that is only assumed to exist.
     pub(super) fn adjust_messages(
         &self,
         messages: Vec<(Severity, Diagnostic)>,
     ) -> Vec<(Severity, Diagnostic)> {
         let messages = messages.into_iter().filter(|(_, diagnostic)| {
             let name = quoted_after(&diagnostic.message, UNRESOLVED_SERVER).next();
-            let is_resolved =
-                name.is_some_and(|name| matches!(self.cache.get(name), Some(Some(_))));
+            let is_resolved = name.is_some_and(|name| {
+                matches!(self.cache.get(name), Some(Some(_))) || self.unanswered.contains(name)
+            });
             !is_resolved && !diagnostic.message.contains(NAMESERVER_UNREACHABLE)
         });
-        if self.queries_dns {
-            return messages.collect();
-        }
-        let not_queried = self.cache.keys().map(|name| {
-            let message = format!(
-                "hostname {name} was not resolved: that requires permission to apply a spec"
-            );
+        let (assumed, reason): (Vec<_>, _) = match self.queries_dns {
+            true => (self.unanswered.iter().collect(), "DNS did not respond"),
+            false => (
+                self.cache.keys().collect(),
+                "that requires permission to apply a spec",
+            ),
+        };
+        let warnings = assumed.into_iter().map(|name| {
+            let message = format!("hostname {name} was not resolved: {reason}");
             // The empty path means that the warning belongs to no particular field of the spec.
             (Severity::Warning, Diagnostic::new("", message))
         });
-        messages.chain(not_queried).collect()
+        messages.chain(warnings).collect()
     }
 }
 
@@ -180,10 +186,6 @@ fn unresolved_names<'a>(stderr: &'a str, file: &str) -> Vec<UnresolvedName<'a>> 
 fn quoted_after<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
     let parts = text.split(prefix).skip(1);
     parts.filter_map(|part| Some(part.split_once('\'')?.0))
-}
-
-fn is_non_numeric_hostname(text: &str) -> bool {
-    text.contains(|c: char| c.is_ascii_alphabetic()) && is_host_name(text)
 }
 
 /// Returns `line` with `word` replaced. Returns `None` if `word` matches no word of the line, or several words.

@@ -53,6 +53,8 @@ pub(crate) struct StartOptions<'a> {
     pub(crate) awaits_stick_tables: bool,
     /// Whether unresolvable server hostnames are tolerated (`-dr`).
     pub(crate) allows_unresolved_servers: bool,
+    /// Whether DNS lookups fail immediately. Names in `/etc/hosts` still resolve.
+    pub(crate) skips_dns: bool,
     /// How long HAProxy may take to start listening.
     pub(crate) timeout: Duration,
 }
@@ -83,6 +85,7 @@ pub(crate) async fn try_start(
         .current_dir(options.config.parent().unwrap_or_else(|| Path::new("/")))
         .env_clear()
         .envs(haproxy_environment())
+        .env(RESOLVER_OPTIONS_VAR, resolver_options(options.skips_dns))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -112,6 +115,18 @@ pub(crate) async fn try_start(
             stderr: stderr.trim().to_owned(),
         })?;
     Ok(Ok(process))
+}
+
+/// Overrides the options in `resolv.conf(5)`. The last value of an option applies.
+const RESOLVER_OPTIONS_VAR: &str = "RES_OPTIONS";
+
+/// Shortens the default timeout of 5 s per query, because HAProxy resolves one name after another.
+fn resolver_options(skips_dns: bool) -> String {
+    let inherited = std::env::var(RESOLVER_OPTIONS_VAR).unwrap_or_default();
+    match skips_dns {
+        true => format!("{inherited} attempts:0"),
+        false => format!("timeout:1 {inherited}"),
+    }
 }
 
 /// Starts an idle process for HAProxy's `-sf` option to signal in place of the old process.

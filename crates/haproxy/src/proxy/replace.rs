@@ -387,6 +387,7 @@ impl Proxy {
                 && files.peer_socket().exists()
                 && self.inspector.live_process().is_some(),
             allows_unresolved_servers: next.allows_unresolved_servers,
+            skips_dns: false,
             timeout: self.inspector.settings().start_timeout,
         });
         let to_error = |output: String| StartError::from_stderr(&output, &config, next.rendered);

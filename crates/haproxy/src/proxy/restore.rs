@@ -22,6 +22,7 @@ use super::service::ServiceAction;
 use super::{ApplyError, Proxy, verify};
 use crate::aux_files::rename_in_crt_lists;
 use crate::files::FileError;
+use crate::lookup;
 use crate::partial::UnavailableBinds;
 use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::process::{
@@ -282,7 +283,9 @@ impl Proxy {
         // Detect port conflicts before the start. HAProxy would report no error if another HAProxy of the same OS user
         // holds the port, and the two processes would share it.
         self.inspector.add_port_conflicts(&mut unavailable, text);
-        let mut allows_unresolved_servers = false;
+        // Serve the other backends first. The agent reloads HAProxy once the names resolve.
+        let mut skips_dns = lookup::would_delay_start(text).await;
+        let mut allows_unresolved_servers = skips_dns;
         let mut stderr = String::new();
         for _ in 0..MAX_START_ATTEMPTS {
             // Temporarily remove the unavailable binds from the file. Once HAProxy runs, `text` is written back.
@@ -295,6 +298,7 @@ impl Proxy {
                 take_sockets_from: None,
                 awaits_stick_tables: false,
                 allows_unresolved_servers,
+                skips_dns,
                 timeout: self.inspector.settings().start_timeout,
             });
             stderr = match started.await? {
@@ -311,7 +315,8 @@ impl Proxy {
                 Err(stderr) => stderr,
             };
             let has_more_to_omit = unavailable.add_from_alerts(text, &config, &stderr);
-            if has_more_to_omit {
+            // Other names, such as that of a log server, may still resolve slowly.
+            if has_more_to_omit || std::mem::take(&mut skips_dns) {
                 continue;
             }
             // As a last resort, retry once while tolerating server names that do not resolve. The module
