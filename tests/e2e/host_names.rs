@@ -5,6 +5,7 @@ use std::process::Command;
 use hafleet_tests::Fleet;
 use hafleet_tests::knot::Knot;
 
+const SERVER_PORT: u16 = 9500;
 const DROP_QUERIES: &str =
     "table inet dns { chain input { type filter hook input priority 0; udp dport 53 drop; }; }";
 
@@ -14,7 +15,9 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
     let mut spec = fleet.spec(&format!("{marker}-%[nbsrv(named)]"));
     spec += "  - name: named\n    servers:\n";
     for number in 0..40 {
-        spec += &format!("      - {{name: s{number}, address: s{number}.example.com, port: 80}}\n");
+        spec += &format!(
+            "      - {{name: s{number}, address: s{number}.example.com, port: {SERVER_PORT}}}\n"
+        );
     }
     spec
 }
@@ -48,6 +51,24 @@ fn reload_keeps_the_addresses_and_does_not_wait_for_dns() {
     let output = fleet.client().apply(&spec(&fleet, "second"), &[]);
     assert!(output.stdout.contains("DNS did not respond"), "{output}");
     fleet.wait_served("second-40");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn renamed_or_changed_backend_keeps_its_addresses() {
+    let (fleet, _knot) = start_fleet_and_drop_queries();
+    let _server = fleet.start_servers([SERVER_PORT]);
+    for (marker, check) in [
+        ("unchecked", ""),
+        ("checked", "    health_check: {type: http}\n"),
+    ] {
+        let spec = spec(&fleet, marker)
+            .replace("default_backend: app", "default_backend: named")
+            .replace("name: named\n", &format!("name: named\n{check}"))
+            .replace("named", "renamed");
+        fleet.apply(1, &spec);
+        fleet.wait_served(&format!("{marker}-40"));
+    }
 }
 
 #[test]

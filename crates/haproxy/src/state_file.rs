@@ -7,6 +7,8 @@
 //! `applied` is the configuration of the old process, and `desired` that of the new one. A *raw* server comes from a
 //! verbatim `server` line instead of from the spec's fields.
 
+mod last_addresses;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,6 +19,8 @@ use crate::plan::{AppliedConfig, ServerRef};
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, ServersState, admin_state};
 use crate::slow_start::SlowStarts;
+
+pub(crate) use last_addresses::{last_addresses, with_last_addresses};
 
 /// A state file without any servers: only the format version (1) and the column header.
 pub(crate) const EMPTY: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \

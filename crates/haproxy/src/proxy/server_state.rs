@@ -61,7 +61,7 @@ impl Proxy {
         };
 
         // Keep the rows of unchanged servers. Add rows that make new servers start as down until they pass a check.
-        let (text, carried) = match socket.servers_state_file().await {
+        let (text, mut last_addresses, carried) = match socket.servers_state_file().await {
             Ok(reply) => {
                 let now = Instant::now();
                 let (text, slow_starts) =
@@ -76,6 +76,7 @@ impl Proxy {
                 );
                 (
                     text,
+                    state_file::last_addresses(&reply, rendered),
                     CarriedState {
                         slow_starts,
                         pending_servers,
@@ -93,8 +94,12 @@ impl Proxy {
         };
 
         // The file also stores the address to which each host name resolved. Resolve again, in case DNS has changed.
-        let resolved = resolve_all(state_file::host_names(&text), RESOLVE_TIMEOUT).await;
+        let mut names = state_file::host_names(&text);
+        names.extend(last_addresses.keys().cloned());
+        let resolved = resolve_all(names, RESOLVE_TIMEOUT).await;
         let text = state_file::with_addresses(&text, &resolved);
+        last_addresses.retain(|name, _| !resolved.contains_key(name));
+        let text = state_file::with_last_addresses(text, rendered, &last_addresses);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
             tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
             return nothing_carried;
