@@ -28,6 +28,9 @@ pub(crate) const EMPTY: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_
     bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr \
     srv_agent_addr srv_agent_port\n";
 
+/// The number of columns before `srv_use_ssl`.
+const REQUIRED_COLUMNS: usize = 20;
+
 /// The `srv_check_status` of a server that has not been checked yet.
 const INITIAL_CHECK: &str = "1";
 /// The values of `srv_check_status` after a successful check at layer 4, 6 or 7.
@@ -341,8 +344,6 @@ fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &Rendered
             .map_or("-".to_owned(), |address| address.to_string()),
         "srv_port" => server.port.to_string(),
         "srv_uweight" | "srv_iweight" => server.weight.to_string(),
-        "srv_use_ssl" => u8::from(server.uses_tls()).to_string(),
-        "srv_check_port" => server.check_port.unwrap_or(0).to_string(),
         "srv_check_status" => INITIAL_CHECK.to_owned(),
         "srv_check_state" => CHECK_ENABLED.to_owned(),
         "srv_fqdn" | "srvrecord" | "srv_check_addr" | "srv_agent_addr" => "-".to_owned(),
@@ -385,6 +386,34 @@ pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr
             *cell = first.to_string();
         }
         text.push_str(&cells.join(" "));
+        text.push('\n');
+    }
+    text
+}
+
+/// Removes the optional columns. They hold the use of TLS and the check's address, and would override the new
+/// configuration. A raw server may have received them at runtime, so it keeps them unless `defaults` has changed.
+pub(crate) fn without_settings(
+    state: &str,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+) -> String {
+    let has_same_defaults = desired
+        .reload_signature()
+        .has_same_defaults(&applied.reload_signature);
+    let servers = desired.servers();
+    let servers: BTreeSet<_> = servers
+        .map(|server| (&*server.backend, &*server.name))
+        .collect();
+    let mut text = String::with_capacity(state.len());
+    for line in state.lines() {
+        let mut row: Vec<_> = line.split_whitespace().collect();
+        if let [_, backend, _, name, ..] = row[..]
+            && (!has_same_defaults || servers.contains(&(backend, name)))
+        {
+            row.truncate(REQUIRED_COLUMNS);
+        }
+        text.push_str(&row.join(" "));
         text.push('\n');
     }
     text

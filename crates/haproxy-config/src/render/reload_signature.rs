@@ -139,6 +139,12 @@ impl ReloadSignature {
         !current.is_empty() && current == named_sections(earlier)
     }
 
+    pub fn has_same_defaults(&self, earlier: &Self) -> bool {
+        let is_defaults = |(header, _): &&(String, Digest)| header.starts_with("defaults");
+        let defaults = self.sections.iter().filter(is_defaults);
+        defaults.eq(earlier.sections.iter().filter(is_defaults))
+    }
+
     /// Groups the digests by header. A header such as `global` or `defaults` can occur several times.
     fn by_header(&self) -> BTreeMap<&str, Vec<Digest>> {
         let mut map: BTreeMap<&str, Vec<Digest>> = BTreeMap::new();

@@ -68,10 +68,6 @@ pub struct RenderedServer {
 }
 
 impl RenderedServer {
-    pub fn uses_tls(&self) -> bool {
-        self.source.tls.is_some()
-    }
-
     /// Returns whether the spec marks the server as a backup, as opposed to `prefer_own_zone` making it one.
     pub fn is_explicit_backup(&self) -> bool {
         self.source.is_explicit_backup()

@@ -100,6 +100,7 @@ impl Proxy {
         let text = state_file::with_addresses(&text, &resolved);
         last_addresses.retain(|name, _| !resolved.contains_key(name));
         let text = state_file::with_last_addresses(text, rendered, &last_addresses);
+        let text = state_file::without_settings(&text, &applied, rendered);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
             tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
             return nothing_carried;

@@ -442,3 +442,53 @@ fn down_raw_server_serves_immediately_at_its_new_address() {
         assert_eq!(served_by(web(), "x", "/").await, "new");
     });
 }
+
+/// Returns a spec's `raw` field with a server that accepts only TLS, on ports 8443 and 8444.
+async fn tls_server(home: &Home) -> String {
+    home.write_certificate("app.pem", "app.example");
+    let pem = home.path().join("certs/app.pem");
+    let (pem, app) = (pem.display(), spawn_app("app").await);
+    format!("raw: |\n  listen tls\n    bind :8443-8444 ssl crt {pem}\n    server app {app}\n")
+}
+
+#[test]
+fn servers_use_the_tls_of_a_raw_line_after_a_reload() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let tls_server = tls_server(&home).await;
+        apply(&mut proxy, &(spec(10, &[("old", 8443)]) + &tls_server), 1).await;
+        wait_until_up(&mut proxy, &socket(&home, 1), "old").await;
+
+        let with_tls = spec(10, &[("old", 8443), ("new", 8444)]).replace(
+            "name: app,",
+            "name: app, raw: [default-server ssl verify none],",
+        );
+        apply(&mut proxy, &(with_tls + &tls_server), 2).await;
+        wait_until("the new server is up", async || {
+            proxy.observe().await;
+            server_stats(&socket(&home, 2), "new")
+                .await
+                .status
+                .starts_with("UP")
+        })
+        .await;
+        for _ in 0..10 {
+            assert_eq!(served_by(web(), "x", "/").await, "app");
+        }
+    });
+}
+
+#[test]
+fn raw_server_uses_the_tls_of_changed_defaults() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let spec = format!(
+            "version: 1\n{}  defaults\n    mode http\n    load-server-state-from-file global\n    \
+             default-server verify none\n  listen web\n    bind :8080\n    server-template s 1 127.0.0.1:8443\n",
+            tls_server(&home).await
+        );
+        apply(&mut proxy, &spec, 1).await;
+        apply(&mut proxy, &spec.replace("verify", "ssl verify"), 2).await;
+        assert_eq!(served_by(web(), "x", "/").await, "app");
+    });
+}
