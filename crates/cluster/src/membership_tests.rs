@@ -86,11 +86,11 @@ fn peer_facts(name: &str, last_octet: u8, claim: Option<Term>) -> Facts {
     }
 }
 
-fn store_revision(documents: &Documents, kind: DocumentKind, sequence: u64, body: &str) {
+fn store_revision(documents: &Documents, kind: DocumentKind, body: &str) {
     let header = Header {
         kind,
         id: RevisionId {
-            revision: Revision::new(Term(1), sequence),
+            revision: Revision::new(Term(1), 1),
             digest: Digest::of(body.as_bytes()),
         },
         parent: None,
@@ -106,13 +106,13 @@ fn store_revision(documents: &Documents, kind: DocumentKind, sequence: u64, body
 
 #[test]
 fn larger_quorum_of_a_peer_counts_unless_it_has_missed_a_removal() {
-    let directory = tempfile::tempdir().unwrap();
-    let (mut membership, documents) = start(&directory);
     let mut peer = peer_facts("a", 2, None);
     peer.quorum_size = Some(3);
     let inputs = inputs_with(&[peer]);
-    for (sequence, removed, defers) in [(1, "", true), (2, "b", false)] {
-        store_revision(&documents, DocumentKind::Overrides, sequence, removed);
+    for (removed, defers) in [("", true), ("b", false)] {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut membership, documents) = start(&directory);
+        store_revision(&documents, DocumentKind::Overrides, removed);
         let report = membership.refresh(&inputs).facts.report;
         let reason = report.unfit_reason.as_deref();
         assert_eq!(reason == Some(UNFIT_MISSED_JOINS), defers, "{reason:?}");
@@ -123,7 +123,7 @@ fn larger_quorum_of_a_peer_counts_unless_it_has_missed_a_removal() {
 fn restarted_node_never_seems_to_lack_its_spec() {
     let directory = tempfile::tempdir().unwrap();
     let (membership, documents) = start(&directory);
-    store_revision(&documents, DocumentKind::Spec, 1, "spec");
+    store_revision(&documents, DocumentKind::Spec, "spec");
     let view = membership.initial_view().unwrap();
     assert!(!view.local_member().unwrap().report.cannot_serve());
 }
