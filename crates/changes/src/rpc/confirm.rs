@@ -15,7 +15,7 @@ pub async fn revisions(
 ) -> RpcResult<v1::ConfirmRevisionsResponse> {
     let (fleet, caller, author) = (&changes.fleet, caller(&request)?, author(&request)?);
     fleet.require_leader()?;
-    // Writes wait for a confirmation, so only admins may request many at once.
+    // A confirmation blocks writes, so limit the concurrent calls of non-admins.
     let _permit = changes.permits.acquire_for_validation(caller).await?;
     let is_admin = matches!(
         caller.identity.principal,
