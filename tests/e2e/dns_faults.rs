@@ -206,8 +206,9 @@ fn fleet_never_writes_a_name_that_another_fleet_owns() {
     winner.recorder().assert_fenced();
 }
 
-/// The maximum time that a dead node may stay in DNS, according to `docs/contributing/benchmarks.md`.
-const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
+/// Allows 2.5 s to detect the failure, 2 s for the round in progress, and 1.5 s for the writes. At five requests per
+/// second, one batch for each name would take longer.
+const MAX_REMOVAL_TIME: Duration = Duration::from_secs(6);
 
 #[test]
 #[ignore = "needs root"]

@@ -142,8 +142,10 @@ impl Agent {
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("log handle should be clonable"))
             .stderr(log);
+        let child = namespace.spawn(&mut command);
+        clock::disable_haproxy_watchdog(&child, settings);
         Self {
-            child: namespace.spawn(&mut command),
+            child,
             log_path: settings.log_path(),
         }
     }

@@ -6,6 +6,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Child;
+
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::agent::AgentSettings;
 
@@ -56,6 +59,23 @@ pub fn write_offset(file: &Path, seconds: i64) {
     // Replace the file atomically, because processes read it concurrently.
     fs::write(&temporary, format!("{seconds:+}\n")).expect("clock offset file should be writable");
     fs::rename(&temporary, file).expect("clock offset file should be writable");
+}
+
+/// If `agent` has a fake clock, keeps its HAProxy from creating the timer of HAProxy's own watchdog. The timer's signal
+/// handler reads the clock, for which libfaketime allocates memory. That deadlocks if the signal interrupted `malloc`.
+pub(crate) fn disable_haproxy_watchdog(agent: &Child, settings: &AgentSettings) {
+    if settings.environment.contains_key("FAKETIME_NO_CACHE") {
+        let no_timers = Rlimit {
+            current: Some(0),
+            maximum: Some(0),
+        };
+        prlimit(
+            Some(Pid::from_child(agent)),
+            Resource::Sigpending,
+            no_timers,
+        )
+        .expect("the agent's limits should be writable");
+    }
 }
 
 /// Removes the shared memory and the semaphore that libfaketime leaves behind if process `pid` is killed.

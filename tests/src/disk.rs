@@ -9,9 +9,12 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
+use crate::deadline::wait_for;
 use crate::scratch::ScratchDir;
 
+const REMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file that occupies the free space of a full disk.
 const FILLER_FILE: &str = "filler";
 
@@ -130,8 +133,11 @@ pub fn free_space(directory: &Path) {
 /// Makes `directory` read-only. Files that are already open for writing stay writable.
 pub fn make_read_only(directory: &Path) {
     let path = directory.to_str().expect("path should be UTF-8");
-    run("mount", &["--bind", path], directory);
-    run("mount", &["-o", "remount,bind,ro"], directory);
+    wait_for("the directory becomes read-only", REMOUNT_TIMEOUT, || {
+        run("mount", &["--bind", path], directory);
+        // This fails if a process has opened a file for writing since the previous command.
+        try_run("mount", &["-o", "remount,bind,ro"], directory).inspect_err(|_| unmount(directory))
+    });
 }
 
 /// Undoes [`make_read_only`].
@@ -157,17 +163,21 @@ fn unmount(directory: &Path) {
 }
 
 fn run(program: &str, arguments: &[&str], target: &Path) {
+    try_run(program, arguments, target).expect("command should succeed");
+}
+
+fn try_run(program: &str, arguments: &[&str], target: &Path) -> Result<(), String> {
     let mut command = Command::new(program);
     let output = command
         .args(arguments)
         .arg(target)
         .output()
         .expect("command should start");
-    assert!(
-        output.status.success(),
-        "{command:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(format!("{command:?}: {stderr}")),
+    }
 }
 
 /// A guard that blocks all writes to a disk until it is dropped.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_api::v1;
-use rustix::process::Signal;
 
 use crate::agent::AgentSettings;
 use crate::aws::{ACCESS_KEY_ID, ForwardingMode, MockRoute53, Route53RecordSet, Route53Recorder};
@@ -146,10 +145,16 @@ impl DnsFleet {
 
     /// Simulates the loss of a machine by killing its agent and HAProxy.
     pub fn kill_node(&self, number: usize) {
-        self.fleet.kill_agent(number);
-        for process in self.fleet.node(number).haproxy_processes() {
-            process.signal(Signal::KILL);
+        // The leader probes HAProxy as soon as the agent exits, so HAProxy must exit first, unnoticed by the agent.
+        let node = self.fleet.node(number);
+        let processes = node.haproxy_processes();
+        if node.is_agent_running() {
+            node.suspend_agent();
         }
+        for process in processes {
+            process.kill();
+        }
+        node.kill_agent();
     }
 
     /// Retries `hafleet node <verb>` for node `number` until it succeeds. The CLI connects to the nodes `via_nodes`.

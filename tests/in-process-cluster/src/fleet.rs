@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{
-    Cluster, ClusterConfig, Expect, Role, Store, StoreError, Timing, View, WriteReceipt,
+    Cluster, ClusterConfig, Expect, LinkState, Role, Store, StoreError, Timing, View, WriteReceipt,
     WriteRequest,
 };
 use hafleet_identity::Identity;
@@ -193,7 +193,8 @@ impl MemoryFleet {
         matches!(node.view().leadership.role, Role::Leader(_)).then_some(*number)
     }
 
-    /// Waits until all running nodes consider each other live and agree on the leader, and returns the leader's number.
+    /// Waits until all running nodes consider each other live and agree on a leader that is connected to all of them.
+    /// Returns the leader's number.
     ///
     /// # Panics
     /// If that takes longer than `timeout`.
@@ -203,7 +204,13 @@ impl MemoryFleet {
             let is_connected = self.nodes().all(|node| {
                 node.view().live_count() == count && node.view().unreached_seeds.is_empty()
             });
-            if is_connected { self.leader() } else { None }
+            let leader = is_connected.then(|| self.leader()).flatten()?;
+            // Gossip can report a peer as live before the leader has reconnected to it.
+            let view = self.node(leader).view();
+            let mut peers = view.live().filter(|member| !member.is_self);
+            peers
+                .all(|peer| peer.link == Some(LinkState::Connected))
+                .then_some(leader)
         })
         .await
     }
