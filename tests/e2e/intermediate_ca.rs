@@ -4,9 +4,10 @@
 
 use std::net::TcpListener;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use hafleet_api::v1::{self, node_status::Liveness};
+use hafleet_identity::RootCa;
 use hafleet_tests::agent::JOIN_PORT;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::site::Site;
@@ -62,6 +63,37 @@ fn creation_without_a_quorum_fails_even_if_it_is_repeated() {
         let output = client.run(&["pki", "intermediate", "--authority", root_ca]);
         output.expect_code(EXIT_REFUSED);
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn staged_ca_stays_on_disk_until_a_quorum_has_stored_it() {
+    let fleet = Fleet::builder().settings(slow_down_gossip).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    hafleet_tests::elb::create_key(&fleet, "deploy", "admin");
+    let leader = fleet.wait_leader();
+    let settings = fleet.node(leader).settings();
+    let directory = settings.data_dir().join("identity");
+    let root_ca = RootCa::load(&fleet.ca().directory()).unwrap();
+    let ca = root_ca.issue_fleet_intermediate(SystemTime::now()).unwrap();
+    let is_staged = || directory.join("issuer-key.pem").exists();
+
+    fleet.partition(leader);
+    std::fs::create_dir_all(&directory).unwrap();
+    ca.save_intermediate_ca(&directory).unwrap();
+    // The agent watches this directory even if the other one did not exist.
+    std::fs::write(settings.identity_dir.join("touched"), "").unwrap();
+    wait_until("the agent has tried to store the CA", FLEET_TIMEOUT, || {
+        !is_staged()
+            || fleet
+                .node(leader)
+                .log_tail(200)
+                .contains("is not stored yet")
+    });
+    assert!(is_staged());
+    fleet.heal(leader);
+    wait_until("the key is deleted", FLEET_TIMEOUT, || !is_staged());
+    wait_live(&fleet, leader % 3 + 1, &["n1", "n2", "n3"]);
 }
 
 #[test]

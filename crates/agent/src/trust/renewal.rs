@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use hafleet_api::call::WriteIntent;
+use hafleet_api::{WriteResponse as _, v1};
 use hafleet_cluster::Cluster;
 use hafleet_controllers::certificates::writer::CertificateWriter;
 use hafleet_discovery::DirectoryWatch;
@@ -179,7 +180,8 @@ impl RenewalLoop {
     /// The move takes two rounds of the loop:
     ///
     /// 1. The secrets have no usable CA, so `current_ca` is the pending CA. This node sends it to the leader.
-    /// 2. `current_ca` comes from the secrets. This node deletes the local files, to remove the key from its disk.
+    /// 2. `current_ca` comes from the secrets. This node sends it again, because its secrets may be on a fork that
+    ///    loses. Once a quorum has a CA, the node deletes the local files, to remove the key from its disk.
     async fn store_pending_ca(
         &self,
         current_ca: Option<&IntermediateCa>,
@@ -187,15 +189,8 @@ impl RenewalLoop {
         let Some(pending) = intermediate_ca::load_pending(&self.config) else {
             return Ok(StoreCaOutcome::Done);
         };
-        if current_ca.is_some_and(|ca| self.ca_provider.is_stored(ca)) {
-            let removals =
-                intermediate_ca::pending_files(&self.config).map(|path| file::remove(&path));
-            for removal in removals {
-                removal.map_err(|error| error.to_string())?;
-            }
-            return Ok(StoreCaOutcome::Done);
-        }
-
+        let stored = current_ca.filter(|ca| self.ca_provider.is_stored(ca));
+        let ca = stored.unwrap_or(&pending);
         let leader = self.cluster.view().borrow().leadership.leader.clone();
         let Some(leader) = leader else {
             return Ok(StoreCaOutcome::NoLeader);
@@ -204,14 +199,24 @@ impl RenewalLoop {
             let author = self.credentials.identity().principal.to_string();
             let (comment, force, replace) = (String::new(), false, false);
             let intent = WriteIntent::new(author, comment, force);
-            let put =
-                self.writer
-                    .put_intermediate_ca(&pending, &self.credentials, replace, &intent);
-            put.await.map_err(|error| error.to_string())?;
+            let put = self
+                .writer
+                .put_intermediate_ca(ca, &self.credentials, replace, &intent);
+            let committed = put
+                .await
+                .and_then(|written| v1::WriteSpecResponse::from(written).require_commit());
+            committed.map_err(|error| error.to_string())?;
         } else {
             let peer = Peer::new(&self.cluster, &leader).map_err(|error| error.to_string())?;
             // In this RPC name, "issuer" means the intermediate CA.
-            peer.put_issuer(&pending).await?;
+            peer.put_issuer(ca).await?;
+        }
+        if stored.is_some() {
+            let removals =
+                intermediate_ca::pending_files(&self.config).map(|path| file::remove(&path));
+            for removal in removals {
+                removal.map_err(|error| error.to_string())?;
+            }
         }
         Ok(StoreCaOutcome::Done)
     }

@@ -228,7 +228,11 @@ pub(crate) async fn put_issuer(
         .put_intermediate_ca(&ca, credentials, replace, &intent);
     let written = put.await?;
 
-    if !old_ca_crls.is_empty() && !written.is_unchanged {
+    // The write may only have committed the existing CA.
+    let secrets = trust.fleet.secrets.decrypt_newest();
+    let is_ignored =
+        secrets.is_ok_and(|secrets| secrets.intermediate_ca() != Some(&ca.to_secret()));
+    if !old_ca_crls.is_empty() && !written.is_unchanged && !is_ignored {
         // Copy the old CA's revocations into a CRL of the new CA, so that revoked users stay revoked.
         let previous_crls = old_ca_crls.iter().map(AsRef::as_ref);
         let list = ca.revoke(previous_crls, &RevokeRequest::default(), SystemTime::now());

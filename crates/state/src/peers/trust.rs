@@ -1,6 +1,6 @@
 //! Peer RPCs for the fleet's PKI: revocation lists, join tokens and certificate renewal.
 
-use hafleet_api::{Failure, v1};
+use hafleet_api::{Failure, WriteResponse as _, v1};
 use hafleet_cluster::Cluster;
 use hafleet_identity::IntermediateCa;
 use hafleet_model::NodeId;
@@ -114,7 +114,11 @@ impl Peer {
             ..v1::PutIssuerRequest::default()
         };
         let response = self.admin.put_issuer(default_request(request)).await;
-        response.map(drop).map_err(|status| status_message(&status))
+        let response = response.map_err(|status| status_message(&status))?;
+        response
+            .get_ref()
+            .require_commit()
+            .map_err(|error| error.to_string())
     }
 
     /// Sends a certificate signing request for this node's new key to the peer, and returns the PEM certificate.

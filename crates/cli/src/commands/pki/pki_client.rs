@@ -6,14 +6,14 @@ use hafleet_api::{WriteResponse as _, v1};
 use hafleet_identity::certificate::Serial;
 use hafleet_identity::revocation::CaId;
 use hafleet_identity::{Holder, IssuedCertificate, UserName};
-use hafleet_model::NodeId;
+use hafleet_model::{NodeId, Revision};
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::admissions::{self, RevocationReport};
 use super::sessions::EndedSessions;
 use crate::client::{Client, into_message};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::note;
 
@@ -164,16 +164,30 @@ impl PkiClient {
         Ok(response.require_commit()?)
     }
 
-    /// Fails unless a quorum has stored the secrets, which contain the fleet's intermediate CA.
+    /// Fails unless a quorum has stored the secrets, and they contain an intermediate CA.
     pub(super) async fn confirm_intermediate(&mut self) -> Result<(), Failure> {
         let request = self
             .client
             .request(v1::ConfirmRevisionsRequest { commit: true });
-        match self.client.admin.confirm_revisions(request).await {
+        let confirmed = match self.client.admin.confirm_revisions(request).await {
             // Agents before 0.5.0 cannot confirm it.
-            Err(status) if status.code() == Code::Unimplemented => Ok(()),
-            response => into_message(response).map(drop),
+            Err(status) if status.code() == Code::Unimplemented => return Ok(()),
+            response => into_message(response)?.secrets.parse::<Revision>().ok(),
+        };
+        // The status shows the contacted node's copy, which may still be on a fork that lost.
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        while confirmed.is_some() && Instant::now() < deadline {
+            let request = self.client.request(v1::ListCertificatesRequest {});
+            let local = into_message(self.client.admin.list_certificates(request).await)?.revision;
+            let local = local.and_then(|info| info.revision.parse::<Revision>().ok());
+            if local >= confirmed && !self.status().await?.issuer.is_empty() {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+        let message =
+            "the leader has not confirmed this node's intermediate CA; run the command again";
+        Err(Failure::new(Exit::Refused, message))
     }
 
     async fn nodes(&mut self) -> Result<Vec<v1::NodeStatus>, Failure> {
