@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use hafleet_model::secrets::{AcmeAccount, AcmeProgress, Confidential};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::PrivatePkcs8KeyDer;
-use sha2::{Digest as _, Sha256};
 
 use crate::error::{AcmeError, AcmeErrorKind};
 
@@ -33,7 +33,7 @@ pub fn account_from_pem(pem: &Confidential) -> Result<AcmeAccount, AcmeError> {
 fn account_from_key(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
     Ok(AcmeAccount {
         key: Confidential::new(STANDARD.encode(key.serialized_der())),
-        thumbprint: URL_SAFE_NO_PAD.encode(Sha256::digest(canonical_jwk(key)?)),
+        thumbprint: URL_SAFE_NO_PAD.encode(digest(&SHA256, canonical_jwk(key)?.as_bytes())),
         registrations: BTreeMap::new(),
         issued: BTreeMap::new(),
         to_revoke: BTreeMap::new(),

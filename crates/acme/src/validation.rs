@@ -2,13 +2,13 @@
 //!
 //! An order has one *authorization* per name, which becomes valid when the CA has verified one of its challenges.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hafleet_model::spec::{Challenge, canonical_name};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 
 use crate::ca_client::CaClient;
 use crate::error::{AcmeError, AcmeErrorKind, NameFailure};
@@ -198,7 +198,7 @@ impl CaClient {
         let key_authorization = format!("{token}.{}", self.thumbprint);
         Ok(ChallengeRecord {
             domain: canonical_name(authorization.identifier.value.trim_start_matches("*.")),
-            value: URL_SAFE_NO_PAD.encode(Sha256::digest(key_authorization)),
+            value: URL_SAFE_NO_PAD.encode(digest(&SHA256, key_authorization.as_bytes())),
         })
     }
 

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::ParseValueError;
 
@@ -84,7 +84,10 @@ pub struct Digest([u8; 32]);
 
 impl Digest {
     pub fn of(bytes: &[u8]) -> Self {
-        Self(Sha256::digest(bytes).into())
+        // AWS-LC is twice as fast as the `sha2` crate on CPUs without SHA extensions.
+        let mut output = [0; SHA256_OUTPUT_LEN];
+        output.copy_from_slice(digest(&SHA256, bytes).as_ref());
+        Self(output)
     }
 
     /// Returns the first 32 bits, for use as a short hash.
