@@ -56,6 +56,14 @@ impl ProcessId {
     }
 }
 
+struct ConfigCopy;
+
+impl ConfigCopy {
+    fn original(_: &Path) -> Option<std::path::PathBuf> {
+        None
+    }
+}
+
 mod binary {
     pub(crate) use hafleet_haproxy::Version;
 }

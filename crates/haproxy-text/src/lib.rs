@@ -22,7 +22,10 @@ pub use names::{is_host_name, is_name};
 pub use quote::{escape_log_format, quote_word};
 pub use server::Server;
 pub use tokenizer::{normalize_whitespace, raw_words, split, without_comment};
-pub use variables::{leading_identifier, named_variables};
+pub use variables::{ExpandedWord, Variables, named_variables};
+
+/// HAProxy's limit on the words in a line (`MAX_LINE_ARGS`).
+pub const MAX_WORDS: usize = 64;
 
 /// The keywords that start a section, as listed in the Configuration Manual's table of contents and in HAProxy 3.x.
 const SECTION_KEYWORDS: [&str; 21] = [

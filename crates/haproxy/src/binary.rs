@@ -60,6 +60,20 @@ impl Binary {
     /// # Errors
     /// Fails if the binary is missing, too old or not HAProxy.
     pub async fn find(configured: Option<&Path>) -> Result<Self, BinaryError> {
+        let (path, version) = Self::locate(configured).await?;
+        Ok(Self {
+            has_idle_close: version >= MIN_VERSION_WITH_ALL_OPTIONS
+                || supports_option(&path, IDLE_CLOSE).await,
+            regex_engine: detect_regex_engine(&path).await,
+            path,
+            version,
+        })
+    }
+
+    /// Like [`Self::find`], but detects only the version, because each further probe takes about 10 ms.
+    pub(crate) async fn locate(
+        configured: Option<&Path>,
+    ) -> Result<(PathBuf, Version), BinaryError> {
         let candidates =
             configured.map_or_else(|| search_paths("haproxy"), |path| vec![path.to_owned()]);
         let existing = candidates.iter().find(|path| path.is_file());
@@ -76,13 +90,7 @@ impl Binary {
                 version,
             });
         }
-        Ok(Self {
-            has_idle_close: version >= MIN_VERSION_WITH_ALL_OPTIONS
-                || supports_option(path, IDLE_CLOSE).await,
-            regex_engine: detect_regex_engine(path).await,
-            path: path.clone(),
-            version,
-        })
+        Ok((path.clone(), version))
     }
 }
 

@@ -33,8 +33,10 @@ mod files;
 #[cfg(test)]
 mod fixture;
 pub mod handover;
+mod host_names;
 pub mod import;
 pub mod instances;
+mod known_hosts;
 pub mod liveness;
 mod lookup;
 pub mod plan;

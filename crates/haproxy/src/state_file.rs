@@ -7,20 +7,17 @@
 //! `applied` is the configuration of the old process, and `desired` that of the new one. A *raw* server comes from a
 //! verbatim `server` line instead of from the spec's fields.
 
-mod last_addresses;
-
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::down_servers::{DownServers, desired_endpoint, running_endpoints};
+use crate::lookup::closest_address;
 use crate::plan::{AppliedConfig, ServerRef};
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, ServersState, admin_state};
 use crate::slow_start::SlowStarts;
-
-pub(crate) use last_addresses::{last_addresses, with_last_addresses};
 
 /// A state file without any servers: only the format version (1) and the column header.
 pub(crate) const EMPTY: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
@@ -377,13 +374,11 @@ pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr
     } in rows.rows
     {
         if let Some(addresses) = host_name.and_then(|name| resolved.get(&name))
-            && let Some(first) = addresses.first()
             && let Some(cell) = cells.get_mut(rows.address_index)
-            && !cell
-                .parse::<IpAddr>()
-                .is_ok_and(|stored| addresses.contains(&stored))
+            && let stored = cell.parse().unwrap_or(Ipv4Addr::UNSPECIFIED.into())
+            && let Some(address) = closest_address(addresses, Some(stored))
         {
-            *cell = first.to_string();
+            *cell = address.to_string();
         }
         text.push_str(&cells.join(" "));
         text.push('\n');

@@ -18,10 +18,7 @@ use hafleet_model::spec::Diagnostic;
 use super::prelude::MAPS_DIR_VAR;
 use super::spec_files::{self, FilePurpose, FileRegistry};
 use crate::patterns::PatternUsage;
-use crate::text::{escape_log_format, quote_word, raw_words};
-
-/// HAProxy's limit on the words in a line (`MAX_LINE_ARGS`).
-const MAX_WORDS: usize = 64;
+use crate::text::{MAX_WORDS, escape_log_format, quote_word, raw_words};
 
 /// A configuration under construction. [`BuiltConfig`] describes the fields.
 #[derive(Debug, Default)]

@@ -7,15 +7,18 @@
 //!   with its address and runs the check again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hafleet_model::spec::{Diagnostic, SpecPermission};
 
 use super::Severity;
-use crate::lookup::{self, is_non_numeric_hostname};
+use crate::host_names::{NamedAddress, address_literal, is_non_numeric_hostname};
+use crate::known_hosts::{self, KnownHosts};
+use crate::lookup::{self, IPV6_ONLY, STALL_TIMEOUT, split_prefix};
 
-/// The address of every hostname if the user is not permitted to trigger DNS queries. RFC 5737 reserves this address.
-const PLACEHOLDER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+/// The addresses of a hostname that is only assumed to exist. RFC 5737 and RFC 3849 reserve them.
+const PLACEHOLDER_IPV4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+const PLACEHOLDER_IPV6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 /// Precedes a server's hostname in HAProxy's messages.
 const UNRESOLVED_SERVER: &str = "could not resolve address '";
 /// Precedes any other hostname in HAProxy's messages.
@@ -28,32 +31,51 @@ pub(super) struct HostnameResolver {
     queries_dns: bool,
     /// Every hostname looked up so far. `None` if it has no address.
     cache: BTreeMap<String, Option<IpAddr>>,
-    /// The server hostnames for which DNS did not respond. They are assumed to exist.
-    unanswered: BTreeSet<String>,
+    /// The hostnames that DNS was not queried for, or did not respond to.
+    assumed: BTreeSet<String>,
+    known: KnownHosts,
 }
 
 impl HostnameResolver {
     /// Creates a resolver for a user with `permission`. Only users who may apply a spec can make the agent send DNS
     /// queries.
-    pub(super) fn new(permission: SpecPermission) -> Self {
+    pub(super) fn new(permission: SpecPermission, known: KnownHosts) -> Self {
         Self {
             queries_dns: permission == SpecPermission::Apply,
             cache: BTreeMap::new(),
-            unanswered: BTreeSet::new(),
+            assumed: BTreeSet::new(),
+            known,
         }
     }
 
-    /// Returns an address for `name`, preferring IPv4.
-    async fn resolve(&mut self, name: &str) -> Option<IpAddr> {
-        if let Some(cached) = self.cache.get(name) {
-            return *cached;
-        }
-        let address = match self.queries_dns {
-            true => lookup::resolve(name).await,
-            false => is_non_numeric_hostname(name).then_some(PLACEHOLDER_ADDRESS),
+    /// Adds `names` to the cache.
+    async fn resolve(&mut self, mut names: BTreeSet<String>) {
+        names.retain(|name| !self.cache.contains_key(name));
+        let lookups = match self.queries_dns {
+            true => lookup::resolve_all(names.clone(), STALL_TIMEOUT).await,
+            false => BTreeMap::new(),
         };
-        self.cache.insert(name.to_owned(), address);
-        address
+        for name in names {
+            // If DNS fails, HAProxy starts with the last known address.
+            let is_known = known_hosts::last_address(&self.known, &name).is_some();
+            let address = if let Some(lookup) = lookups.get(&name)
+                && (lookup.address().is_some() || lookup.is_missing || !is_known)
+            {
+                lookup.address()
+            } else {
+                self.assumed.insert(name.clone());
+                let (family, host) = split_prefix(&name);
+                is_non_numeric_hostname(host).then(|| match family {
+                    IPV6_ONLY => PLACEHOLDER_IPV6.into(),
+                    _ => PLACEHOLDER_IPV4.into(),
+                })
+            };
+            self.cache.insert(name, address);
+        }
+    }
+
+    fn address(&self, name: &str) -> Option<IpAddr> {
+        *self.cache.get(name)?
     }
 
     /// Replaces the hostnames that HAProxy rejected in `stderr` with their addresses. `text` is the content of the
@@ -66,13 +88,12 @@ impl HostnameResolver {
     ) -> bool {
         let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
         let mut is_changed = false;
-        for unresolved in unresolved_names(stderr, file) {
-            let Some(address) = self.resolve(unresolved.name).await else {
+        let rejected = unresolved_names(stderr, file);
+        let names = rejected.iter().map(UnresolvedName::with_family).collect();
+        self.resolve(names).await;
+        for unresolved in rejected {
+            let Some(address) = self.address(&unresolved.with_family()).map(address_literal) else {
                 continue;
-            };
-            let address = match address {
-                IpAddr::V4(address) => address.to_string(),
-                IpAddr::V6(address) => format!("[{address}]"),
             };
             let replacement = unresolved.word.replacen(unresolved.name, &address, 1);
             let line = unresolved
@@ -92,23 +113,13 @@ impl HostnameResolver {
         is_changed
     }
 
-    /// Resolves the server hostnames that HAProxy could not resolve, and returns whether all of them exist. Does not
-    /// stop at the first failure, because [`Self::adjust_messages`] needs every result in the cache.
+    /// Resolves the server hostnames that HAProxy could not resolve, and returns whether all of them exist.
     pub(super) async fn resolve_servers(&mut self, stderr: &str) -> bool {
         let names: BTreeSet<_> = quoted_after(stderr, UNRESOLVED_SERVER)
             .map(str::to_owned)
             .collect();
-        if self.queries_dns {
-            self.cache
-                .extend(lookup::resolve_until_stalled(names.clone()).await);
-            let unanswered = names.iter().filter(|name| !self.cache.contains_key(*name));
-            self.unanswered = unanswered.cloned().collect();
-        }
-        let mut all_resolved = true;
-        for name in &names {
-            all_resolved &= self.unanswered.contains(name) || self.resolve(name).await.is_some();
-        }
-        all_resolved
+        self.resolve(names.clone()).await;
+        names.iter().all(|name| self.address(name).is_some())
     }
 
     /// Removes the messages that HAProxy printed only because the sandbox has no network. Adds a warning for each
@@ -119,19 +130,14 @@ impl HostnameResolver {
     ) -> Vec<(Severity, Diagnostic)> {
         let messages = messages.into_iter().filter(|(_, diagnostic)| {
             let name = quoted_after(&diagnostic.message, UNRESOLVED_SERVER).next();
-            let is_resolved = name.is_some_and(|name| {
-                matches!(self.cache.get(name), Some(Some(_))) || self.unanswered.contains(name)
-            });
+            let is_resolved = name.and_then(|name| self.address(name)).is_some();
             !is_resolved && !diagnostic.message.contains(NAMESERVER_UNREACHABLE)
         });
-        let (assumed, reason): (Vec<_>, _) = match self.queries_dns {
-            true => (self.unanswered.iter().collect(), "DNS did not respond"),
-            false => (
-                self.cache.keys().collect(),
-                "that requires permission to apply a spec",
-            ),
+        let reason = match self.queries_dns {
+            true => "DNS did not respond",
+            false => "that requires permission to apply a spec",
         };
-        let warnings = assumed.into_iter().map(|name| {
+        let warnings = self.assumed.iter().map(|name| {
             let message = format!("hostname {name} was not resolved: {reason}");
             // The empty path means that the warning belongs to no particular field of the spec.
             (Severity::Warning, Diagnostic::new("", message))
@@ -155,6 +161,13 @@ struct UnresolvedName<'a> {
     name: &'a str,
     /// The whole configuration word that contains the hostname, such as `logs.example.com:514`.
     word: &'a str,
+}
+
+impl UnresolvedName<'_> {
+    /// Returns the name, preceded by the address family that the word requires, if any.
+    fn with_family(&self) -> String {
+        NamedAddress::parse(self.word).map_or_else(|| self.name.to_owned(), |address| address.name)
+    }
 }
 
 /// Parses HAProxy's "invalid address" messages about `file`. Server hostnames get a different message.

@@ -20,6 +20,7 @@ use hafleet_model::spec::{Diagnostic, Diagnostics, SpecPermission};
 
 use crate::aux_files;
 use crate::binary::Binary;
+use crate::known_hosts;
 use crate::render::{Prelude, RenderedConfig, SPEC_FILES_DIR};
 use crate::sandbox::Sandbox;
 use crate::state_file::EMPTY as EMPTY_STATE_FILE;
@@ -75,7 +76,8 @@ pub struct Checker<'a> {
     pub sandbox: &'a Sandbox,
     /// The runtime socket path to put in the configuration. It is never bound.
     pub socket: &'a Path,
-    /// The directory for temporary copies of the configuration and its auxiliary files, such as maps.
+    /// The directory for temporary copies of the configuration and its auxiliary files, such as maps. On a node, it
+    /// also has the last known addresses of hostnames.
     pub dir: &'a Path,
     /// The certificate directories that any spec may refer to.
     pub certificates: &'a [PathBuf],
@@ -186,7 +188,7 @@ impl Checker<'_> {
             aux_dir: aux_dir.path(),
             access,
         };
-        let mut resolver = HostnameResolver::new(permission);
+        let mut resolver = HostnameResolver::new(permission, known_hosts::load(self.dir));
         // Repeat the check while HAProxy rejects hostnames that the agent can replace with addresses.
         let mut round = 1;
         let output = loop {

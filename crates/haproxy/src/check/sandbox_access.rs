@@ -6,7 +6,7 @@
 //! Each file with a private key is hidden from the sandbox. The configuration instead names a *throwaway* file: a valid
 //! substitute without a real secret.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use hafleet_identity::Bundle;
 
 use crate::aux_files;
 use crate::render::{MAPS_DIR_VAR, RenderedConfig, quote_word};
-use crate::text::{FileKind, NamedFile, leading_identifier, named_files, named_variables, split};
+use crate::text::{FileKind, NamedFile, Variables, named_files, named_variables, split};
 
 /// Files above this size are assumed to be maps or lists, and are not searched for private keys.
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
@@ -33,8 +33,8 @@ pub(crate) struct SandboxAccess {
     pub(super) variables: BTreeSet<String>,
     /// The directory of the configuration's auxiliary files, such as maps. The throwaway files are written there too.
     aux_dir: PathBuf,
-    /// The variables that the configuration itself sets. File names may refer to these variables.
-    config_variables: BTreeMap<String, String>,
+    /// The variables that file names may refer to.
+    config_variables: Variables,
     /// The directories in which HAProxy may look up a relative path.
     base_dirs: Vec<PathBuf>,
 }
@@ -52,10 +52,12 @@ impl SandboxAccess {
     pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
         let mut access = Self {
             aux_dir: aux_dir.to_owned(),
-            config_variables: [(MAPS_DIR_VAR.to_owned(), aux_dir.display().to_string())].into(),
             base_dirs: vec![directory.to_owned()],
             ..Self::default()
         };
+        access
+            .config_variables
+            .set(MAPS_DIR_VAR, aux_dir.display().to_string());
         for line in rendered.verbatim_lines() {
             access
                 .variables
@@ -207,22 +209,13 @@ impl SandboxAccess {
 
     /// Records the effect of a `global` line that changes which files HAProxy reads. Other lines are ignored.
     fn add_setting(&mut self, words: &[String]) {
+        self.config_variables.apply(words);
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words[..] {
-            ["setenv", name, value] => {
-                let value = self.expand(value);
-                self.config_variables.insert(name.to_owned(), value);
-            }
-            // Unlike `setenv`, `presetenv` keeps an existing value.
-            ["presetenv", name, value] => {
-                let value = self.expand(value);
-                self.config_variables
-                    .entry(name.to_owned())
-                    .or_insert(value);
-            }
             ["crt-base" | "key-base" | "ca-base", directory]
             | ["default-path", "origin", directory] => {
-                self.base_dirs.push(self.expand(directory).into());
+                self.base_dirs
+                    .push(self.config_variables.expand(directory).text.into());
             }
             ["issuers-chain-path", directory] => {
                 self.allow_unless_secret(directory);
@@ -268,7 +261,7 @@ impl SandboxAccess {
 
     /// Returns the existing paths that `name` can mean, with symbolic links resolved.
     fn existing_paths(&self, name: &str) -> BTreeSet<PathBuf> {
-        let name = self.expand(name);
+        let name = self.config_variables.expand(name).text;
         if name.is_empty() {
             return BTreeSet::new();
         }
@@ -276,22 +269,6 @@ impl SandboxAccess {
             .iter()
             .filter_map(|base| base.join(&name).canonicalize().ok())
             .collect()
-    }
-
-    /// Expands `$NAME`, `${NAME}` and `${NAME-default}` (Configuration Manual, section 2.3).
-    fn expand(&self, word: &str) -> String {
-        let mut parts = word.split('$');
-        let mut expanded = parts.next().unwrap_or_default().to_owned();
-        for part in parts {
-            let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
-            let (name, rest) =
-                braced.unwrap_or_else(|| part.split_at(leading_identifier(part).len()));
-            let (name, default) = name.split_once('-').unwrap_or((name, ""));
-            let value = self.config_variables.get(name).cloned();
-            let value = value.or_else(|| std::env::var(name).ok());
-            expanded.extend([value.as_deref().unwrap_or(default), rest]);
-        }
-        expanded
     }
 }
 
@@ -356,6 +333,9 @@ mod tests {
         ] {
             access.add_setting(&split(line));
         }
-        assert_eq!(access.expand("${LISTS}/deny.lst"), "/b/deny.lst");
+        assert_eq!(
+            access.config_variables.expand("${LISTS}/deny.lst").text,
+            "/b/deny.lst"
+        );
     }
 }

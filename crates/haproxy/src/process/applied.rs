@@ -9,7 +9,7 @@ use hafleet_model::{Digest, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::identity::processes_with_first_argument;
-use super::{ListeningSocket, ProcessId};
+use super::{ConfigCopy, ListeningSocket, ProcessId};
 use crate::binary::Version;
 use crate::files::{self, FileError, Files};
 use crate::plan::AppliedConfig;
@@ -132,7 +132,8 @@ pub(crate) fn agent_start_paths(process: ProcessId) -> Option<(PathBuf, PathBuf)
         return None;
     };
     let is_agent_command = daemon_flag == "-D" && config_flag == "-f" && pid_file_flag == "-p";
-    is_agent_command.then(|| (config.into(), pid_file.into()))
+    let config = ConfigCopy::original(config.as_ref()).unwrap_or_else(|| config.into());
+    is_agent_command.then(|| (config, pid_file.into()))
 }
 
 /// Returns whether `process` is in hafleet's PID namespace. A process that cannot be inspected is assumed to be in it.

@@ -108,6 +108,11 @@ impl ProcessId {
         stat.is_some_and(|stat| stat.started == self.started && matches!(stat.state, 'T' | 't'))
     }
 
+    /// Returns the kernel function in which the main thread sleeps.
+    pub(crate) fn wait_channel(self) -> Option<String> {
+        read_start(self.pid, "wchan")
+    }
+
     /// Returns whether the main thread is running or in an interruptible sleep.
     pub(super) fn is_running_or_sleeping(self) -> bool {
         Stat::read(self.pid).is_some_and(|stat| matches!(stat.state, 'R' | 'S'))

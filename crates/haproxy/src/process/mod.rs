@@ -5,6 +5,7 @@
 //! signalled. [`ProcessMode`] specifies whether the agent or a service manager starts HAProxy.
 
 mod applied;
+mod config_copy;
 mod identity;
 mod proc_net;
 mod service;
@@ -16,6 +17,7 @@ pub(crate) use applied::{
     AppliedState, AppliedStateFile, ManagedProcess, agent_start_paths, find_managed, read_applied,
     shares_pid_namespace, write_applied,
 };
+pub(crate) use config_copy::ConfigCopy;
 pub use identity::ProcessId;
 pub(crate) use identity::{adopt_daemons, all_processes, reap_daemons};
 pub use proc_net::ListeningSocket;

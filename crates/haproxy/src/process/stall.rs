@@ -8,7 +8,6 @@ use std::fs;
 use std::time::Duration;
 
 use super::ProcessId;
-use super::identity::read_start;
 
 /// The most that one sample adds to a stall. A longer gap means that the agent was paused, possibly together with the
 /// process, which then needs time to resume.
@@ -44,8 +43,11 @@ impl Stall {
 /// Returns the number of context switches of the main thread, if that thread is blocked outside its event loop
 /// (proc(5)). HAProxy's main thread serves clients and handles the soft stop.
 fn switches_if_blocked(process: ProcessId) -> Option<u64> {
-    let is_in_blocking_call =
-        || read_start(process.pid, "wchan").is_some_and(|name| is_blocking_call(&name));
+    let is_in_blocking_call = || {
+        process
+            .wait_channel()
+            .is_some_and(|name| is_blocking_call(&name))
+    };
     // `status` is expensive to read, so rule out a healthy process first.
     if process.is_running_or_sleeping() && !is_in_blocking_call() {
         return None;

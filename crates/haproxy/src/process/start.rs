@@ -81,11 +81,13 @@ pub(crate) async fn try_start(
     if let Some(pid) = stand_in.as_ref().and_then(Child::id) {
         command.arg("-sf").arg(pid.to_string());
     }
+    let original = super::ConfigCopy::original(options.config);
+    let config = original.as_deref().unwrap_or(options.config);
     let child = command
-        .current_dir(options.config.parent().unwrap_or_else(|| Path::new("/")))
+        .current_dir(config.parent().unwrap_or_else(|| Path::new("/")))
         .env_clear()
         .envs(haproxy_environment())
-        .env(RESOLVER_OPTIONS_VAR, resolver_options(options.skips_dns))
+        .envs(options.skips_dns.then_some(("RES_OPTIONS", "attempts:0")))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -108,25 +110,16 @@ pub(crate) async fn try_start(
     let output = output.map_err(run_error)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
-        return Ok(Err(stderr.into_owned()));
+        return Ok(Err(match stderr.trim().is_empty() {
+            true => output.status.to_string(),
+            false => stderr.into_owned(),
+        }));
     }
     let process =
         process_of_pid_file(options.pid_file).ok_or_else(|| StartError::ExitedImmediately {
             stderr: stderr.trim().to_owned(),
         })?;
     Ok(Ok(process))
-}
-
-/// Overrides the options in `resolv.conf(5)`. The last value of an option applies.
-const RESOLVER_OPTIONS_VAR: &str = "RES_OPTIONS";
-
-/// Shortens the default timeout of 5 s per query, because HAProxy resolves one name after another.
-fn resolver_options(skips_dns: bool) -> String {
-    let inherited = std::env::var(RESOLVER_OPTIONS_VAR).unwrap_or_default();
-    match skips_dns {
-        true => format!("{inherited} attempts:0"),
-        false => format!("timeout:1 {inherited}"),
-    }
 }
 
 /// Starts an idle process for HAProxy's `-sf` option to signal in place of the old process.

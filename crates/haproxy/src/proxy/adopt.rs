@@ -16,8 +16,8 @@ use super::verify;
 use crate::files::{FileError, Files};
 use crate::plan::AppliedConfig;
 use crate::process::{
-    AppliedState, AppliedStateFile, ListeningSocket, ManagedProcess, ProcessId, agent_start_paths,
-    find_managed, read_applied,
+    AppliedState, AppliedStateFile, ConfigCopy, ListeningSocket, ManagedProcess, ProcessId,
+    agent_start_paths, find_managed, read_applied,
 };
 use crate::render::Listener;
 use crate::runtime::{AdminState, RuntimeSocket};
@@ -98,6 +98,7 @@ pub(super) struct Adopted {
 /// Finds hafleet's HAProxy processes and selects the active one. The recorded process is preferred if it still serves.
 /// The fallback is the newest process that responds. Any other process is left over from a reload, and is soft-stopped.
 pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
+    ConfigCopy::remove_stale(&files.config());
     let mut managed = find_managed(files);
     let recorded = match read_applied(files)? {
         AppliedStateFile::Applied(state) => Some(state),

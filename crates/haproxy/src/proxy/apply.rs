@@ -207,11 +207,14 @@ impl Proxy {
         revision: Revision,
     ) -> Result<Option<String>, ApplyError> {
         self.stopwatch.start("read the servers' state");
+        let hosts = self.resolve_hosts(rendered.body()).await;
         // These two calls are independent and mostly wait for I/O, so run them concurrently.
-        let (carried_state, binary_check) =
-            tokio::join!(self.save_server_state(rendered), self.check_binary());
+        let (carried_state, binary_check) = tokio::join!(
+            self.save_server_state(rendered, &hosts),
+            self.check_binary()
+        );
         let replace_result = match binary_check {
-            Ok(()) => self.replace(rendered, revision).await,
+            Ok(()) => self.replace(rendered, revision, hosts).await,
             Err(error) => Err(error),
         };
         // Clear the state file even after a failure, so that a later start loads no stale state.

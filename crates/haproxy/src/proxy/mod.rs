@@ -22,6 +22,7 @@ mod config_paths;
 mod error;
 mod exits;
 mod file_drift;
+mod host_addresses;
 mod inspector;
 mod interrupted_apply;
 mod local_peer;

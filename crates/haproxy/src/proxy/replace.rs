@@ -19,10 +19,12 @@ use rustix::process::Signal;
 
 use super::adopt::ActiveProcess;
 use super::availability::add_binds;
+use super::host_addresses::HostAddresses;
 use super::prepare::{PreparedHandover, reuse_port_obstacle};
 use super::{ApplyError, Blocker, Proxy, VerifyError, verify};
 use crate::binary::Binary;
 use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, HandoverError, Strategy};
+use crate::host_names::with_hints;
 use crate::partial::UnavailableBinds;
 use crate::plan::AppliedConfig;
 use crate::process::{ProcessId, StartError, StartOptions, try_start};
@@ -50,13 +52,14 @@ pub(super) struct NextProcess<'a> {
     pub(super) text: String,
     /// The binds that must be omitted for now, for example because another program uses their port.
     pub(super) unavailable: UnavailableBinds,
+    pub(super) hosts: HostAddresses,
     /// Whether the process starts even if the host name of a server does not resolve. Ignored for a service.
     pub(super) allows_unresolved_servers: bool,
 }
 
 impl NextProcess<'_> {
     pub(super) fn startup_text(&self) -> String {
-        self.unavailable.remove_from(&self.text)
+        with_hints(self.unavailable.remove_from(&self.text), &self.hosts.hints)
     }
 
     /// Returns the state to track for `process`, which was started with this configuration.
@@ -89,6 +92,7 @@ impl Proxy {
         &mut self,
         rendered: &RenderedConfig,
         revision: Revision,
+        hosts: HostAddresses,
     ) -> Result<Option<String>, ApplyError> {
         self.stopwatch.start("check with HAProxy");
         let allows_unresolved_servers =
@@ -112,6 +116,7 @@ impl Proxy {
             revision,
             process_number: self.process_number,
             unavailable: omitted_binds(&text, &conflicts),
+            hosts,
             allows_unresolved_servers,
             text,
             socket,
@@ -136,15 +141,18 @@ impl Proxy {
         self.watchdog.set_reloading(false);
         self.clean_up_firewall().await;
         self.remove_stale_files();
+        if replaced.is_ok() {
+            self.record_hosts(&next.hosts);
+        }
         replaced
     }
 
     /// Checks that the binary is still usable. A package upgrade can replace or remove it while the agent is running.
     pub(super) async fn check_binary(&self) -> Result<(), ApplyError> {
         let original = self.binary();
-        let installed = Binary::find(Some(&original.path)).await?;
-        if installed.version != original.version {
-            let (from, to) = (original.version, installed.version);
+        let (_, installed) = Binary::locate(Some(&original.path)).await?;
+        if installed != original.version {
+            let (from, to) = (original.version, installed);
             tracing::info!(%from, %to, "the HAProxy binary has changed; the new process uses the new version");
         }
         Ok(())
@@ -436,8 +444,8 @@ impl Proxy {
         next: &NextProcess<'_>,
         current: &ActiveProcess,
     ) -> Result<(), ApplyError> {
-        if !next.unavailable.is_empty() {
-            // The file currently lacks the unavailable binds. `overwrite_config` completes it without touching the
+        if !next.unavailable.is_empty() || !next.hosts.hints.by_name.is_empty() {
+            // The file currently has the startup text. `overwrite_config` replaces it without touching the
             // backup, which holds the last good configuration.
             self.inspector.files().overwrite_config(&next.text)?;
         }

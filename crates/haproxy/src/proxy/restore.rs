@@ -16,17 +16,18 @@ use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Revision, with_causes};
 
 use super::adopt::{self, ActiveProcess};
+use super::host_addresses::HostAddresses;
 use super::replace::NextProcess;
 use super::runtime_apply::commands;
 use super::service::ServiceAction;
 use super::{ApplyError, Proxy, verify};
 use crate::aux_files::rename_in_crt_lists;
 use crate::files::FileError;
-use crate::lookup;
+use crate::host_names::with_hints;
 use crate::partial::UnavailableBinds;
 use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::process::{
-    AppliedState, AppliedStateFile, ProcessId, StartError, StartOptions, call_service,
+    AppliedState, AppliedStateFile, ConfigCopy, ProcessId, StartError, StartOptions, call_service,
     read_applied, try_start,
 };
 use crate::render::{MAPS_DIR_VAR, Prelude, RenderedConfig};
@@ -35,6 +36,8 @@ use crate::slow_start::SlowStarts;
 
 /// The maximum number of start attempts, each of which omits more of the configuration.
 const MAX_START_ATTEMPTS: usize = 8;
+/// The time after which the system's resolver gives up on one query.
+const DNS_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after the first restart. It doubles with each consecutive restart, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -255,10 +258,15 @@ impl Proxy {
     async fn start_directly(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
         let with_updated_paths = self.update_moved_paths(last, last.process_number);
         let with_updated_paths = with_updated_paths.filter(|text| *text != last.text);
+        let hosts = self.resolve_hosts(&last.text).await;
         let mut first_error = None;
         for text in with_updated_paths.iter().chain([&last.text]) {
-            match self.start_best_effort(last, text).await {
-                Ok(started) => return Ok(self.activate_restored(last, started, text).await),
+            match self.start_best_effort(last, text, &hosts).await {
+                Ok(started) => {
+                    let restored = self.activate_restored(last, started, text).await;
+                    self.record_hosts(&hosts);
+                    return Ok(restored);
+                }
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
@@ -276,6 +284,7 @@ impl Proxy {
         &self,
         last: &LastConfig,
         text: &str,
+        hosts: &HostAddresses,
     ) -> Result<StartedProcess, ApplyError> {
         let files = self.inspector.files();
         let (mut config, pid_file) = (files.config(), files.pid_file(last.process_number));
@@ -283,14 +292,21 @@ impl Proxy {
         // Detect port conflicts before the start. HAProxy would report no error if another HAProxy of the same OS user
         // holds the port, and the two processes would share it.
         self.inspector.add_port_conflicts(&mut unavailable, text);
-        // Serve the other backends first. The agent reloads HAProxy once the names resolve.
-        let mut skips_dns = lookup::would_delay_start(text).await;
-        let mut allows_unresolved_servers = skips_dns;
+        let (mut allows_unresolved_servers, mut skips_dns) = (false, false);
         let mut stderr = String::new();
         for _ in 0..MAX_START_ATTEMPTS {
             // Temporarily remove the unavailable binds from the file. Once HAProxy runs, `text` is written back.
-            let startup_text = unavailable.remove_from(text);
-            config = self.write_startup_text(last, &startup_text)?;
+            let mut startup_text = with_hints(unavailable.remove_from(text), &hosts.hints);
+            let mut config_copy = None;
+            config = self.write_startup_text(last, &startup_text).or_else(|_| {
+                // The disk may be full or read-only.
+                if let Ok(copy) = ConfigCopy::write(&files.config(), &startup_text) {
+                    return Ok(config_copy.insert(copy).path.clone());
+                }
+                // HAProxy does not need the hints while DNS works.
+                startup_text = unavailable.remove_from(text);
+                self.write_startup_text(last, &startup_text)
+            })?;
             let started = try_start(StartOptions {
                 binary: &self.binary().path,
                 config: &config,
@@ -301,10 +317,21 @@ impl Proxy {
                 skips_dns,
                 timeout: self.inspector.settings().start_timeout,
             });
-            stderr = match started.await? {
+            let attempted_at = Instant::now();
+            let result = started.await;
+            // A slow failure suggests that HAProxy waited for names without a hint. Serve the other backends first.
+            let is_slow = attempted_at.elapsed() >= DNS_QUERY_TIMEOUT;
+            if is_slow && !matches!(result, Ok(Ok(_))) && !allows_unresolved_servers {
+                (allows_unresolved_servers, skips_dns) = (true, true);
+                continue;
+            }
+            stderr = match result? {
                 Ok(process) => {
-                    if startup_text != text {
-                        files.overwrite_config(text)?;
+                    // The process is serving, so it must be tracked even if the write fails.
+                    if startup_text != text
+                        && let Err(error) = files.overwrite_config(text)
+                    {
+                        tracing::warn!(error = %with_causes(&error), "failed to restore the configuration file");
                     }
                     return Ok(StartedProcess {
                         process,
@@ -315,13 +342,13 @@ impl Proxy {
                 Err(stderr) => stderr,
             };
             let has_more_to_omit = unavailable.add_from_alerts(text, &config, &stderr);
-            // Other names, such as that of a log server, may still resolve slowly.
+            // A name that HAProxy cannot start without may still resolve slowly.
             if has_more_to_omit || std::mem::take(&mut skips_dns) {
                 continue;
             }
             // As a last resort, retry once while tolerating server names that do not resolve. The module
             // `unresolved_servers` then retries those names.
-            if allows_unresolved_servers || !stderr.contains("could not resolve address") {
+            if allows_unresolved_servers || !stderr.contains("resolve address") {
                 break;
             }
             allows_unresolved_servers = true;
@@ -358,8 +385,8 @@ impl Proxy {
     /// Starts HAProxy through the service. If the runtime socket has moved, first updates the paths in the file.
     ///
     /// The first attempt uses the complete configuration, because the init system may already be starting HAProxy from
-    /// the same file. The second attempt omits the unavailable binds. The service hides HAProxy's errors, so the agent
-    /// must detect these binds itself.
+    /// the same file. The second attempt omits the unavailable binds, and has hints for host names. The service hides
+    /// HAProxy's errors, so the agent must detect these binds itself.
     async fn start_through_service(
         &mut self,
         last: &LastConfig,
@@ -387,15 +414,18 @@ impl Proxy {
             },
             Err(error) => {
                 let unavailable = self.inspector.unavailable_binds(&text);
-                if unavailable.is_empty() {
+                let hosts = self.resolve_hosts(&text).await;
+                let startup_text = with_hints(unavailable.remove_from(&text), &hosts.hints);
+                if startup_text == text {
                     return Err(error.into());
                 }
-                let startup_text = unavailable.remove_from(&text);
                 files.replace_config(&startup_text)?;
                 let retry_result = self.trigger_and_wait(ServiceAction::Start, &socket).await;
                 files.overwrite_config(&text)?;
+                let process = retry_result?;
+                self.record_hosts(&hosts);
                 StartedProcess {
-                    process: retry_result?,
+                    process,
                     omitted: unavailable.messages(),
                     startup_text,
                 }
@@ -426,6 +456,7 @@ impl Proxy {
             socket: self.inspector.files().socket(process_number),
             text: text.clone(),
             unavailable: UnavailableBinds::default(),
+            hosts: self.resolve_hosts(body).await,
             allows_unresolved_servers: self.unresolved_servers.start_reload(),
         };
         self.hand_over(next).await?;

@@ -7,7 +7,6 @@
 //! delete it while it is still in use. Until the deletion, the removal is *pending*.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use super::adopt::ActiveProcess;
 use super::pending_removals::PendingRemovals;
 use super::resolve_step::resolve_arguments;
 use super::{ApplyError, Proxy, pending_servers, runtime_state};
-use crate::files::UnsyncedFiles;
+use crate::files::{Files, UnsyncedFiles};
 use crate::plan::{self, AppliedConfig, Plan, ServerRef, Step};
 use crate::render::RenderedConfig;
 use crate::runtime::{Command, PatternRef, RuntimeError, RuntimeSocket, Session};
@@ -169,6 +168,7 @@ impl Proxy {
         steps: &[Step],
     ) -> Result<(), RuntimeError> {
         self.send_steps(current, rendered, steps).await?;
+        self.record_added_hosts(current, steps).await;
         if steps.iter().all(Step::is_immediate) {
             return Ok(());
         }
@@ -204,7 +204,6 @@ impl Proxy {
             holds.servers.extend(known_down);
         }
         let mut removed = Removals::default();
-        let maps_root = self.inspector.files().maps_root();
         // A plan adds all servers before it *publishes* a backend (makes it available to routes) or takes a server out
         // of service. From that step on, traffic depends on the new servers.
         let first_switch = steps.iter().position(|step| {
@@ -223,7 +222,7 @@ impl Proxy {
                 Step::EditFile { name, edit } => {
                     self.edit_file(&socket, current.process, name, edit).await?;
                 }
-                _ => run_step(&socket, &mut session, step, &maps_root).await?,
+                _ => run_step(&socket, &mut session, step, self.inspector.files()).await?,
             }
             // A removal step only takes its target out of service. Collect the targets for `delete_unused`.
             match step {
@@ -384,12 +383,12 @@ fn server_forms_are_accepted(applied: &AppliedConfig, rendered: &RenderedConfig)
     true
 }
 
-/// Runs any step except `EditFile`. `maps_root` is the root directory of the map and CA files that HAProxy has loaded.
+/// Runs any step except `EditFile`.
 async fn run_step(
     socket: &RuntimeSocket,
     session: &mut Session,
     step: &Step,
-    maps_root: &Path,
+    files: &Files,
 ) -> Result<(), RuntimeError> {
     match step {
         Step::ReplaceCertificate(certificate) => {
@@ -411,7 +410,7 @@ async fn run_step(
                 .await
         }
         _ => {
-            for command in commands(&resolve_arguments(socket, maps_root, step).await?)? {
+            for command in commands(&resolve_arguments(socket, files, step).await?)? {
                 session.execute(&command).await?;
             }
             Ok(())

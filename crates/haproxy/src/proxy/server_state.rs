@@ -4,26 +4,22 @@
 //! HAProxy cannot resume an unfinished slow start after a reload; it would begin again from zero. The agent therefore
 //! continues these slow starts itself, by raising the servers' weights step by step.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use futures_util::future::join_all;
 use hafleet_model::with_causes;
 
 use super::Proxy;
 use super::adopt::ActiveProcess;
+use super::host_addresses::HostAddresses;
 use super::runtime_apply::commands;
 use crate::files;
+use crate::lookup::{self, STALL_TIMEOUT};
 use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::render::RenderedConfig;
 use crate::runtime::{RuntimeError, RuntimeSocket};
 use crate::slow_start::SlowStarts;
 use crate::state_file;
-
-/// How long a reload waits for the host names of servers to resolve.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The servers that the agent must keep updating after a reload.
 #[derive(Debug, Default)]
@@ -37,7 +33,11 @@ pub(super) struct CarriedState {
 impl Proxy {
     /// Writes the server state file from which the next process starts. On failure the reload proceeds, and servers
     /// start with a fresh state.
-    pub(super) async fn save_server_state(&self, rendered: &RenderedConfig) -> CarriedState {
+    pub(super) async fn save_server_state(
+        &self,
+        rendered: &RenderedConfig,
+        hosts: &HostAddresses,
+    ) -> CarriedState {
         let nothing_carried = CarriedState::default();
         let current = self.inspector.live_process();
         // Read the state from the active process. There is none yet while the agent takes over from an HAProxy that it
@@ -61,7 +61,7 @@ impl Proxy {
         };
 
         // Keep the rows of unchanged servers. Add rows that make new servers start as down until they pass a check.
-        let (text, mut last_addresses, carried) = match socket.servers_state_file().await {
+        let (text, carried) = match socket.servers_state_file().await {
             Ok(reply) => {
                 let now = Instant::now();
                 let (text, slow_starts) =
@@ -76,7 +76,6 @@ impl Proxy {
                 );
                 (
                     text,
-                    state_file::last_addresses(&reply, rendered),
                     CarriedState {
                         slow_starts,
                         pending_servers,
@@ -95,11 +94,11 @@ impl Proxy {
 
         // The file also stores the address to which each host name resolved. Resolve again, in case DNS has changed.
         let mut names = state_file::host_names(&text);
-        names.extend(last_addresses.keys().cloned());
-        let resolved = resolve_all(names, RESOLVE_TIMEOUT).await;
+        names.retain(|name| !hosts.resolved.contains_key(name));
+        let lookups = lookup::resolve_all(names, STALL_TIMEOUT).await.into_iter();
+        let mut resolved = hosts.resolved.clone();
+        resolved.extend(lookups.map(|(name, lookup)| (name, lookup.addresses)));
         let text = state_file::with_addresses(&text, &resolved);
-        last_addresses.retain(|name, _| !resolved.contains_key(name));
-        let text = state_file::with_last_addresses(text, rendered, &last_addresses);
         let text = state_file::without_settings(&text, &applied, rendered);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
             tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
@@ -142,26 +141,6 @@ impl Proxy {
             tracing::warn!(error = %with_causes(&error), "the new process has not reached the desired state yet");
         }
     }
-}
-
-/// Resolves `names` concurrently, listing IPv4 addresses first as HAProxy does. Names that fail or time out are
-/// omitted.
-pub(super) async fn resolve_all(
-    names: BTreeSet<String>,
-    timeout: Duration,
-) -> BTreeMap<String, Vec<IpAddr>> {
-    let lookups = names.into_iter().map(|name| async move {
-        let lookup = tokio::time::timeout(timeout, tokio::net::lookup_host((name.as_str(), 0)));
-        let mut addresses: Vec<_> = lookup
-            .await
-            .ok()?
-            .ok()?
-            .map(|address| address.ip())
-            .collect();
-        addresses.sort_by_key(IpAddr::is_ipv6);
-        Some((name, addresses))
-    });
-    join_all(lookups).await.into_iter().flatten().collect()
 }
 
 async fn set_weights(

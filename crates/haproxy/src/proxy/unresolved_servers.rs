@@ -2,9 +2,10 @@
 //!
 //! Without `resolvers`, HAProxy resolves a server's name only at startup, and keeps a server without an address in
 //! maintenance. The Runtime API cannot give such a server an address. The agent therefore queries the names in the
-//! background, and reloads HAProxy as soon as one of them resolves.
+//! background, and reloads HAProxy as soon as one of them resolves. If HAProxy started with the last known address of a
+//! name, it is reloaded only if that address has changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hafleet_kit::Backoff;
@@ -12,12 +13,13 @@ use tokio::task::JoinSet;
 
 use super::Proxy;
 use super::adopt::ActiveProcess;
-use super::server_state::resolve_all;
+use crate::host_names::{Environment, address_lines};
+use crate::known_hosts::{self, KnownHosts};
+use crate::lookup::{Lookup, resolve_all};
 use crate::plan::Plan;
 use crate::process::ProcessId;
 use crate::render::RenderedConfig;
 use crate::runtime::{RuntimeSocket, ServerState};
-use crate::text::{Inheritance, keyword, plain_words, sections};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// Long enough for the system's resolver to give up on one name server and query the next.
@@ -39,10 +41,12 @@ pub(super) struct UnresolvedServers {
 
 #[derive(Debug)]
 struct Resolution {
-    /// A name that HAProxy has no address for, and that now resolves.
+    /// A name that HAProxy has no current address for, and that now resolves or has a last known address.
     name: String,
     /// Whether all other such names resolve too.
     is_complete: bool,
+    /// The successful lookups.
+    lookups: BTreeMap<String, Lookup>,
 }
 
 #[derive(Debug, Clone)]
@@ -54,10 +58,18 @@ struct ReloadAttempt {
 }
 
 impl UnresolvedServers {
+    /// Returns the successful retry of `name`. DNS may be too slow for a reload to repeat it.
+    pub(super) fn retried_lookup(&self, name: &str) -> Option<&Lookup> {
+        self.resolution.as_ref()?.lookups.get(name)
+    }
+
     /// Records that a reload of the unchanged configuration starts. Returns whether the new process must tolerate names
     /// that still do not resolve, so that they do not keep the other servers down.
     pub(super) fn start_reload(&mut self) -> bool {
-        let Some(Resolution { name, is_complete }) = self.resolution.take() else {
+        let Some(Resolution {
+            name, is_complete, ..
+        }) = self.resolution.take()
+        else {
             return false;
         };
         // Start a new lookup even if the reload fails.
@@ -88,12 +100,13 @@ impl Proxy {
         state.resolution = None;
         // Dropping the previous set aborts its task.
         state.lookup = JoinSet::new();
+        let known = known_hosts::load(self.inspector.files().dir());
         let socket = RuntimeSocket::new(&current.socket);
-        let lookup = wait_until_resolved(socket, config, state.last_reload.clone());
+        let lookup = wait_until_resolved(socket, config, known, state.last_reload.clone());
         state.lookup.spawn(lookup);
     }
 
-    /// Returns a host name that now resolves, but that the active process has no address for. [`Self::plan`] and
+    /// Returns a host name that now resolves, but that the active process has not resolved. [`Self::plan`] and
     /// [`Self::restore_omitted`] then reload HAProxy.
     pub fn newly_resolved_host(&self) -> Option<&str> {
         let state = &self.unresolved_servers;
@@ -111,17 +124,20 @@ impl Proxy {
 
     pub(super) fn reload_for_resolved_host(&self, plan: Plan, rendered: &RenderedConfig) -> Plan {
         match self.host_to_reload_for(rendered) {
-            Some(name) => plan.into_reload(&format!("host name {name} now resolves")),
+            Some(name) => plan.into_reload(&format!(
+                "host name {name} has an address that HAProxy lacks"
+            )),
             None => plan,
         }
     }
 }
 
-/// Waits until a name resolves that the process behind `socket` has no address for. Returns `None` if there is no such
-/// name. `config` is the configuration of that process.
+/// Waits until a name resolves that the process behind `socket` has no current address for. Returns `None` if there is
+/// no such name. `config` is the configuration of that process.
 async fn wait_until_resolved(
     socket: RuntimeSocket,
     config: String,
+    known: KnownHosts,
     last_reload: Option<ReloadAttempt>,
 ) -> Option<Resolution> {
     let servers = loop {
@@ -134,69 +150,61 @@ async fn wait_until_resolved(
         .iter()
         .filter(|state| state.is_unresolved())
         .collect();
-    if unresolved.is_empty() {
-        return None;
-    }
-    let names = names_to_retry(&unresolved, &config);
+    let mut names = names_to_retry(unresolved, &config);
+    let known_address = |name: &str| known_hosts::last_address(&known, name);
+    // A service starts HAProxy without the last known addresses, which a reload supplies.
+    let restorable = names
+        .iter()
+        .find(|name| known_address(name).is_some())
+        .cloned();
+    let assumed = known.iter().filter(|(_, host)| host.is_assumed);
+    names.extend(assumed.map(|(name, _)| name.clone()));
     drop((servers, config));
-    if names.is_empty() {
-        return None;
-    }
     if let Some(futile) = last_reload.filter(|last| names.contains(&last.name)) {
         tokio::time::sleep(RELOAD_BACKOFF.delay(futile.repetitions)).await;
     }
+    let mut lookups = BTreeMap::new();
+    if let Some(name) = restorable {
+        return Some(Resolution {
+            name,
+            is_complete: false,
+            lookups,
+        });
+    }
     loop {
-        let resolved = resolve_all(names.clone(), LOOKUP_TIMEOUT).await;
-        let is_complete = resolved.len() == names.len();
-        if let Some(name) = resolved.into_keys().next() {
-            return Some(Resolution { name, is_complete });
+        let finished = resolve_all(names.clone(), LOOKUP_TIMEOUT).await.into_iter();
+        lookups.extend(finished.filter(|(name, lookup)| {
+            lookup.address().is_some() && !lookup.may_have_missed(known_address(name))
+        }));
+        names.retain(|name| !lookups.contains_key(name));
+        let changed = lookups.iter().find(|(name, lookup)| {
+            known_address(name).is_none_or(|address| !lookup.addresses.contains(&address))
+        });
+        if let Some((name, _)) = changed {
+            return Some(Resolution {
+                name: name.clone(),
+                is_complete: names.is_empty(),
+                lookups,
+            });
+        }
+        if names.is_empty() {
+            return None;
         }
         tokio::time::sleep(LOOKUP_INTERVAL).await;
     }
 }
 
 /// Returns the host names of the `unresolved` servers that only a reload can resolve.
-fn names_to_retry(unresolved: &[&ServerState], config: &str) -> BTreeSet<String> {
-    let mut remaining = unresolved.to_vec();
-    let mut inheritance = Inheritance::<Vec<&str>>::default();
-    for section in sections(config) {
-        let mut defaults = inheritance.inherited_by(&section);
-        let lines = section.lines.iter().map(|(_, line)| *line);
-        for line in lines.filter(|line| keyword(line).contains("server")) {
-            let words = plain_words(line);
-            let (name, options, is_template) = match words.as_slice() {
-                ["default-server", options @ ..] => {
-                    defaults.extend(options);
-                    continue;
-                }
-                ["server", name, _, options @ ..] => (*name, options, false),
-                ["server-template", prefix, _, _, options @ ..] => (*prefix, options, true),
-                _ => continue,
-            };
-            if needs_reload_to_resolve(&[defaults.as_slice(), options].concat()) {
-                continue;
-            }
-            remaining.retain(|state| {
-                let is_match = match state.name.strip_prefix(name) {
-                    Some(number) if is_template => number.parse::<u32>().is_ok(),
-                    rest => rest == Some(""),
-                };
-                !is_match || section.name() != Some(state.backend.as_str())
-            });
-        }
-        inheritance.record(&section, &defaults);
+fn names_to_retry(mut unresolved: Vec<&ServerState>, config: &str) -> BTreeSet<String> {
+    if unresolved.is_empty() {
+        return BTreeSet::new();
     }
-    let names = remaining.into_iter().map(|state| state.host_name.clone());
+    let servers = address_lines(config, Environment::Unknown)
+        .into_iter()
+        .filter_map(|line| line.server);
+    for server in servers.filter(|server| !server.needs_reload_to_resolve()) {
+        unresolved.retain(|state| !server.defines(&state.backend, &state.name));
+    }
+    let names = unresolved.into_iter().map(|state| state.host_name.clone());
     names.flatten().collect()
-}
-
-/// Returns whether HAProxy resolves a server with these `options` at startup, and never again (Configuration Manual,
-/// section 5.2, `init-addr` and `resolvers`).
-fn needs_reload_to_resolve(options: &[&str]) -> bool {
-    let value_of = |option: &str| {
-        let pair = options.windows(2).rfind(|pair| pair[0] == option);
-        pair.map(|pair| pair[1])
-    };
-    let uses_libc = value_of("init-addr").is_none_or(|methods| methods.contains("libc"));
-    uses_libc && value_of("resolvers").is_none()
 }

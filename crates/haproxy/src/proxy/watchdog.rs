@@ -208,9 +208,15 @@ async fn responds(active: &ActiveProcess) -> bool {
 }
 
 fn kill(process: ProcessId, stalled_for: Duration, reason: &str) {
-    let pid = process.pid;
+    let (pid, blocked_in) = (process.pid, process.wait_channel());
     match process.signal(Signal::KILL) {
-        Ok(_) => tracing::error!(pid, ?stalled_for, reason, "killed a hung HAProxy process"),
+        Ok(_) => tracing::error!(
+            pid,
+            ?stalled_for,
+            blocked_in,
+            reason,
+            "killed a hung HAProxy process"
+        ),
         Err(error) => {
             tracing::error!(pid, %error, reason, "cannot kill a hung HAProxy process; kill it manually");
         }

@@ -16,7 +16,11 @@ use crate::harness::{WAIT_TIMEOUT, wait_until};
 
 /// Starts a server on a free port of 127.0.0.1 that responds to every request with `name`.
 pub(crate) async fn spawn_app(name: &'static str) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    spawn_app_at("127.0.0.1:0", name).await
+}
+
+pub(crate) async fn spawn_app_at(address: &str, name: &'static str) -> SocketAddr {
+    let listener = TcpListener::bind(address).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
