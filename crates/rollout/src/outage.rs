@@ -102,7 +102,7 @@ impl OutageCheck {
             }
             let is_changed = (self.changed.as_ref()).is_none_or(|changed| changed.contains(name));
             let counts = is_changed && !down_before.contains(name);
-            counts.then_some((outage, "the backend was up before the change"))
+            counts.then_some((outage, "the backend was not down before the change"))
         });
         let pending = || Assessment::Pending("watching the health checks".to_owned());
         let Some((outage, history)) = caused else {
