@@ -102,6 +102,13 @@ fn node_that_rejects_specs_follows_discovery_drains_blocks_and_certificates() {
     let (attempts, started_at) = (count_attempts(), std::time::Instant::now());
     discover(&[9003, 9004]);
     fleet.wait_routes_to_names(&[number], &["s9003", "s9004"]);
+    // A restarted source would reset the removal guard.
+    let leader = fleet.wait_leader();
+    let log = fleet.node(leader).log_tail(usize::MAX);
+    let starts = log
+        .lines()
+        .filter(|line| line.contains("starting discovery source") && line.contains("servers.json"));
+    assert_eq!(starts.count(), 1, "{log}");
     client.run(&["server", "drain", "app/s9003"]).expect_code(0);
     fleet.wait_routes_to_names(&[number], &["s9004"]);
     let attacker = fleet.add_external_host(1);
@@ -128,6 +135,45 @@ fn node_that_rejects_specs_follows_discovery_drains_blocks_and_certificates() {
         served_common_name(&client, fleet.outside(), tls_address).as_deref() == Some("renewed")
     });
     wait_rejected(&rejected);
+
+    // The leader does not protect the certificates of a node whose agent is down, so the node keeps its copy.
+    fleet.kill_agent(number);
+    wait_until("the certificate can be removed", FLEET_TIMEOUT, || {
+        let leader = fleet.client_for(leader);
+        leader
+            .run(&["certificate", "remove", "www.pem", "--yes"])
+            .code
+            == Some(0)
+    });
+    fleet.restart_agent(number);
+    wait_rejected(&rejected);
+    discover(&[9001]);
+    fleet.wait_routes_to_names(&[number], &["s9001"]);
+    node.wait_single_haproxy().kill();
+    discover(&[9002]);
+    fleet.wait_routes_to_names(&[number], &["s9002"]);
+    let served = served_common_name(&client, fleet.outside(), tls_address);
+    assert_eq!(served.as_deref(), Some("renewed"));
+
+    // The node accepts a candidate, and cannot return to the fleet's spec when the rollout is aborted.
+    let candidate_list = ServerListFile::new(fleet.scratch());
+    let follow_candidate = |port: u16| {
+        candidate_list.write([SocketAddr::from((fleet.outside_address(), port))]);
+        fleet.wait_routes_to_names(&[number], &[&format!("s{port}")]);
+    };
+    candidate_list.write([SocketAddr::from((fleet.outside_address(), 9002))]);
+    let candidate = candidate_list.spec(&["shrink_confirm: 1"]);
+    client
+        .apply(&candidate, &["--nodes", node.id()])
+        .expect_code(0);
+    follow_candidate(9001);
+    fleet.kill_agent(number);
+    fleet
+        .client_for(leader)
+        .run(&["rollout", "abort"])
+        .expect_code(0);
+    fleet.restart_agent(number);
+    follow_candidate(9004);
 
     provide_file(number);
     fleet

@@ -51,6 +51,7 @@ const CLAIM: &str = "claim";
 const APPLY: &str = "apply";
 const LOCAL_CONFIGURATION: &str = "own_configuration";
 const CANARY: &str = "tries";
+const OUTDATED_SUBSTITUTE: &str = "outdated";
 const ENDPOINTS: &str = "endpoints";
 const DATA_PLANE: &str = "data_plane";
 const DEGRADED_BACKENDS: &str = "backends";
@@ -169,6 +170,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         apply: ApplyState::default(),
         local_config: None,
         canary: None,
+        outdated_substitute: None,
         supports_rollouts: false,
         endpoints: EndpointsState::default(),
         data_plane: DataPlane::default(),
@@ -282,6 +284,10 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (
             JOIN_ADDRESS,
             report.join_address.map(|address| address.to_string()),
+        ),
+        (
+            OUTDATED_SUBSTITUTE,
+            report.outdated_substitute.map(|digest| digest.to_string()),
         ),
         (LEFT, encode_flag(facts.has_left)),
         (GONE, Some(encode_gone(&facts.gone))),
@@ -402,6 +408,7 @@ pub(crate) fn from_gossip<'a>(
                 report.supports_rollouts = true;
                 report.canary = from_json(key, value)?;
             }
+            OUTDATED_SUBSTITUTE => report.outdated_substitute = parse_optional(key, value)?,
             ENDPOINTS => report.endpoints = from_json(key, value)?,
             DATA_PLANE => report.data_plane = from_json(key, value)?,
             DEGRADED_BACKENDS => report.degraded_backends = from_json(key, value)?,

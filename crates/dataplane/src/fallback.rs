@@ -37,7 +37,7 @@ struct SavedSpec {
 }
 
 pub(crate) struct Fallback {
-    /// The file that holds `running` during a rejection, for an agent that restarts.
+    /// The file that holds `running` during a rejection or if it is a substitute, for an agent that restarts.
     path: PathBuf,
     /// Whether the file holds `running`. `None` until the agent has first written or removed the file.
     is_saved: Option<bool>,
@@ -100,12 +100,22 @@ impl Fallback {
 
     /// Records that HAProxy runs the desired spec, `document`.
     pub(crate) fn record_applied(&mut self, document: &Arc<Document>) {
-        self.running = Some(Arc::clone(document));
+        let previous = self.running.replace(Arc::clone(document));
         self.rejection = None;
         self.backoff.reset();
+        let is_substitute = document.revision() == Revision::LOCAL;
+        if is_substitute
+            && previous.is_some_and(|spec| spec.revision_id() == document.revision_id())
+        {
+            return;
+        }
         if self.is_saved.replace(false) != Some(false) {
             // The file is usually absent. A leftover file is harmless, because `recover` checks its revision.
             let _ = file::remove(&self.path);
+        }
+        // A substitute may be withdrawn while the agent is down.
+        if is_substitute {
+            self.ensure_saved(document);
         }
     }
 
@@ -138,8 +148,12 @@ impl Fallback {
             attempted_at: now,
             retry_at: now + self.backoff.next_delay(),
         });
+        self.ensure_saved(&running);
+    }
+
+    fn ensure_saved(&mut self, running: &Document) {
         if self.is_saved != Some(true) {
-            match block_in_place(|| self.save(&running)) {
+            match block_in_place(|| self.save(running)) {
                 Ok(()) => self.is_saved = Some(true),
                 Err(error) => {
                     tracing::warn!(%error, file = %self.path.display(), "cannot save the running spec");

@@ -197,11 +197,10 @@ impl Renderer {
 
     /// Returns the specs of the nodes that cannot move to a newer one, omitting those that this node cannot render.
     pub fn outdated(&self) -> impl Iterator<Item = RenderedSpec> {
-        let revisions = outdated_specs(&self.fleet.view()).into_iter();
-        revisions.filter_map(|revision| {
-            let document = self.fleet.revision(Some(revision)).ok()?;
-            self.fleet.specs.register_files(document.attachments());
-            self.read(document.body(), SpecOrigin::Stored).ok()
+        let specs = outdated_specs(&self.fleet.view()).into_iter();
+        specs.filter_map(|spec| {
+            self.read(&self.fleet.outdated_text(spec)?, SpecOrigin::Stored)
+                .ok()
         })
     }
 

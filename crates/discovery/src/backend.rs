@@ -48,8 +48,11 @@ impl BackendEvaluator {
     ) -> Vec<Endpoint> {
         let ids = backend.source_ids();
         let records = ids.iter().filter_map(|id| inputs.previous.sources.get(id));
-        let newcomers = records.flat_map(|record| record.newcomers.iter().copied());
-        self.guard.add_newcomers(newcomers, inputs.now);
+        let recorded_newcomers: BTreeSet<_> = records
+            .flat_map(|record| record.newcomers.iter().copied())
+            .collect();
+        self.guard
+            .add_newcomers(recorded_newcomers.iter().copied(), inputs.now);
 
         let stored = inputs.previous.servers_from(&backend.label, &ids);
         let definition = backend.definition;
@@ -107,7 +110,13 @@ impl BackendEvaluator {
         let (in_use, newcomers) = (addresses(&servers), newcomers.unwrap_or_default());
         for listing in listings {
             let id = listing.binding.id.clone();
-            if let Some(new) = listing.into_record(&in_use, &newcomers) {
+            // A remembered record defers nothing, so it keeps its newcomers until the source responds.
+            let newcomers = if listing.is_remembered() {
+                &recorded_newcomers
+            } else {
+                &newcomers
+            };
+            if let Some(new) = listing.into_record(&in_use, newcomers) {
                 // Several backends may use the same source.
                 let record = evaluation.endpoints.sources.entry(id).or_default();
                 record.is_remembered = new.is_remembered;

@@ -24,8 +24,27 @@ pub(crate) const DOCKER_SOURCE_PREFIX: &str = "docker ";
 pub(crate) struct Specs {
     /// The fleet's spec. Its `discovery` section applies to all backends.
     pub(crate) committed: Spec,
-    /// The specs that some nodes run instead, or are about to run.
-    pub(crate) others: Vec<Spec>,
+    /// The proposed specs and a rollout's candidate.
+    pub(crate) upcoming: Vec<Spec>,
+    pub(crate) outdated: OutdatedSpecs,
+}
+
+/// The superseded specs that some nodes may still run.
+#[derive(Debug, Default)]
+pub(crate) struct OutdatedSpecs {
+    specs: Vec<Spec>,
+    sources: BTreeSet<SourceId>,
+}
+
+impl OutdatedSpecs {
+    pub(crate) fn new(specs: Vec<Spec>) -> Self {
+        let sources = specs.iter().flat_map(SourceId::of_backends).collect();
+        Self { specs, sources }
+    }
+
+    pub(crate) fn has_source(&self, id: &SourceId) -> bool {
+        self.sources.contains(id)
+    }
 }
 
 /// A backend that has sources.
@@ -127,7 +146,7 @@ pub(crate) fn discovered_backends<'a>(
     let is_usable = |service: &&Service| skipped.iter().all(|item| item.service != service.name);
     let usable = services.iter().filter(is_usable);
     backends.extend(usable.filter_map(|service| service_backend(spec, service, fleet)));
-    if specs.others.is_empty() {
+    if specs.upcoming.is_empty() && specs.outdated.specs.is_empty() {
         return backends;
     }
 
@@ -136,7 +155,8 @@ pub(crate) fn discovered_backends<'a>(
         .iter()
         .flat_map(DiscoveredBackend::source_ids)
         .collect();
-    for (other, number) in specs.others.iter().zip(2..) {
+    let others = specs.upcoming.iter().chain(&specs.outdated.specs);
+    for (other, number) in others.zip(2..) {
         for mut backend in spec_backends(other, fleet) {
             let id_count = ids.len();
             ids.extend(backend.source_ids());

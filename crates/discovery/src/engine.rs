@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::bindings::Specs;
+use crate::bindings::{OutdatedSpecs, Specs};
 use crate::checks::Checks;
 use crate::evaluation::{BackendState, Evaluation, Inputs};
 use crate::evaluator::Evaluator;
@@ -90,9 +90,11 @@ impl Engine {
         self.wakeup.notify_one();
     }
 
-    /// Sets the specs that some nodes run instead of the fleet's spec, or are about to run. Their sources are read too.
-    pub fn set_other_specs(&mut self, specs: Vec<Spec>) {
-        self.specs.others = specs;
+    /// Sets the `upcoming` specs, which may replace the fleet's spec, and the `outdated` ones that nodes may still run.
+    /// Their sources are read too.
+    pub fn set_other_specs(&mut self, upcoming: Vec<Spec>, outdated: Vec<Spec>) {
+        self.specs.upcoming = upcoming;
+        self.specs.outdated = OutdatedSpecs::new(outdated);
         self.wakeup.notify_one();
     }
 

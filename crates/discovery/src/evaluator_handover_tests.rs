@@ -106,6 +106,37 @@ fn rollback_to_a_wrong_source_keeps_the_servers_that_are_in_service() {
 }
 
 #[test]
+fn restarted_source_of_an_outdated_spec_is_guarded() {
+    for (was_wrong_before, is_rolled_back) in [(false, false), (true, false), (false, true)] {
+        let mut leader = Leader::new(CHECKED);
+        leader.list(&[1, 2]);
+        if was_wrong_before {
+            assert_eq!(leader.list(&[6, 8, 9]), "s1 s2 s6 s8 s9");
+        }
+        leader.spec = load(&CHECKED.replace("/one", "/two"));
+        let mut leader = leader.successor();
+        assert_eq!(leader.list(&[7]), "s7");
+
+        // The new leader learns that a node still runs the first spec.
+        leader.outdated_specs = vec![load(CHECKED)];
+        if is_rolled_back {
+            leader.other_specs = vec![load(CHECKED)];
+        }
+        leader.list(&[7]);
+        let mut leader = leader.successor();
+        leader.receive_file("/one", ok_response(&[6, 8, 9]));
+        for _ in 0..2 {
+            assert_eq!(leader.list(&[7]), "s7");
+            assert_eq!(
+                leader.servers_for(CHECKED),
+                "s1 s2 s6 s8 s9",
+                "{was_wrong_before} {is_rolled_back}"
+            );
+        }
+    }
+}
+
+#[test]
 fn sources_of_other_specs_are_followed_without_affecting_the_fleets_spec() {
     let candidate = CHECKED.replace("/one", "/two");
     let mut leader = Leader::new(CHECKED);

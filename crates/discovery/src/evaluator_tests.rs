@@ -15,7 +15,7 @@ use hafleet_model::{AgentPorts, Spec, spec};
 use tokio::time::Instant;
 
 use super::*;
-use crate::bindings::Specs;
+use crate::bindings::{OutdatedSpecs, Specs};
 use crate::checks::Checks;
 use crate::mapping;
 use crate::response::{
@@ -73,6 +73,7 @@ fn failure() -> Result<SourceResponse, SourceError> {
 struct Leader {
     spec: Spec,
     other_specs: Vec<Spec>,
+    outdated_specs: Vec<Spec>,
     agents: AgentPorts,
     checks: Checks,
     has_quorum: bool,
@@ -87,6 +88,7 @@ impl Leader {
         Self {
             spec: spec::load(text).unwrap().spec,
             other_specs: Vec::new(),
+            outdated_specs: Vec::new(),
             agents: AgentPorts::default(),
             checks: Checks::new(),
             has_quorum: true,
@@ -149,7 +151,8 @@ impl Leader {
     fn specs(&self) -> Specs {
         Specs {
             committed: self.spec.clone(),
-            others: self.other_specs.clone(),
+            upcoming: self.other_specs.clone(),
+            outdated: OutdatedSpecs::new(self.outdated_specs.clone()),
         }
     }
 

@@ -109,6 +109,9 @@ pub struct NodeReport {
     /// also sets `local_config`, which tells those agents that the node does not run the fleet's spec.
     #[serde(rename = "tries", default)]
     pub canary: Option<CanaryState>,
+    /// The digest of a candidate or local configuration that the node keeps running, because it rejects its desired spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outdated_substitute: Option<Digest>,
     #[serde(rename = "knows_rollouts", default)]
     pub supports_rollouts: bool,
     pub endpoints: EndpointsState,

@@ -31,10 +31,7 @@ pub(crate) async fn read_new_sources(
     // There is nothing to wait for before the first spec, because discovery does not run yet.
     let (before, loaded) = (fleet.specs.newest()?, fleet.specs.read_text(text).ok()?);
     let (before, after) = (elb::expanded(&before.spec), elb::expanded(&loaded.spec));
-    let old_ids = before.backends.iter();
-    let old_ids: BTreeSet<_> = old_ids
-        .flat_map(|backend| SourceId::of_backend(&before, backend))
-        .collect();
+    let old_ids: BTreeSet<_> = SourceId::of_backends(&before).collect();
     let new_sources = after.backends.iter().filter_map(|backend| {
         let mut ids = SourceId::of_backend(&after, backend);
         ids.retain(|id| !old_ids.contains(id));

@@ -16,12 +16,10 @@ use hafleet_haproxy::elb::instances::{InvalidInstance, invalid_instances};
 use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::LoadedSpec;
-use hafleet_model::{
-    AgentPorts, Digest, Document, DocumentKind, Endpoints, Header, NodeId, Revision, Term,
-};
+use hafleet_model::{AgentPorts, Digest, Document, DocumentKind, Endpoints, Header, NodeId, Term};
 use hafleet_state::{
-    Fleet, LeaderTask, Outcome, Schedule, now_ms, outdated_specs, revert_services_missing_certs,
-    wait_until, watch_for,
+    Fleet, LeaderTask, Outcome, OutdatedSpec, Schedule, now_ms, outdated_specs,
+    revert_services_missing_certs, wait_until, watch_for,
 };
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -29,7 +27,7 @@ use tokio::sync::{oneshot, watch};
 use super::checks::{CheckCache, CheckReader};
 use super::requests::{Approval, ApprovalError, DiscoveryHandle, DiscoveryRequest};
 use super::status::{address_conditions, list_response, source_conditions};
-use super::term_state::{OtherSpecs, TermState, inaccessible_sources};
+use super::term_state::{TermState, inaccessible_sources};
 use crate::certificates::writer::{CertificateChange, CertificateWriter};
 use crate::conditions::ConditionReporter;
 use crate::fitness::Fitness;
@@ -118,16 +116,7 @@ impl DiscoveryController {
         let (Some(term_state), Some(document)) = (&mut self.term_state, document) else {
             return Ok(());
         };
-        let outdated = self
-            .membership
-            .iter()
-            .flat_map(|membership| &membership.outdated_specs);
-        let others = OtherSpecs {
-            candidate,
-            proposed,
-            outdated: outdated.copied().collect(),
-        };
-        term_state.configure(&document, others, &self.fleet)
+        term_state.configure(&document, candidate, proposed, &self.fleet)
     }
 
     /// Handles the queued requests. Returns the approvals whose replies must wait for the endpoints to be written, and
@@ -274,8 +263,11 @@ impl LeaderTask for DiscoveryController {
         let awaits_checks =
             engine.is_some_and(|engine| !engine.evaluation().awaited_checks.is_empty());
         let membership = &self.membership;
-        let membership_changed =
-            |view: &Arc<View>| Some(MembershipSnapshot::from_view(view)) != *membership;
+        let term_state = self.term_state.as_ref();
+        let membership_changed = |view: &Arc<View>| {
+            Some(MembershipSnapshot::from_view(view)) != *membership
+                || term_state.is_some_and(|state| state.running_specs.can_release(view))
+        };
         tokio::select! {
             Some(()) = engine_changed => {}
             () = watch_for(&mut self.view, membership_changed) => {}
@@ -347,7 +339,7 @@ struct MembershipSnapshot {
     members: BTreeSet<NodeId>,
     /// The ports on which the members' agents listen.
     agents: AgentPorts,
-    outdated_specs: BTreeSet<Revision>,
+    outdated_specs: BTreeSet<OutdatedSpec>,
     /// Changes when this node receives endpoints from a losing fork, which the leader must merge.
     endpoint_conflicts: Option<Digest>,
 }

@@ -11,5 +11,6 @@ pub mod controller;
 pub mod launcher;
 pub mod requests;
 pub mod rpc;
+mod running_specs;
 mod status;
 mod term_state;

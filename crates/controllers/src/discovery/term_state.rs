@@ -9,10 +9,11 @@ use std::sync::Arc;
 use hafleet_discovery::{BackendState, Engine, SourceFactory, Status, kubernetes};
 use hafleet_haproxy::elb;
 use hafleet_model::spec::LoadedSpec;
-use hafleet_model::{Document, Endpoints, NodeId, Revision, RevisionId, Spec, Term};
-use hafleet_state::Fleet;
+use hafleet_model::{Document, Endpoints, NodeId, RevisionId, Term};
+use hafleet_state::{Fleet, OutdatedSpec};
 
 use super::requests::ApprovalError;
+use super::running_specs::RunningSpecs;
 use crate::fitness::rule::JobFault;
 
 /// The kinds of source that a node accesses with its own credentials. Access can therefore differ between nodes.
@@ -20,12 +21,12 @@ const KINDS_WITH_CREDENTIALS: [&str; 2] = ["ec2", kubernetes::KIND];
 
 /// The specs that nodes run instead of the fleet's spec, or are about to run.
 #[derive(Default)]
-pub(super) struct OtherSpecs {
+struct OtherSpecs {
     /// The text of the rollout's candidate.
-    pub(super) candidate: Option<String>,
-    pub(super) proposed: Vec<Arc<LoadedSpec>>,
-    /// The revisions that nodes keep running because they cannot apply the fleet's spec.
-    pub(super) outdated: BTreeSet<Revision>,
+    candidate: Option<String>,
+    proposed: Vec<Arc<LoadedSpec>>,
+    /// The superseded specs that nodes may still run.
+    outdated: BTreeSet<OutdatedSpec>,
 }
 
 impl OtherSpecs {
@@ -36,23 +37,20 @@ impl OtherSpecs {
             && self.outdated == other.outdated
     }
 
-    /// Loads the specs, and skips those that this node cannot read.
-    fn load(&self, fleet: &Fleet) -> Vec<Spec> {
+    /// Passes the specs to `engine`, and skips those that this node cannot read.
+    fn load_into(&self, engine: &mut Engine, fleet: &Fleet) {
         let candidate = self.candidate.iter();
         let candidate = candidate.filter_map(|text| fleet.specs.read_text(text).ok());
-        let outdated = self.outdated.iter().filter_map(|revision| {
-            let document = fleet.revision(Some(*revision)).ok()?;
-            fleet.specs.read(&document).ok()
-        });
-        let specs = self
-            .proposed
+        let outdated = self
+            .outdated
             .iter()
-            .cloned()
-            .chain(candidate)
-            .chain(outdated);
-        specs
-            .map(|loaded| elb::expanded(&loaded.spec).into_owned())
-            .collect()
+            .filter_map(|spec| fleet.specs.read_text(&fleet.outdated_text(*spec)?).ok());
+        let upcoming = self.proposed.iter().cloned().chain(candidate);
+        let expand = |loaded: Arc<LoadedSpec>| elb::expanded(&loaded.spec).into_owned();
+        engine.set_other_specs(
+            upcoming.map(expand).collect(),
+            outdated.map(expand).collect(),
+        );
     }
 }
 
@@ -63,6 +61,7 @@ pub(super) struct TermState {
     /// The revision of the spec that the engine is configured with.
     pub(super) spec: Option<RevisionId>,
     others: OtherSpecs,
+    pub(super) running_specs: RunningSpecs,
 }
 
 impl TermState {
@@ -72,14 +71,16 @@ impl TermState {
             engine: Engine::new(fleet.name.as_str(), fleet.node.clone(), source_factory),
             spec: None,
             others: OtherSpecs::default(),
+            running_specs: RunningSpecs::default(),
         }
     }
 
-    /// Configures the engine with the sources of the spec in `document` and of the `others`.
+    /// Configures the engine with the sources of the spec in `document` and of all [`OtherSpecs`].
     pub(super) fn configure(
         &mut self,
         document: &Document,
-        others: OtherSpecs,
+        candidate: Option<String>,
+        proposed: Vec<Arc<LoadedSpec>>,
         fleet: &Fleet,
     ) -> Result<(), String> {
         if self.spec != Some(document.revision_id()) {
@@ -87,11 +88,18 @@ impl TermState {
                 .specs
                 .read(document)
                 .map_err(|error| error.to_string())?;
-            self.engine.set_spec(&elb::expanded(&loaded.spec));
+            let spec = elb::expanded(&loaded.spec);
+            self.engine.set_spec(&spec);
+            self.running_specs.set_newest(document.revision(), &spec);
             self.spec = Some(document.revision_id());
         }
+        let others = OtherSpecs {
+            candidate,
+            proposed,
+            outdated: self.running_specs.update(&fleet.view()),
+        };
         if !self.others.is_same(&others) {
-            self.engine.set_other_specs(others.load(fleet));
+            others.load_into(&mut self.engine, fleet);
             self.others = others;
         }
         Ok(())

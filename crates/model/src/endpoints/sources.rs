@@ -39,6 +39,12 @@ impl SourceId {
         ids.collect()
     }
 
+    /// Returns the IDs of the sources of all backends in `spec`.
+    pub fn of_backends(spec: &Spec) -> impl Iterator<Item = Self> {
+        let backends = spec.backends.iter();
+        backends.flat_map(|backend| Self::of_backend(spec, backend))
+    }
+
     /// Returns the ID of the list of services in etcd, or `None` if `spec` does not use services.
     pub fn of_services(spec: &Spec) -> Option<Self> {
         Some(Self::of(&spec.discovery.services.as_ref()?.prefix))
@@ -128,6 +134,7 @@ impl SourceRecord {
         let since_ms = self.unused_since_ms.unwrap_or(now_ms).min(now_ms);
         let mut record = Self {
             servers: [&self.servers[..], &self.deferred].concat(),
+            newcomers: self.newcomers.clone(),
             services: self.services.clone(),
             is_remembered: true,
             unused_since_ms: Some(since_ms),

@@ -2,16 +2,15 @@
 
 mod capabilities;
 mod members;
+mod outdated;
 mod serving;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use hafleet_api::Failure;
-use hafleet_cluster::{Cluster, StoreError, View};
+use hafleet_cluster::{Cluster, StoreError};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::report::{ApplyState, NodeCondition, NodeReport};
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Document, DocumentKind, FleetName, Header, NodeId, Revision, with_causes};
 
@@ -23,6 +22,7 @@ use crate::documents::spec::SpecCache;
 use crate::proposals::Proposals;
 use crate::vault::Vault;
 
+pub use outdated::{OutdatedSpec, outdated_specs};
 pub use serving::Substitutes;
 
 /// This node's handle on the fleet. Clones share all caches.
@@ -179,65 +179,6 @@ impl Fleet {
     }
 }
 
-/// Returns the revisions that live nodes keep running because they cannot store or apply a newer spec. The leader must
-/// keep providing their servers and certificates. Only the newest few are returned, because each must be parsed.
-pub fn outdated_specs(view: &View) -> BTreeSet<Revision> {
-    let reports = view.live().map(|member| &*member.report);
-    outdated_revisions(&reports.collect::<Vec<_>>())
-}
-
-fn outdated_revisions(reports: &[&NodeReport]) -> BTreeSet<Revision> {
-    const LIMIT: usize = 4;
-    let stored = reports
-        .iter()
-        .filter_map(|report| report.stored_revisions.get(&DocumentKind::Spec));
-    let newest = stored.map(|id| id.revision).max();
-    let running = reports.iter().filter_map(|report| {
-        let is_stuck = matches!(report.apply, ApplyState::Failed { .. })
-            || (report
-                .conditions
-                .contains_key(&NodeCondition::DiskWriteFailure)
-                && report.apply.running() < newest);
-        report.apply.running().filter(|_| is_stuck)
-    });
-    let running: BTreeSet<_> = running.collect();
-    running.into_iter().rev().take(LIMIT).collect()
-}
-
 pub fn store_failure(error: &StoreError) -> Failure {
     Failure::Internal(with_causes(error))
-}
-
-#[cfg(test)]
-mod tests {
-    use hafleet_cluster::machines::blank_report;
-    use hafleet_model::report::ApplyMethod;
-    use hafleet_model::{Digest, RevisionId};
-
-    use super::*;
-
-    #[test]
-    fn node_that_cannot_store_a_newer_spec_keeps_its_own_in_use() {
-        let report = |revision: &str| {
-            let (revision, digest) = (revision.parse().unwrap(), Digest::of(b"spec"));
-            NodeReport {
-                apply: ApplyState::Applied {
-                    revision,
-                    change: ApplyMethod::Nothing,
-                },
-                stored_revisions: [(DocumentKind::Spec, RevisionId { revision, digest })].into(),
-                ..blank_report(NodeId::new("lb").unwrap(), 1, ([192, 0, 2, 1], 7440).into())
-            }
-        };
-        let (mut behind, current) = (report("1.1"), report("1.2"));
-        assert!(outdated_revisions(&[&behind, &current]).is_empty());
-        behind
-            .conditions
-            .insert(NodeCondition::DiskWriteFailure, String::new());
-        assert_eq!(
-            outdated_revisions(&[&behind, &current]),
-            ["1.1".parse().unwrap()].into()
-        );
-        assert!(outdated_revisions(&[&behind]).is_empty());
-    }
 }

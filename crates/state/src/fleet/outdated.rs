@@ -1,0 +1,112 @@
+//! Finds the specs that nodes keep running in place of their desired spec.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use hafleet_cluster::View;
+use hafleet_kit::block_in_place;
+use hafleet_model::overrides::Overrides;
+use hafleet_model::report::{ApplyState, NodeCondition, NodeReport};
+use hafleet_model::{Digest, DocumentKind, Revision};
+
+use super::Fleet;
+
+/// A superseded spec that a node still runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OutdatedSpec {
+    /// A rollout's candidate, which has no revision.
+    Candidate(Digest),
+    Stored(Revision),
+}
+
+impl Fleet {
+    /// Returns the text of `spec`, or `None` if it is not in this node's history.
+    pub fn outdated_text(&self, spec: OutdatedSpec) -> Option<Arc<str>> {
+        match spec {
+            OutdatedSpec::Candidate(digest) => {
+                block_in_place(|| self.past_candidate(digest)).map(Arc::from)
+            }
+            OutdatedSpec::Stored(revision) => {
+                Some(self.revision(Some(revision)).ok()?.shared_body())
+            }
+        }
+    }
+
+    /// Rebuilds a candidate from its patch in the history of the overrides.
+    fn past_candidate(&self, digest: Digest) -> Option<String> {
+        let specs = self.cluster.history(DocumentKind::Spec).ok()?;
+        let overrides = self.cluster.history(DocumentKind::Overrides).ok()?;
+        overrides.iter().find_map(|header| {
+            let document = self.cluster.revision_by_id(header.kind, header.id).ok()??;
+            let rollout = Overrides::parse(document.body()).ok()?.rollout?;
+            let patch = rollout
+                .patches
+                .iter()
+                .find(|patch| patch.result == digest)?;
+            let base = specs.iter().find(|spec| spec.id.digest == patch.base)?;
+            patch.apply(self.revision(Some(base.id.revision)).ok()?.body())
+        })
+    }
+}
+
+/// Returns the specs that live nodes keep running because they cannot store or apply a newer spec. The leader must
+/// keep providing their servers and certificates. Only the newest few are returned, because each must be parsed.
+pub fn outdated_specs(view: &View) -> BTreeSet<OutdatedSpec> {
+    let reports = view.live().map(|member| &*member.report);
+    outdated_in(&reports.collect::<Vec<_>>())
+}
+
+fn outdated_in(reports: &[&NodeReport]) -> BTreeSet<OutdatedSpec> {
+    const LIMIT: usize = 4;
+    let stored = reports
+        .iter()
+        .filter_map(|report| report.stored_revisions.get(&DocumentKind::Spec));
+    let newest = stored.map(|id| id.revision).max();
+    let running = reports.iter().filter_map(|report| {
+        let is_stuck = matches!(report.apply, ApplyState::Failed { .. })
+            || (report
+                .conditions
+                .contains_key(&NodeCondition::DiskWriteFailure)
+                && report.apply.running() < newest);
+        let stored = report.apply.running().filter(|_| is_stuck);
+        stored
+            .map(OutdatedSpec::Stored)
+            .or(report.outdated_substitute.map(OutdatedSpec::Candidate))
+    });
+    let running: BTreeSet<_> = running.collect();
+    running.into_iter().rev().take(LIMIT).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_cluster::machines::blank_report;
+    use hafleet_model::report::ApplyMethod;
+    use hafleet_model::{NodeId, RevisionId};
+
+    use super::*;
+
+    #[test]
+    fn node_that_cannot_store_a_newer_spec_keeps_its_own_in_use() {
+        let report = |revision: &str| {
+            let (revision, digest) = (revision.parse().unwrap(), Digest::of(b"spec"));
+            NodeReport {
+                apply: ApplyState::Applied {
+                    revision,
+                    change: ApplyMethod::Nothing,
+                },
+                stored_revisions: [(DocumentKind::Spec, RevisionId { revision, digest })].into(),
+                ..blank_report(NodeId::new("lb").unwrap(), 1, ([192, 0, 2, 1], 7440).into())
+            }
+        };
+        let (mut behind, current) = (report("1.1"), report("1.2"));
+        assert!(outdated_in(&[&behind, &current]).is_empty());
+        behind
+            .conditions
+            .insert(NodeCondition::DiskWriteFailure, String::new());
+        assert_eq!(
+            outdated_in(&[&behind, &current]),
+            [OutdatedSpec::Stored("1.1".parse().unwrap())].into()
+        );
+        assert!(outdated_in(&[&behind]).is_empty());
+    }
+}
