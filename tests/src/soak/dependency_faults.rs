@@ -8,11 +8,11 @@ use rand::rngs::StdRng;
 
 use super::commands::Command;
 use super::exceptions::Exception;
-use super::node_faults::NodeFault;
 use super::plan::{Feature, choose};
 use super::record::{Scope, SpanKind};
 use super::servers::ServerState;
 use super::sources::{Listing, SERVERS, Service, Source};
+use super::specs::Mistake;
 use super::world::World;
 use crate::acme::Response;
 use crate::deadline::sleep;
@@ -133,6 +133,13 @@ fn break_sources(world: &World, malfunction: Malfunction, hits_all: bool, length
             SpanKind::Excuse(Exception::UnresolvedHostName, Scope::Service(service.name))
         }));
     }
+    if !is_unreachable && world.plan.has(Feature::KeepHealthy) && breaks_health_check(world) {
+        let scope = Scope::Service(world.focus().name);
+        kinds.push(SpanKind::Excuse(
+            Exception::UnlistedServersFailChecks,
+            scope,
+        ));
+    }
     let _spans: Vec<_> = kinds.into_iter().map(|kind| world.log.open(kind)).collect();
 
     let set_listings = |listing: &dyn Fn(&Service) -> Listing| {
@@ -169,23 +176,15 @@ fn break_sources(world: &World, malfunction: Malfunction, hits_all: bool, length
     set_listings(&|_| Listing::True);
 }
 
-/// Returns whether another event starts an HAProxy or creates a backend, which then knows no earlier addresses.
+/// Returns whether another event can bring back host names whose addresses the nodes have forgotten.
 fn must_resolve_host_names(world: &World) -> bool {
-    let starts_haproxy = world.plan.node_faults().any(|fault| {
-        // The agent replaces an HAProxy that hangs.
-        matches!(
-            fault,
-            NodeFault::SuspendedHaproxy | NodeFault::HangDuringReload
-        ) || fault.exception() == Some(Exception::NodeStops)
-    });
     let mut commands = world.plan.commands();
-    starts_haproxy
-        || commands.any(|command| {
-            matches!(
-                command,
-                Command::RenameBackend | Command::Rollback | Command::Restore | Command::Reboot
-            )
-        })
+    commands.any(|command| matches!(command, Command::Rollback | Command::Restore))
+}
+
+fn breaks_health_check(world: &World) -> bool {
+    let mut commands = world.plan.commands();
+    commands.any(|command| matches!(command, Command::BadApply { mistake, .. } if mistake == Mistake::HealthCheck))
 }
 
 fn break_server(world: &World, state: ServerState, length: Duration) {

@@ -22,6 +22,7 @@ pub(super) enum Exception {
     ServerMisbehaves,
     HarmfulChange,
     UnresolvedHostName,
+    UnlistedServersFailChecks,
 }
 
 /// The moment from which a time limit counts.
@@ -62,7 +63,12 @@ impl Exception {
                 Since::End,
             ),
             Self::UnresolvedHostName => (
-                "DNS is down while HAProxy must resolve a server's host name",
+                "DNS is down while a server's host name is new to a node",
+                15,
+                Since::End,
+            ),
+            Self::UnlistedServersFailChecks => (
+                "A source omits a backend's servers while they fail a misconfigured health check",
                 15,
                 Since::End,
             ),
@@ -121,6 +127,7 @@ mod tests {
             ServerMisbehaves,
             HarmfulChange,
             UnresolvedHostName,
+            UnlistedServersFailChecks,
         ];
         let checked = all.map(Exception::row).map(|(event, limit, since)| {
             let moment = if since == Since::Start {
