@@ -124,6 +124,11 @@ pub(super) fn judge(record: &Record, request: &Request) -> Verdict {
         let SpanKind::Excuse(exception, scope) = span.kind else {
             continue;
         };
+        if exception == Exception::UnlistedServersFailChecks
+            && !meets_wrong_health_check(record, span, request)
+        {
+            continue;
+        }
         let is_in_scope = match scope {
             Scope::Node(node) => request.nodes.contains(&node),
             Scope::Service(service) => request.service == service,
@@ -148,6 +153,15 @@ fn meets_old_servers(span: &Span, request: &Request, reason: &str) -> bool {
         && reason == "status 503"
         && request.finished >= span.end
         && request.sent <= span.end.saturating_add(CATCH_UP_TIME)
+}
+
+/// Returns whether a misconfigured health check overlapped `span` before the request finished.
+fn meets_wrong_health_check(record: &Record, span: &Span, request: &Request) -> bool {
+    // Servers stay down for a while after the check is repaired.
+    let (_, lag, _) = Exception::UnlistedServersFailChecks.row();
+    let mut checks = record.spans_of(SpanKind::WrongHealthCheck);
+    checks
+        .any(|check| check.start <= request.finished && check.end.saturating_add(lag) >= span.start)
 }
 
 fn misbehaving_service(span: &Span) -> Option<&'static str> {
@@ -358,6 +372,20 @@ mod tests {
             violated(&record(10..11, &[(other_node, 10..50)])),
             [NoSelfInflictedOutage]
         );
+    }
+
+    #[test]
+    fn empty_source_excuses_failures_only_once_a_health_check_is_wrong() {
+        let empty = SpanKind::Excuse(Exception::UnlistedServersFailChecks, Scope::Service("shop"));
+        let with_wrong_check = |failing, time| {
+            violated(&record(
+                failing,
+                &[(empty, 30..70), (SpanKind::WrongHealthCheck, time)],
+            ))
+        };
+        assert_eq!(with_wrong_check(40..80, 40..50), []);
+        assert_eq!(with_wrong_check(39..80, 40..50), [NoSelfInflictedOutage]);
+        assert_eq!(with_wrong_check(40..80, 0..10), [NoSelfInflictedOutage]);
     }
 
     #[test]

@@ -178,8 +178,9 @@ impl Command {
                 };
                 let command = || run(world, &format!("apply {file} {options}"));
                 let repair = || world.runner.write().is_some();
-                let is_masked =
-                    mistake == Mistake::HealthCheck && world.plan.survives_wrong_health_check();
+                let wrong_check = (mistake == Mistake::HealthCheck)
+                    .then(|| world.log.open(SpanKind::WrongHealthCheck));
+                let is_masked = wrong_check.is_some() && world.plan.survives_wrong_health_check();
                 let excuse = (!is_masked).then_some(Exception::HarmfulChange);
                 break_service(world, length, is_watched, excuse, command, repair);
             }

@@ -12,7 +12,6 @@ use super::plan::{Feature, choose};
 use super::record::{Scope, SpanKind};
 use super::servers::ServerState;
 use super::sources::{Listing, SERVERS, Service, Source};
-use super::specs::Mistake;
 use super::world::World;
 use crate::acme::Response;
 use crate::deadline::sleep;
@@ -133,7 +132,7 @@ fn break_sources(world: &World, malfunction: Malfunction, hits_all: bool, length
             SpanKind::Excuse(Exception::UnresolvedHostName, Scope::Service(service.name))
         }));
     }
-    if !is_unreachable && world.plan.has(Feature::KeepHealthy) && breaks_health_check(world) {
+    if !is_unreachable && world.plan.has(Feature::KeepHealthy) {
         let scope = Scope::Service(world.focus().name);
         kinds.push(SpanKind::Excuse(
             Exception::UnlistedServersFailChecks,
@@ -180,11 +179,6 @@ fn break_sources(world: &World, malfunction: Malfunction, hits_all: bool, length
 fn must_resolve_host_names(world: &World) -> bool {
     let mut commands = world.plan.commands();
     commands.any(|command| matches!(command, Command::Rollback | Command::Restore))
-}
-
-fn breaks_health_check(world: &World) -> bool {
-    let mut commands = world.plan.commands();
-    commands.any(|command| matches!(command, Command::BadApply { mistake, .. } if mistake == Mistake::HealthCheck))
 }
 
 fn break_server(world: &World, state: ServerState, length: Duration) {

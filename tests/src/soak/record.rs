@@ -30,6 +30,8 @@ pub(super) enum SpanKind {
     Obstacle,
     /// The fleet cannot learn about this service's new servers, so autoscaling keeps the old ones.
     Blind(&'static str),
+    /// A spec with a misconfigured health check is being applied, or has not been repaired yet.
+    WrongHealthCheck,
 }
 
 #[derive(Debug, Clone, Copy)]
