@@ -57,3 +57,21 @@ impl ConfigCopy {
         is_copy.then(|| Path::new("/").join(names))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_removes_only_its_own_stale_copies() {
+        let dir = tempfile::tempdir().unwrap();
+        let originals = ["lb1/haproxy.cfg", "lb2/haproxy.cfg"].map(|name| dir.path().join(name));
+        let own = ConfigCopy::write(&originals[0], "global\n").unwrap();
+        let other = ConfigCopy::write(&originals[1], "global\n").unwrap();
+        assert_eq!(ConfigCopy::original(&own.path).unwrap(), originals[0]);
+
+        ConfigCopy::remove_stale(&originals[0]);
+        assert!(!own.path.exists());
+        assert!(other.path.exists());
+    }
+}
