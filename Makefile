@@ -21,7 +21,7 @@ BUILD_PROGRAMS := cc:gcc protoc:protobuf-compiler /usr/include/google/protobuf/d
 RUN_PROGRAMS := $(BUILD_PROGRAMS) haproxy:haproxy iptables:iptables nft:nftables ip:iproute2
 # Tests preload libfaketime to shift an agent's wall clock.
 FAKETIME := /usr/lib/$(shell uname -m)-linux-gnu/faketime/libfaketimeMT.so.1:libfaketime
-TEST_PROGRAMS := $(RUN_PROGRAMS) $(FAKETIME) etcd:etcd-server dockerd:docker.io openssl:openssl age:age curl:curl jq:jq python3:python3 knotd:knot unbound:unbound keepalived:keepalived fail2ban-server:fail2ban prometheus:prometheus chromedriver:chromium-driver nginx:nginx-light node:nodejs
+TEST_PROGRAMS := $(RUN_PROGRAMS) $(FAKETIME) etcd:etcd-server dockerd:docker.io openssl:openssl age:age curl:curl jq:jq strace:strace python3:python3 knotd:knot unbound:unbound keepalived:keepalived fail2ban-server:fail2ban prometheus:prometheus chromedriver:chromium-driver nginx:nginx-light node:nodejs
 # The servers of the PostgreSQL and mail examples. Debian's Postfix replaces any other mail server.
 EXAMPLE_PROGRAMS := pg_ctlcluster:postgresql postfix:postfix /usr/lib/dovecot/imap:dovecot-imapd
 # Kubernetes is installed unless HAFLEET_KUBERNETES names the absolute path of a directory that already has its programs.

@@ -26,7 +26,7 @@ use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, settle_time}
 use crate::instances::is_master;
 use crate::process::{
     ProcessId, ProcessMode, ServiceError, StartError, call_service, find_by_config, listening,
-    listening_in_namespace, reload_master,
+    listening_in_namespace, reload_master, still_open,
 };
 use crate::runtime::{RuntimeSocket, connect_unix};
 
@@ -300,19 +300,28 @@ impl Inspector {
         processes.find(|process| !process.shares("mnt") && !process.shares("pid"))
     }
 
-    /// Returns whether a newer process has taken over the ports of `current`, which may still be draining. This
-    /// happens if another program rewrites the configuration and reloads the service.
+    /// Returns whether a successor has taken over the ports of `current`, which may still be draining. This happens
+    /// if another program reloads the service.
     pub(super) fn was_replaced_externally(&self, current: &ActiveProcess) -> bool {
         if !self.settings().process.is_service() || current.sockets.is_empty() {
             return false;
         }
-        let processes = self.service_processes().into_iter();
-        let mut newer = processes.filter(|process| process.started > current.process.started);
-        newer.any(|process| {
+        // A master may stop its worker before it forks the next one. Meanwhile, the master holds the listeners, and new
+        // connections wait in their queues.
+        let is_successor = |process: &ProcessId| {
+            process.started > current.process.started
+                || (is_master(*process) && !still_open(current.process, &current.sockets))
+        };
+        let has_ports = |process: ProcessId| {
             let addresses = listening_in_namespace(process.pid);
             let ports: BTreeSet<u16> = addresses.iter().map(SocketAddr::port).collect();
             let mut sockets = current.sockets.iter();
             sockets.all(|socket| ports.contains(&socket.address.port()))
+        };
+        // A scan misses the listeners if they pass to a process that is forked during that scan.
+        (0..2).any(|_| {
+            let processes = self.service_processes().into_iter();
+            processes.filter(is_successor).any(has_ports)
         })
     }
 

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::Duration;
 
 use hafleet_haproxy::{ApplyError, ProcessMode, Proxy, ServiceError, Settings};
@@ -276,9 +276,27 @@ fn hung_worker_and_master_are_replaced() {
     });
 }
 
+fn master_pid(dir: &Path) -> u32 {
+    let pid = std::fs::read_to_string(dir.join("master.pid")).unwrap();
+    pid.trim().parse().unwrap()
+}
+
+/// Delays each fork of process `pid`, until the returned tracer is killed.
+async fn delay_forks(pid: u32) -> Child {
+    let tracer = Command::new("strace")
+        .args(["--trace=clone", "--inject=clone:delay_enter=1s"])
+        .arg(format!("--attach={pid}"))
+        .spawn();
+    wait_until("strace attaches", async || {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        tracer.is_err() || !status.contains("TracerPid:\t0")
+    })
+    .await;
+    tracer.expect("strace should be installed; run `make test-deps`")
+}
+
 async fn reload_master(dir: &Path) {
-    let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
-    let master = master.trim().parse().unwrap();
+    let master = master_pid(dir);
     wait_until("the master accepts signals", async || {
         let sleeps_in = std::fs::read_to_string(format!("/proc/{master}/wchan")).unwrap();
         sleeps_in.contains("poll")
@@ -301,12 +319,14 @@ fn external_reload_is_no_outage_while_the_old_worker_drains() {
         let mut proxy = Proxy::open(settings).await.unwrap();
         let spec = spec(spawn_app("a").await.port(), 100, "");
         let mut worker = apply(&mut proxy, &spec, 1).await.pid;
-        // Reloads of hafleet's own file are not crashes.
+        // Reloads of hafleet's own file are not crashes, even while the master has no worker.
+        let mut tracer = delay_forks(master_pid(&dir)).await;
         for _ in 0..3 {
             reload_master(&dir).await;
             wait_until("the worker exits", async || !is_running(worker)).await;
             wait_until("the next worker is found", async || {
                 let report = proxy.observe().await;
+                assert_eq!(report.health, DataPlaneHealth::Up, "{report:?}");
                 assert_eq!(report.crash_loop, None);
                 report.pid.inspect(|pid| worker = *pid).is_some()
             })
@@ -328,6 +348,8 @@ fn external_reload_is_no_outage_while_the_old_worker_drains() {
             report.pid != Some(worker) && served_by(web(), "x", "/").await == "b"
         })
         .await;
+        tracer.kill().unwrap();
+        tracer.wait().unwrap();
         assert!(is_running(worker));
         let plan = proxy.plan(&render_spec(&proxy, &spec)).await.unwrap();
         assert_eq!(plan.change, ApplyMethod::Reload);
