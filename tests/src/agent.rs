@@ -143,7 +143,7 @@ impl Agent {
             .stdout(log.try_clone().expect("log handle should be clonable"))
             .stderr(log);
         let child = namespace.spawn(&mut command);
-        clock::disable_haproxy_watchdog(&child, settings);
+        clock::disable_haproxy_watchdog(&child, &settings.environment);
         Self {
             child,
             log_path: settings.log_path(),

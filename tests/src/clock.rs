@@ -63,8 +63,8 @@ pub fn write_offset(file: &Path, seconds: i64) {
 
 /// If `agent` has a fake clock, keeps its HAProxy from creating the timer of HAProxy's own watchdog. The timer's signal
 /// handler reads the clock, for which libfaketime allocates memory. That deadlocks if the signal interrupted `malloc`.
-pub(crate) fn disable_haproxy_watchdog(agent: &Child, settings: &AgentSettings) {
-    if settings.environment.contains_key("FAKETIME_NO_CACHE") {
+pub(crate) fn disable_haproxy_watchdog(agent: &Child, environment: &BTreeMap<String, String>) {
+    if environment.contains_key("FAKETIME_NO_CACHE") {
         let no_timers = Rlimit {
             current: Some(0),
             maximum: Some(0),

@@ -118,7 +118,9 @@ impl RestoredFleet {
                 .env("HAFLEET_AGENT_LB_AGENT__DEFAULT_BACKEND", "site")
                 .env("HAFLEET_AGENT_LB_AGENT__SCOPE", "node");
         }
-        self.agents.push(self.namespace.spawn(&mut command));
+        let agent = self.namespace.spawn(&mut command);
+        clock::disable_haproxy_watchdog(&agent, &self.environment);
+        self.agents.push(agent);
     }
 
     /// Waits until all nodes are up, a leader is elected, and every HAProxy runs the spec.
@@ -262,6 +264,7 @@ impl Drop for RestoredFleet {
         for agent in &mut self.agents {
             let _ = agent.kill();
             let _ = agent.wait();
+            clock::remove_shared_memory(agent.id());
         }
     }
 }
