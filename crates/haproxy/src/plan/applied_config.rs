@@ -126,6 +126,17 @@ impl AppliedConfig {
         }
     }
 
+    /// Summarizes a process that was started with the text of `rendered`, but with the files of this summary.
+    pub(crate) fn with_text_of(&self, rendered: &RenderedConfig) -> Self {
+        Self {
+            // With the digest of `rendered`, outdated map entries would count as drift.
+            digest: self.digest,
+            certificates: self.certificates.clone(),
+            attachment_digests: self.attachment_digests.clone(),
+            ..Self::new(rendered)
+        }
+    }
+
     pub(crate) fn with_external_files(self, files: ExternalFiles) -> Self {
         Self { files, ..self }
     }

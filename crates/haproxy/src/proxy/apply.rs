@@ -220,6 +220,7 @@ impl Proxy {
         // Clear the state file even after a failure, so that a later start loads no stale state.
         self.clear_server_state();
         let handover = replace_result?;
+        self.has_unsaved_changes = false;
         // The old process may have had removed servers that still awaited deletion. The new process does not have them.
         self.pending_removals = PendingRemovals::default();
         self.pending_servers.track(carried_state.pending_servers);

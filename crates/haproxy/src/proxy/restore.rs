@@ -94,7 +94,7 @@ impl RestartBackoff {
     }
 }
 
-/// The configuration that HAProxy last ran, as found on disk.
+/// The configuration that HAProxy last ran.
 struct LastConfig {
     /// The applied state, or `None` if its file is unreadable.
     recorded: Option<Box<AppliedState>>,
@@ -165,6 +165,7 @@ impl Proxy {
             return Ok(None);
         }
         self.restarts.record_attempt(started_at);
+        let last = self.with_unsaved_changes(&last).unwrap_or(last);
         let restored = self.reload_complete(&last).await?;
         Ok(Some(RestoreOutcome::new(restored, started_at)))
     }
@@ -204,6 +205,21 @@ impl Proxy {
             text,
             process_number,
         }))
+    }
+
+    /// Returns `saved` with the runtime changes that the disk has rejected, if there are any. The result still uses the
+    /// saved maps, because newer ones may not exist on disk. The next apply updates their entries.
+    fn with_unsaved_changes(&self, saved: &LastConfig) -> Option<LastConfig> {
+        let last_applied = self.inspector.shared.last_applied.lock();
+        let (_, rendered) = last_applied.as_ref().filter(|_| self.has_unsaved_changes)?;
+        let (prelude, _) = Prelude::split_file(&saved.text)?;
+        let mut state = saved.recorded.clone()?;
+        state.config = Arc::new(state.config.with_text_of(rendered));
+        Some(LastConfig {
+            recorded: Some(state),
+            text: format!("{prelude}{}", rendered.body()),
+            process_number: saved.process_number,
+        })
     }
 
     /// Returns the last configuration with current paths in its prelude and for its certificates. Directories may have
@@ -254,16 +270,23 @@ impl Proxy {
         body
     }
 
-    /// Starts HAProxy without the service. Tries the configuration with updated paths first, then the unmodified file.
+    /// Starts HAProxy without the service. Tries the configuration with its unsaved changes first, then with only
+    /// updated paths, and then the unmodified file.
     async fn start_directly(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
-        let with_updated_paths = self.update_moved_paths(last, last.process_number);
-        let with_updated_paths = with_updated_paths.filter(|text| *text != last.text);
-        let hosts = self.resolve_hosts(&last.text).await;
+        let unsaved = self.with_unsaved_changes(last);
+        let mut attempts = Vec::new();
+        for config in unsaved.iter().chain([last]) {
+            let text = self.update_moved_paths(config, config.process_number);
+            attempts.extend(text.map(|text| (config, text)));
+        }
+        attempts.push((last, last.text.clone()));
+        attempts.dedup_by(|(_, text), (_, earlier)| text == earlier);
         let mut first_error = None;
-        for text in with_updated_paths.iter().chain([&last.text]) {
+        for (config, text) in &attempts {
+            let hosts = self.resolve_hosts(text).await;
             match self.start_best_effort(last, text, &hosts).await {
                 Ok(started) => {
-                    let restored = self.activate_restored(last, started, text).await;
+                    let restored = self.activate_restored(config, started, text).await;
                     self.record_hosts(&hosts);
                     return Ok(restored);
                 }
@@ -497,7 +520,9 @@ impl Proxy {
         self.process_number = self.process_number.max(last.process_number);
         self.current.send_replace(Some(current.clone()));
         self.reapply_admin_states(&current).await;
-        if let Some(revision) = current.revision
+        // With unsaved changes, `text` may not be on disk. The next apply saves it together with the state.
+        if !self.has_unsaved_changes
+            && let Some(revision) = current.revision
             && let Err(error) = self.persist_state(&current, revision, text)
         {
             tracing::warn!(error = %with_causes(&error), "failed to persist the applied state");

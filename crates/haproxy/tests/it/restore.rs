@@ -428,3 +428,38 @@ fn haproxy_drops_root_without_losing_features() {
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn restart_keeps_servers_that_the_disk_rejected() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let disk = home.mount_small_disk("256k");
+        let mut settings = settings_in(&disk);
+        settings.runtime_dir = home.path().join("run");
+        let mut proxy = Proxy::open(settings.clone()).await.unwrap();
+        apply(&mut proxy, &spec(spawn_app("old").await, ""), 1).await;
+        std::fs::write(disk.join("filler"), vec![0; 1 << 20]).unwrap_err();
+        let unsaved = spec(spawn_app("new").await, "").replace("name: two", "name: three");
+        let mut pid = apply(&mut proxy, &unsaved, 1).await.pid;
+
+        for _ in 0..2 {
+            kill(pid, Signal::KILL);
+            wait_until("HAProxy restarts", async || {
+                let restored = proxy.restore_last().await.unwrap();
+                restored.map(|restored| pid = restored.pid).is_some()
+            })
+            .await;
+            assert_eq!(served_by(localhost(8080), "x", "/").await, "new");
+        }
+
+        // The next apply saves the servers without a reload.
+        std::fs::remove_file(disk.join("filler")).unwrap();
+        assert_eq!(apply(&mut proxy, &unsaved, 1).await.pid, pid);
+        simulate_reboot(proxy, pid, &settings.runtime_dir).await;
+        let mut proxy = Proxy::open(settings).await.unwrap();
+        proxy.restore_last().await.unwrap().unwrap();
+        assert_eq!(served_by(localhost(8080), "x", "/").await, "new");
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}
