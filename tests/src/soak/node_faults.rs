@@ -358,6 +358,7 @@ impl NodeFault {
             );
         }
         kinds.extend(self.is_obstacle().then_some(SpanKind::Obstacle));
+        kinds.extend(self.cuts_links().then_some(SpanKind::Partition));
         // A node that cannot store its own discovery results depends on those of its peers.
         let is_cut_off = self.blocks_writes() && world.plan.node_faults().any(Self::cuts_links);
         if self.stops_agent() || is_cut_off {

@@ -28,6 +28,8 @@ pub(super) enum SpanKind {
     Excuse(Exception, Scope),
     /// The agents cannot react to a fault, or no node can serve.
     Obstacle,
+    /// Links between nodes are cut, so some nodes may have to elect a leader without a quorum.
+    Partition,
     /// The fleet cannot learn about this service's new servers, so autoscaling keeps the old ones.
     Blind(&'static str),
     /// A spec with a misconfigured health check is being applied, or has not been repaired yet.
@@ -161,6 +163,12 @@ impl Log {
     pub(super) fn was_open(&self, kind: SpanKind, period: Duration) -> bool {
         let since = self.now().saturating_sub(period);
         self.record().spans_of(kind).any(|span| span.end >= since)
+    }
+
+    /// Returns whether a span of `kind` started in the last `period`.
+    pub(super) fn has_started(&self, kind: SpanKind, period: Duration) -> bool {
+        let since = self.now().saturating_sub(period);
+        self.record().spans_of(kind).any(|span| span.start >= since)
     }
 
     /// Forgets the requests and statuses from before the fleet was ready.

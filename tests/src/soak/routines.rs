@@ -27,6 +27,8 @@ const FEED_INTERVAL: Duration = Duration::from_secs(8);
 const BATCH: u8 = 2;
 /// The time from listing new servers until old ones start to terminate. It allows for an election.
 const OVERLAP: Duration = Duration::from_secs(8);
+/// Like [`OVERLAP`], but from the start of a partition. It allows for an election without a quorum.
+const PARTITION_OVERLAP: Duration = Duration::from_secs(19);
 /// The time for which a terminating server keeps serving. Its check fails well before that.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// The time that the fleet gets to learn about new servers after a [`SpanKind::Blind`] span.
@@ -195,8 +197,13 @@ fn update_single_server(world: &World, service: &Service, stop: &Stop) {
 
 /// Gives the fleet time to learn about new servers of `service`. Returns `false` if the routine must stop.
 fn wait_until_learned(world: &World, service: &Service, stop: &Stop) -> bool {
+    let log = &world.log;
+    let may_be_unaware = || {
+        log.was_open(SpanKind::Blind(service.name), CATCH_UP)
+            || log.has_started(SpanKind::Partition, PARTITION_OVERLAP)
+    };
     let mut is_running = stop.pause(OVERLAP);
-    while is_running && world.log.was_open(SpanKind::Blind(service.name), CATCH_UP) {
+    while is_running && may_be_unaware() {
         is_running = stop.pause(Duration::from_secs(1));
     }
     is_running
