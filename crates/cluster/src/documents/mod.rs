@@ -473,7 +473,11 @@ impl Documents {
         if cache.needs_reload.load(Ordering::Relaxed) {
             let reloaded = DocumentCache::load(&*self.store, kind)?;
             *history = reloaded.history.into_inner();
-            cache.set_newest(reloaded.newest.borrow().clone());
+            // Notify only about a change. A controller that its own failed write wakes would retry in a busy loop.
+            let newest = reloaded.newest.borrow().clone();
+            if newest != self.newest(kind) {
+                cache.set_newest(newest);
+            }
             cache
                 .conflicts
                 .send_replace(reloaded.conflicts.borrow().clone());

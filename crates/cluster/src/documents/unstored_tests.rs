@@ -132,3 +132,15 @@ fn leader_forgets_an_unstored_revision_that_no_peer_has() {
     assert!(matches!(appended, Err(None)), "{appended:?}");
     assert_eq!(effective_body(&documents, KIND).unwrap(), "stored");
 }
+
+#[test]
+fn recovery_from_a_failed_write_wakes_no_watcher() {
+    let (documents, disk, _) = replica_with_full_disk();
+    let unstored = child_of_kind(DocumentKind::Spec, None, 1, "unstored");
+    let watcher = documents.watch(DocumentKind::Spec);
+    fail_to_adopt(&documents, &unstored, &[]);
+
+    disk.set_full(false);
+    drop(documents.lock_for_update(DocumentKind::Spec).unwrap());
+    assert!(!watcher.has_changed().unwrap());
+}
